@@ -1,8 +1,9 @@
 //! Transactions in their encoded form, read in place.
 //!
-//! A [`Transaction`] is a list of conditions followed by a list of steps, and decoding it allocates for every key and
-//! value. To avoid that cost, the client encodes a transaction once and everyone else works on the bytes: the leader
-//! checks them and copies them into the log, and the map runs most transactions straight from the log entry.
+//! A [`Transaction`] is a list of conditions followed by a list of steps, which together are its *parts*. Decoding it
+//! allocates for every key and value. To avoid that cost, the client encodes a transaction once and everyone else works
+//! on the bytes: the leader checks them and copies them into the log, and the map runs most transactions straight from
+//! the log entry.
 //!
 //! [`TransactionRef::read`] validates the bytes once, so that iterating over the conditions and steps cannot fail
 //! later.
@@ -49,7 +50,8 @@ pub(crate) struct TransactionRef<'a> {
     /// Where the first step begins in `bytes`.
     steps_at: usize,
     pub(super) step_count: usize,
-    /// The maximum number of pairs that all conditions together count.
+    /// The most pairs that the transaction's conditions may have to count, in total. Only [`Condition::Count`] counts
+    /// any.
     counted: u32,
 }
 
@@ -69,13 +71,21 @@ pub(crate) struct TransactionStepRef<'a> {
 /// The variants of [`TransactionWriteStep`], without their keys, values and TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepKind<'a> {
+    /// Stores a value, with or without a TTL.
     Put,
+    /// Appends to a value.
     Append,
+    /// Removes a key.
     Delete,
+    /// Adds `by` to a decimal number.
     Add { by: i64 },
+    /// Stores a value under a new key, which is generated from a prefix.
     Insert,
+    /// Removes the range from the step's key to this end.
     Clear(KeyRangeEnd<'a>),
+    /// Sets or removes the TTL of an existing key.
     Touch,
+    /// Stores a value, and keeps the key's TTL.
     Replace,
 }
 
@@ -129,7 +139,7 @@ impl<'a> TransactionRef<'a> {
         WriteFingerprint(crc32fast::hash(self.bytes))
     }
 
-    /// Returns whether the transaction has more conditions and steps than clusters before version 5 accept.
+    /// Returns whether the transaction has more parts than releases up to 0.4.0 accept.
     pub(crate) fn is_wide(&self) -> bool {
         let conditions = decode_part_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
         conditions + self.step_count > NARROW_TRANSACTION_PARTS_MAX
@@ -138,7 +148,8 @@ impl<'a> TransactionRef<'a> {
     /// Returns whether [`Transaction::check`] is sure to pass. This test is quick but conservative: after `false`, the
     /// full check may still pass.
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
-        // If all conditions together are within the limit for a single one, then both limits on counting hold.
+        // Counting is limited for each condition, and more loosely for all together. A total within the stricter limit
+        // meets both.
         self.counted <= PAIRS_COUNTED_OR_CLEARED_MAX
             && self.bytes.len() <= limits.transaction_bytes_max()
             && self.steps().all(|step| step.is_within_limits(limits))
@@ -172,6 +183,7 @@ impl<'a> TransactionStepRef<'a> {
             return Some(Self { verb: StepKind::Clear(end), key, value: &[], ttl_ms: None });
         }
 
+        // The fields after the key depend on the kind of step. An optional TTL comes last, if that kind has one.
         let key = rest.read_length_prefixed()?;
         let (verb, value, has_ttl) = match tag {
             PUT_TAG => (StepKind::Put, rest.read_length_prefixed()?, true),
@@ -195,6 +207,7 @@ impl<'a> TransactionStepRef<'a> {
             return true;
         }
 
+        // The limit applies to the key that an insert generates, which is longer than its prefix.
         let suffix = if self.verb == StepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
         let key_length = self.key.len() + suffix;
         (1..=limits.key_bytes as usize).contains(&key_length)

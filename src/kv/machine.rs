@@ -12,6 +12,13 @@
 //! There are three entry points with the same effect. [`StateMachine::apply`] takes a decoded proposal.
 //! [`StateMachine::apply_bytes`] takes an encoded proposal, and avoids copying it. [`StateMachine::apply_from_span`]
 //! takes one write of a *span*, a log entry that holds several writes and has a log index for each.
+//!
+//! For example, entry 7 holds a put with the session's sequence number 1. The key gets the entry's index, 7, as its
+//! *version*, and the session caches the reply. If the client retries and entry 9 holds the same put, the key stays at
+//! version 7, and the outcome is a duplicate with the cached reply.
+//!
+//! A map that has outgrown memory keeps its older pairs in LSM *tables* on disk. Any method that returns a
+//! [`ReadResult`] may have to read them.
 
 use std::fmt;
 
@@ -64,7 +71,8 @@ use crate::codec::CodecError;
 pub struct StateMachine {
     /// The replicated limits on keys, values and sessions.
     pub(super) limits: Limits,
-    /// The snapshot format version. Raised by the first entry that members of older releases cannot apply.
+    /// The format version of this map's snapshots, which is unrelated to the versions of keys. It rises at the first
+    /// transaction, whose effects the first format cannot hold.
     pub(super) version: u8,
     /// The highest log time of any applied entry.
     pub(super) log_time: LogTime,
@@ -209,7 +217,8 @@ impl StateMachine {
                 id,
                 transaction.fingerprint(),
                 |pairs, version, now, limits| {
-                    // Simple transactions run straight from their bytes. Others are copied, and run on an overlay.
+                    // Simple transactions run straight from their bytes. Others are decoded, and run on an *overlay*,
+                    // which holds their changes back until every step has succeeded.
                     let in_place = pairs.transact_in_place(transaction, version, now, limits, observer)?;
                     match in_place {
                         Some(transacted) => Ok(Ok(transacted)),
@@ -268,7 +277,8 @@ impl StateMachine {
         self.set_applied(position);
     }
 
-    /// Records `position` as applied, also in the LSM layers, which label their tombstones with the index.
+    /// Records `position` as applied. A map with tables also notes the index in its LSM layers, where it becomes the
+    /// version of each removal.
     fn set_applied(&mut self, position: Position) {
         self.applied = position;
         if let Some(layers) = &mut self.pairs.layers {
@@ -305,14 +315,16 @@ impl StateMachine {
 
         let executed = self.execute_once(owner, id, command.fingerprint(), CachedReply::to_reply, run)?;
         Ok(match executed {
+            // The command is a retry if an earlier entry executed it.
             Ok((at, reply)) if at == self.applied.index => ApplyOutcome::Executed { at, reply },
             Ok((at, reply)) => ApplyOutcome::Duplicate { at, reply },
             Err(reason) => ApplyOutcome::Refused { reason },
         })
     }
 
-    /// Executes a transaction for the current entry, unless it is a retry. `run` performs the transaction, and receives
-    /// the pairs, the entry's index, the log time and the limits.
+    /// Executes a transaction for the current entry, unless it is a retry.
+    ///
+    /// `run` performs the transaction. It receives the pairs, the entry's index, the log time and the limits.
     fn execute_transaction(
         &mut self,
         owner: SessionOwner,
@@ -342,9 +354,13 @@ impl StateMachine {
 
     /// Calls `run` and caches its result in the session, unless the session has already executed the request.
     ///
-    /// Returns the index of the entry that executed the request, and the result. For a retry, `recall` converts the
-    /// cached reply back into a result, or returns `None` if the reply belongs to another kind of request. The inner
-    /// error is the session's refusal.
+    /// - `fingerprint` is the request's checksum, which tells a retry from another request with the same sequence
+    ///   number.
+    /// - `recall` converts a cached reply back into a result, or returns `None` if the reply belongs to another kind of
+    ///   request.
+    ///
+    /// Returns the index of the entry that executed the request, and the result. The outer error is a failure to read a
+    /// table, and the inner error is the session's refusal.
     fn execute_once<R: Copy + Into<CachedReply>>(
         &mut self,
         owner: SessionOwner,

@@ -8,6 +8,9 @@
 //! 3. Once all steps have succeeded, the overlay is written to the map in key order.
 //!
 //! Every stored key gets the index of the transaction's log entry as its *version*.
+//!
+//! For example, `a` holds `1`, and a transaction adds 2 to `a` and then appends `0` to it. The add leaves `3` in the
+//! overlay. The append reads that, and leaves `30`. Only then does the map change, and watchers see a single change.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -160,7 +163,8 @@ impl PairStore {
             }
         }
 
-        // Then write the TTLs. Those that a client's lease sets are remembered as such: see `leftovers`.
+        // Then write the TTLs. Any of the keys may have an old TTL to replace. A transaction with a *lease mark* sets
+        // TTLs that its client keeps renewing, as for a lock, and the map remembers those keys: see `leftovers`.
         for (key, end) in expiries {
             self.set_expiry(&key, true, end)?;
             if let Some(end) = end
@@ -211,11 +215,13 @@ impl<'a> TransactionOverlay<'a> {
                 self.store(key.clone(), self.number.to_string().into())
             }
             TransactionWriteStep::Insert { prefix, value, ttl_ms } => {
+                // The new key is the prefix, followed by the entry's index and the step's position.
                 let key = pushed_key(prefix, self.version, position);
                 self.set_ttl(&key, *ttl_ms);
                 self.store(key, value.clone())
             }
             TransactionWriteStep::Touch { key, ttl_ms } => {
+                // A touch sets only the TTL. Its number is 1 if the key exists, and 0 otherwise.
                 let exists = self.contains_key(key)?;
                 if exists {
                     self.set_ttl(key, *ttl_ms);
@@ -276,6 +282,7 @@ impl<'a> TransactionOverlay<'a> {
     /// the overlay counts twice.
     fn clear(&mut self, keys: &Keys) -> Result<(), TransactionStepFailure> {
         let remaining = (PAIRS_COUNTED_OR_CLEARED_MAX as usize).saturating_sub(self.examined);
+
         // Collect the range's keys from the map, and then from the overlay. One key over the limit is enough to show
         // that there are too many.
         let mut candidates = Vec::new();

@@ -1,9 +1,11 @@
 //! The fast path for *plain* transactions, in which no step sees the effect of another and no step fails.
 //!
 //! In general a transaction runs on an [overlay](super::overlay), which holds its changes back until every step has
-//! succeeded. That needs copies of all keys and values. Counters, TTLs, locks, most transfers and bulk loads do not
-//! need an overlay, and run in place, straight from their encoded bytes. After the conditions have been tested, there
-//! are three cases:
+//! succeeded. That needs copies of all keys and values. Most transactions do not need an overlay, and run in place,
+//! straight from their encoded bytes. For example, "add 5 to `a`, and put `b`" is plain. "Put `a`, and then add 5 to
+//! `a`" is not, because the second step reads the result of the first.
+//!
+//! After the conditions have been tested, there are three cases:
 //!
 //! 1. A single step that clears a range, in a map with LSM tables, removes the range in one scan.
 //! 2. A transaction of only puts inserts them in key order, whole pages at a time where possible.
@@ -12,6 +14,10 @@
 //!
 //! A transaction that turns out not to be plain has changed nothing, and the caller runs it on an overlay. Both paths
 //! must give the same outcome and state, and report changes in the same order. The tests compare the two.
+//!
+//! Apart from put, append and delete, a step can *add* to a decimal number, *insert* under a generated key, *touch* a
+//! key to set its TTL, *replace* a value but keep its TTL, or *clear* a range. A transaction returns one *number*: the
+//! result of its last add, touch or clear.
 
 use std::borrow::Cow;
 
@@ -56,6 +62,8 @@ enum PlannedStepTtl {
 impl PairStore {
     /// Executes a plain transaction for the entry at index `version`, with the same effect as
     /// [`PairStore::transact_on_overlay`]. Returns `None`, and changes nothing, if the transaction is not plain.
+    ///
+    /// TTLs are measured from the log time `now`. `observer` is called for each key that changes.
     pub(super) fn transact_in_place(
         &mut self,
         transaction: TransactionRef<'_>,
@@ -68,7 +76,8 @@ impl PairStore {
             return Ok(None);
         }
 
-        // Test the conditions. The last one may mark the transaction's TTLs as those of a lease: see `leftovers`.
+        // Test the conditions. The last one may be a *lease mark*, which is always met. It says that a client keeps
+        // renewing the TTLs that this transaction sets, as for a lock.
         let mut has_lease_mark = false;
         for (position, condition) in transaction.conditions().enumerate() {
             if let Some(current) = self.check_condition(&condition)? {
@@ -96,6 +105,7 @@ impl PairStore {
         // Any other mix of steps.
         let Some((plan, number)) = self.plan_steps(transaction, version, limits)? else { return Ok(None) };
         for PlannedTransactionStep { key, value, ttl } in &plan {
+            // Only a touch keeps the value, and it sets a TTL only if its key exists.
             let has_existed = match value {
                 PlannedStepValue::Kept => true,
                 PlannedStepValue::Stored(value) => self.put_and_notify(key, value, version, observer)?,

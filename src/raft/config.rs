@@ -3,8 +3,15 @@
 //! Both are validated once, here, so the rest of the Raft core can rely on them. [`RaftConfig`] holds the settings of a
 //! single node. It is unrelated to [`Configuration`], the replicated list of the cluster's members.
 //!
-//! The core has no clock. Its *driver*, the code that performs the core's I/O, reports time in *ticks* of a fixed
-//! length.
+//! # Terms
+//!
+//! - The core has no clock. Its *driver*, the code that performs the core's I/O, reports time in *ticks* of a fixed
+//!   length.
+//! - The *bootstrap entry* is the first entry of the log, which lists the initial voters.
+//! - The *cluster version* says which features the log may use. The leader raises it once all members are upgraded.
+//! - The *tail* is the newest part of the log, whose payloads are in memory. Of older entries, only the term and the
+//!   length are.
+//! - An entry with several writes occupies one log index for each.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -284,7 +291,8 @@ impl PersistedRaftState {
             at = next;
         }
 
-        // An entry that spans several indexes has length 0 at all but the last of them.
+        // An entry with several indexes has length 0 at all but the last of them, so a log that ends in 0 ends inside
+        // an entry.
         if self.log.last().is_some_and(|meta| meta.payload_len == 0) {
             return Err(RaftConfigError::Restored { at, what: "the entry is empty" });
         }

@@ -2,16 +2,23 @@
 //!
 //! [`Raft`](super::Raft) consists of a [`RaftCore`] and the current role. A role changes the log and sends messages
 //! only through the core, which collects the resulting work in a [`Ready`] for the *driver*, the code that performs the
-//! I/O. The core also answers the questions that several roles share:
+//! I/O.
 //!
-//! - **When may a message leave?** A message must not promise what a crash could undo. See [`RaftCore::send`].
-//! - **Is the disk stuck?** Timeouts adapt to the duration of recent syncs. A node whose disk exceeds them leaves
-//!   leadership to another node.
-//! - **Does another entry fit?** Both the log's size limit and the disk may refuse an entry. Sizes count whole
-//!   *frames*: an entry's payload plus the header and padding that it has on disk.
+//! An entry is appended in memory, becomes *durable* when the driver has synced it, and is *committed* once it is
+//! durable on a quorum. It is then *delivered* to the driver, which *applies* it to the *map*, the replicated state
+//! machine. A message must not promise what a crash could undo, so it may have to wait for a sync: see
+//! [`RaftCore::send`].
 //!
-//! An [`Incarnation`] is a node id together with one data directory. A [*span*](super::entry) is a single entry that
-//! carries several writes, with a log index for each.
+//! # Terms
+//!
+//! - An [`Incarnation`] is a node id together with the *disk id* of one data directory.
+//! - The *bootstrap entry* is the first entry of the log, which lists the initial voters.
+//! - The *cluster version* says which features all members support. At version 1 the members are fixed, and known only
+//!   by node id. From version 2 on, configurations record incarnations and can change.
+//! - During joint consensus, the new voters are *incoming* and the old voters are *outgoing*.
+//! - A *hello* is the handshake that opens a connection between two nodes.
+//! - A map is *damaged* if its files are corrupt although the log is intact. A snapshot from the leader repairs it.
+//! - A [*span*](super::entry) is a single entry that carries several writes, with a log index for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -101,26 +108,28 @@ pub(super) struct RaftCore {
     /// The latest *hello* (connection handshake) of each peer since this process started. Holds at most [`MEMBERS_MAX`]
     /// peers.
     pub(super) hellos: BTreeMap<NodeId, PeerHandshakeInfo>,
-    /// The highest cluster version that needs no wait for a possible rollback, because no member was upgraded to it.
+    /// The highest cluster version to which this node, as leader, may raise the cluster at once. For a higher version
+    /// it first waits a minute, during which an operator can still roll the members back to their old release.
     ///
-    /// If this process bootstrapped the cluster, this is the highest version that this node and all the peers that it
-    /// has met support. Otherwise it is version 1, unless the driver has waived the wait.
+    /// A new cluster has no old release. So if this process bootstrapped the cluster, this is the highest version that
+    /// this node and all the peers that it has met support. Otherwise it is version 1, unless the driver has waived the
+    /// wait.
     pub(super) bootstrapped_with: Version,
     /// The state of the [startup check](super::startup_check), which detects stale data directories.
     pub(super) greetings: StartupCheckState,
     /// The cluster id that this node, as leader, writes into the first version 2 configuration. With `None`, the leader
     /// draws a random id.
     pub(super) cluster_id: Option<ClusterUuid>,
-    /// The initial members of a cluster that `init` bootstrapped on this node. The leader promotes all of them in one
-    /// change.
+    /// The members with which an operator's `init` request founds a new cluster, while they are being added. The leader
+    /// promotes all of them to voters in one change. Empty at all other times.
     pub(super) initial_voters: Vec<Incarnation>,
-    /// The ticks since this process started.
+    /// The ticks since this process started. A tick is the fixed unit in which the driver reports time.
     pub(super) now: u64,
     /// The number of messages dropped as invalid.
     pub(super) dropped: u64,
     /// Whether the driver has reported that the disk is full.
     pub(super) no_space: bool,
-    /// The frame bytes that still fit in the log's existing files, if the disk is nearly full. `None` means no limit.
+    /// The bytes that still fit in the log's existing files, if the disk is nearly full. `None` means no limit.
     preallocated_bytes: Option<u64>,
     /// Whether the log's next file is ready, or is expected to fit on the disk.
     expects_spare: bool,
@@ -157,6 +166,7 @@ impl RaftCore {
 
         // A log with only the bootstrap entry belongs to a new cluster: the driver may have written that entry itself.
         let bootstrapped_with = if log.last().index == Index(1) { config.max_protocol } else { Version::V1 };
+        // Mix in the node id, so that nodes with equal seeds still draw different timeouts.
         let random = RaftRng::new(config.seed ^ config.id.0.rotate_left(32));
 
         Self {
@@ -323,13 +333,15 @@ impl RaftCore {
     }
 
     /// Returns whether the startup check is over, and this log is as up to date as every log that the peers reported
-    /// during the check.
+    /// during the check. Until then, a restarted node may have lost entries without knowing it.
     pub(super) fn has_passed_startup_check(&self) -> bool {
         !self.is_in_startup_check() && self.covers_longest_log(self.log.last())
     }
 
-    /// Returns whether this node may start an election. It needs a working disk, because a candidate must make its vote
-    /// durable, and a leader its log.
+    /// Returns whether this node may start an election.
+    ///
+    /// It needs a working disk, because a candidate must make its vote durable, and a leader its log. A damaged node
+    /// that has just stepped down also holds back for a while, so that another node wins.
     pub(super) fn may_campaign(&self) -> bool {
         self.has_passed_startup_check()
             && !self.is_disk_stuck()
@@ -380,8 +392,8 @@ impl RaftCore {
     pub(super) fn set_preallocated_bytes(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
         self.expects_spare = expects_spare;
 
-        // The reported figure includes the bytes that unsynced entries will take, so subtract those entries with their
-        // headers and padding.
+        // The driver's figure does not allow for the entries that are not synced yet, so subtract those entries with
+        // their headers and padding.
         self.preallocated_bytes = preallocated_bytes.map(|reported| {
             let (entries, payload_bytes) = self.disk.unsynced_entries_and_bytes(&self.log);
             let overhead_bytes = entries.saturating_mul(FRAME_OVERHEAD_BYTES_MAX);
@@ -459,15 +471,16 @@ impl RaftCore {
             return false;
         }
 
-        // A damaged map is repaired with a snapshot above its applied index. So the next entry must commit, and the
-        // quorum may need this node's copy.
+        // A damaged map is repaired with a snapshot above its applied index. If the log ends at that index, one more
+        // entry must commit before such a snapshot can exist, and the quorum may need this node's copy.
         if self.needs_snapshot && self.log.last().index <= self.applied {
             sometimes!("a full follower accepted the entry that its repair needs");
             return true;
         }
 
-        // The leader's no-op can only follow the entries of earlier terms, and a leader with a higher limit may have
-        // more of those than fit here. Accept them unless waiting for a compaction would help.
+        // A new leader can commit nothing until its no-op is on a quorum, and the no-op comes after all entries of
+        // earlier terms. A leader with a higher limit may have more of those than fit here. So accept them, unless
+        // waiting for a compaction would help.
         let is_of_earlier_term = entry.position.term < self.term();
         let accepts = is_of_earlier_term && (self.no_space || self.is_compaction_blocked(commit));
         if accepts {
@@ -478,6 +491,7 @@ impl RaftCore {
 
     /// Returns whether this log cannot be compacted until the leader has committed more than `commit`.
     fn is_compaction_blocked(&self, commit: Index) -> bool {
+        // A compaction needs a committed entry above the current snapshot.
         if self.committed.max(commit) <= self.log.snapshot_index() {
             return true;
         }
@@ -642,6 +656,8 @@ impl RaftCore {
             sometimes!("a snapshot was installed and the log's suffix kept");
             self.configurations.install(position.index, configuration);
         }
+
+        // The next batch records the snapshot in the log on disk.
         self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset });
 
         // The driver restores the map from the snapshot, and resumes applying after it.

@@ -9,8 +9,13 @@
 //! 3. **Durable.** The driver has synced the batch, and [`DurabilityTracker::on_batches_durable`] has recorded that.
 //!    Only then does the change count, and the votes and acknowledgements that waited for it are sent.
 //!
+//! For example, a follower submits entries 5 to 8 as batch 3, and its acknowledgement of index 8 waits with that batch.
+//! A new leader then replaces entries 7 and 8. When batch 3 is synced, the log counts as durable only up to 6.
+//!
 //! A batch can also carry a *snapshot mark*, a record in the log that a snapshot has replaced the entries up to some
-//! index. The tracker also times the syncs, so that the core can tell a slow disk from a stuck disk.
+//! index. A mark with `reset` discards the later entries too, because they contradict the leader's snapshot.
+//!
+//! The tracker also times the syncs, so that the core can tell a slow disk from a stuck disk.
 
 use std::collections::VecDeque;
 

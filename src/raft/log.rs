@@ -17,6 +17,10 @@
 //! - *Retained* entries are trailing entries that a follower still needs, for example to continue after the snapshot
 //!   that it is being sent. They stay readable on disk after eviction, as long as they are smaller than a new snapshot.
 //!
+//! For example, the log ends at 120, the tail begins at 91, and a snapshot is taken at 100. Entries 101 to 120 are
+//! live, and 91 to 100 are trailing, so `base` moves to 90. If a follower still needs entry 70, then 70 to 90 are
+//! retained as well, and `base` is 69.
+//!
 //! When the tail exceeds its limit, the oldest entry is evicted if it is *sealed* (in a finished log file, from which
 //! it can be read back), or if it is trailing and not retained.
 //!
@@ -40,7 +44,7 @@ pub struct TrailingLogLimits {
     pub indexes: u64,
 }
 
-/// Limits on one batch of entries. The first limit reached applies, and one entry always fits.
+/// Limits on one batch of entries. The first limit reached applies, but a batch always has at least one entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryBatchLimits {
     /// The maximum number of log indexes.
@@ -68,16 +72,19 @@ pub(super) struct RaftLog {
     sealed: Index,
     /// The frame bytes of the live entries.
     bytes: u64,
-    /// The first index that some follower still needs, if any.
+    /// The first index that some follower still needs. Trailing entries from this index on may be retained. `None`
+    /// retains nothing.
     awaited: Option<Index>,
     /// The frame bytes of the trailing entries.
     trailing: u64,
     /// The limit on the trailing bytes that are retained. This is the size of the snapshot, because sending more log
     /// would take longer than sending another snapshot.
     trailing_max: u64,
-    /// The amount of trailing log that may be retained even if the snapshot is smaller.
+    /// The amount of trailing log that may be retained even if it exceeds `trailing_max`, so that a small map does not
+    /// send a snapshot for every short lag.
     trailing_max_floor: TrailingLogLimits,
-    /// The highest index that can no longer be read from disk, because the driver may have deleted its file.
+    /// The index up to which the driver, the code that performs the I/O, was allowed to delete the log's files. No
+    /// entry up to this index can be read back, so none can be retained.
     forgotten: Index,
 }
 
@@ -443,6 +450,7 @@ impl RaftLog {
         let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
         sometimes!("entries were read back from a segment");
 
+        // Keep the entries up to `through`, and at least one.
         let wanted = entries.iter().take_while(|entry| entry.position.index <= through).count();
         entries.truncate(wanted.max(1));
 
@@ -460,6 +468,7 @@ impl RaftLog {
         from: Index,
         entries: impl IntoIterator<Item = &'a Entry>,
     ) -> Result<(), EvictedReadError> {
+        // The first entry may begin before `from`.
         let mut index = self.floor_entry_end(from.prev()).next();
         for entry in entries {
             if first_index(entry) != index
@@ -480,7 +489,8 @@ impl RaftLog {
         assert!(self.base.index <= self.snapshot && self.snapshot <= last.index, "{self:?}");
         assert!(self.sealed <= last.index.max(self.snapshot), "sealed {} beyond the end", self.sealed);
 
-        // The tail starts with an entry of this log, and everything before it can be read back.
+        // The tail starts with an entry of this log, and everything before it can be read back. The messages call the
+        // tail "the heap".
         let heap = self.first_in_memory_index();
         assert!(heap.prev() <= self.sealed.max(self.base.index), "{heap} is the first on the heap, {self:?}");
         let first = self.tail.front().map(|entry| entry.position);

@@ -20,12 +20,21 @@
 //! - A [*span*](entry) is a single entry that carries several writes, with a log index for each.
 //! - An entry is *evicted* when its payload leaves memory. It can then be read back through [`EvictedEntries`].
 //! - A *hello* is the handshake that opens a connection between two nodes.
+//! - The *map* is the replicated state machine. The *bootstrap entry*, the first of the log, lists the initial voters.
+//! - The *cluster version* says which features all members support: see [`Version`]. Version 2 allows membership
+//!   changes, and version 3 allows spans.
 //! - In the *startup check*, a restarted node asks its peers whether its data directory is stale.
 //! - "Thesis" refers to Ongaro's dissertation, and "Raft paper" to the extended paper by Ongaro and Ousterhout.
 //!
 //! # Invariants
 //!
-//! These hold after every call. [`Raft::check_invariants`] checks them in every test script, fuzz input and simulation.
+//! These hold after every call. [`Raft::check_invariants`] checks most of them in every test script, fuzz input and
+//! simulation.
+//!
+//! They refer to these log indexes: `last` is the end of the log, and `snapshot` the end of its compacted part. Entries
+//! up to `submitted` were given to the disk, and those up to `durable` are synced. Entries up to `delivered` were given
+//! to the driver to be applied. For each follower, `matched` is the highest index that it has acknowledged, `sent` the
+//! highest that it was sent, and `next` the index to send next.
 //!
 //! 1. No entry's term is above the node's term, and the terms in a log never decrease.
 //! 2. `snapshot <= committed`, `applied <= delivered <= committed <= last`; a committed entry is never truncated.
@@ -207,8 +216,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Sets the cluster id for the first configuration of cluster version 2, in case this node appends that
-    /// configuration.
+    /// Sets the cluster id that this node writes into the log if, as leader, it raises the cluster from version 1. With
+    /// `None`, it draws a random id.
     pub fn set_cluster_id(&mut self, id: Option<ClusterUuid>) {
         self.core.cluster_id = id;
     }
@@ -271,8 +280,8 @@ impl Raft {
             return;
         }
 
-        // Greetings are handled in any term and role. Everything else waits until they have shown that this node's data
-        // directory is not stale.
+        // Greetings are the messages of the startup check, and are handled in any term and role. Everything else waits
+        // until they have shown that this node's data directory is not stale.
         if let MessageBody::GreetingRequest { start } = message.body {
             return self.send_greeting(from, start);
         }
@@ -288,7 +297,8 @@ impl Raft {
             return self.respond_to_stale_term(from.id, &body);
         }
 
-        // Leadership is never transferred to a removed node, so such a node cannot claim a transfer.
+        // A vote request for a leadership transfer may depose a live leader. Leadership is never transferred to a
+        // removed node, so such a node cannot claim a transfer.
         if let MessageBody::Vote { transfer, .. } = &mut body {
             *transfer &= self.core.configuration().contains_incarnation(from);
         }
@@ -399,7 +409,7 @@ impl Raft {
         }
     }
 
-    /// Checks that this node leads, and that the cluster has version 2 or later.
+    /// Checks that this node leads, and that the cluster has version 2 or later, so that its membership can change.
     ///
     /// # Errors
     /// [`AdminError`] names the members that support only version 1, or whatever else the cluster is waiting for.
@@ -563,8 +573,8 @@ impl Raft {
         self.status().peers.iter().any(|status| status.id == peer && status.matched < self.snapshot_index())
     }
 
-    /// Returns whether a leader has committed entries beyond the end of this log. If so, a quorum without this node
-    /// holds every committed entry that this node has.
+    /// Returns whether this node is *outrun*: a leader has committed entries beyond the end of this log. If so, a
+    /// quorum without this node holds every committed entry that this node has.
     pub fn is_outrun(&self) -> bool {
         self.core.leader_commit > self.core.log.last().index
     }
@@ -589,6 +599,7 @@ impl Raft {
     }
 
     /// Returns whether the latest hello under the node id of `incarnation` came from a different data directory.
+    /// Returns `false` if the disk id of `incarnation` is the wildcard, which matches any directory.
     pub fn is_superseded_incarnation(&self, incarnation: Incarnation) -> bool {
         let latest_hello = self.core.hellos.get(&incarnation.id);
         incarnation.disk != configuration::WILDCARD_DISK_ID
@@ -676,7 +687,7 @@ impl Raft {
     /// Checks the invariants of this module's documentation.
     ///
     /// # Panics
-    /// If an invariant is broken. The message starts with its number.
+    /// If an invariant is broken. Many of the messages start with its number.
     pub fn check_invariants(&self) {
         self.check_log_ends();
         self.core.check_invariants();
@@ -686,7 +697,7 @@ impl Raft {
     /// length.
     ///
     /// # Panics
-    /// If an invariant is broken. The message starts with its number.
+    /// If an invariant is broken. Many of the messages start with its number.
     pub fn check_log_ends(&self) {
         self.core.check_log_ends();
         let own_vote = self.core.hard_state.vote == Some(self.core.id());

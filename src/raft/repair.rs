@@ -8,12 +8,14 @@
 //! Only an intact leader can repair others, so a damaged leader transfers leadership to an intact voter. That transfer
 //! can keep failing for as long as the term lasts, in three ways:
 //!
-//! - The voter's log is full of uncommitted entries, and a full log accepts more entries only if they are of an earlier
-//!   term.
-//! - The voter needs entries that this leader has compacted, and that another damaged voter still has.
-//! - So many damaged voters are asked first that each transfer times out.
+//! - The voter's log is full of uncommitted entries, so it cannot catch up. A full log does accept entries of an
+//!   earlier term, which these entries become in a new term.
+//! - The voter needs entries that this leader has compacted. A damaged leader cannot send a snapshot instead, but
+//!   another damaged voter may still have the entries.
+//! - So many damaged voters are asked first that each transfer times out. In an election the intact voter goes first,
+//!   because damaged followers let their first timeout pass.
 //!
-//! A new term resolves all three, so a damaged leader that cannot transfer leadership steps down.
+//! An election can resolve each of these, so a damaged leader that cannot transfer leadership steps down.
 
 use raftmap_storage::types::{Index, NodeId};
 
@@ -21,14 +23,15 @@ use super::{Raft, RaftRole, RoleTransition, entry};
 
 /// The maximum number of times that a damaged leader doubles its wait for a successor.
 ///
-/// The wait grows because elections may be futile: if no log reaches back to the intact voter, each election only adds
-/// a no-op to logs that cannot be compacted.
+/// The wait grows because elections may be futile. If no voter still has the entries that the intact voter lacks, each
+/// election only adds a no-op to logs that cannot be compacted.
 const HANDOVER_DOUBLINGS_MAX: u32 = 6;
 
 /// The state of a damaged node's attempts to leave leadership to an intact voter.
 #[derive(Debug, Default)]
 pub(super) struct Handover {
-    /// The tick since which an intact voter has been responding to this node as its leader, if any voter does.
+    /// The tick since which this node, as leader, has had an intact voter that responds. `None` while there is no such
+    /// voter.
     successor_since: Option<u64>,
     /// The number of times that this node has stepped down since it was damaged.
     step_downs: u32,

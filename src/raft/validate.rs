@@ -4,8 +4,15 @@
 //! order. A correct, current member of this cluster never sends a message that fails these checks. `Raft::step` drops
 //! and counts such a message, so the rest of the core can rely on the values in all other messages.
 //!
-//! A sender is an [`Incarnation`]: a node id together with the id of one data directory. Configurations record
-//! incarnations from cluster version 2 on, and only node ids before that.
+//! # Terms
+//!
+//! - A sender is an [`Incarnation`]: a node id together with the id of one data directory.
+//! - At *cluster version* 1 the members are fixed, and configurations record only their node ids. From version 2 on the
+//!   membership is *dynamic*, and configurations record incarnations.
+//! - A *greeting* tells a node that has just connected what its peer remembers of it: the term, the vote and the
+//!   entries that it had.
+//! - A *hello* is the handshake that opens a connection.
+//! - A node is *bootstrapped* once it has a log, and so knows the members.
 
 use std::borrow::Cow;
 
@@ -100,7 +107,8 @@ pub(super) fn is_allowed_on_empty_log(body: &MessageBody) -> bool {
 ///
 /// A request may come from a member that the newest configuration lacks, because this node may be lagging. A response
 /// counts only if its sender is in that configuration. Otherwise even its term is ignored, or a removed node could
-/// depose every leader.
+/// depose every leader. A greeting is treated like a request, because it cannot depose a leader: its term counts only
+/// at startup.
 fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) -> bool {
     let is_request = match body {
         MessageBody::PreVote { .. }

@@ -28,8 +28,11 @@ struct ClearedPair {
 }
 
 impl PairStore {
-    /// Removes the range `keys`, and returns the number of pairs removed. Returns `None`, and changes nothing, if the
-    /// map has no layers or the range has more than `PAIRS_COUNTED_OR_CLEARED_MAX` pairs.
+    /// Removes the range `keys` for a transaction's *clear* step, and returns the number of pairs removed. Calls
+    /// `observer` for each removed key.
+    ///
+    /// Returns `None`, and changes nothing, if the map has no tables or the range has more than
+    /// `PAIRS_COUNTED_OR_CLEARED_MAX` pairs. The caller then removes the keys one by one, or aborts the transaction.
     ///
     /// Call this only for a committed entry, never for a trial run on a clone: all clones of the map share the tables,
     /// and so see the hints.
@@ -56,7 +59,7 @@ impl PairStore {
         }
         drop(scan);
 
-        // Remove the pairs and their TTLs.
+        // Remove the pairs. Each key has existed, and so may have a TTL to remove too.
         let mut key_range = 0..0;
         for pair in &cleared {
             key_range = key_range.end..pair.key_end;
@@ -66,6 +69,7 @@ impl PairStore {
             observer(key, KeyEffect::Removed);
         }
 
+        // After the loop, `key_range` locates the last key.
         if cleared.len() >= HINTED_PAIRS_MIN {
             let last_key = &key_bytes[key_range];
             self.hint_cleared_range(keys.start_key(), last_key);
@@ -74,6 +78,7 @@ impl PairStore {
     }
 
     /// Notes in each overlapping table that the current entry has removed all keys from `first` to `last`, inclusive.
+    /// The hint carries the entry's index, so that scans of older states ignore it.
     fn hint_cleared_range(&self, first: &[u8], last: &[u8]) {
         let Some(layers) = &self.layers else { return };
         let hint = ScanSkipHint {

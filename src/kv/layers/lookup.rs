@@ -1,11 +1,17 @@
-//! Looks up a single key in the LSM layers, and keeps the newest layer's books as keys are written.
+//! Looks up a single key in the LSM layers, and updates the newest layer's tombstones and counters as keys are written.
 //!
 //! The layers are the active tree, which takes all writes, a frozen tree that is being flushed, and the tables on disk.
 //! A lookup asks them from newest to oldest, and stops at the first that has either the key or a *tombstone*, the
 //! record of the key's removal. The caller has already searched the active tree's pairs.
 //!
 //! A write changes only the active tree. It must still look the key up in the older layers, because the map tracks its
-//! exact number of pairs and bytes.
+//! exact number of pairs and bytes. Each write also updates two counters, by which the node decides when to flush the
+//! active tree:
+//!
+//! - `tree_bytes` is the memory of the active tree's pairs and tombstones.
+//! - `replay_cost` estimates the table reads that a restart would repeat, as it rebuilds the active tree from the log.
+//!
+//! A layer has three *key spaces*: the pairs, and two indexes of their TTLs. Each has its own records and tombstones.
 
 use std::borrow::Cow;
 
@@ -18,8 +24,8 @@ use crate::kv::store::page::LeafPage;
 use crate::kv::store::pairs::Versioned;
 use crate::kv::store::tree::PairTree;
 
-/// The cost of one table lookup, in keys that a range clear removes. Both are repeated when a restart replays the log,
-/// but a clear reads its keys sequentially.
+/// What one table lookup adds to `replay_cost`. A key that is removed from an older layer adds only 1, because a step
+/// that clears a range reads its keys sequentially.
 pub(super) const CLEARED_KEYS_PER_LOOKUP: u64 = 16;
 
 /// A pair that a lookup has found in some layer. Its value is read only when it is needed.
@@ -95,6 +101,7 @@ impl StorageLayers {
                 return Ok(None);
             }
         }
+
         // Find the newest table with a record, and only then ask the newer tables for a tombstone. An absent key thus
         // costs one Bloom filter per table instead of two.
         for (at, table) in self.older.tables.iter().enumerate().rev() {
@@ -143,12 +150,13 @@ impl StorageLayers {
         Ok(Some(length))
     }
 
-    /// Records that a write has found its key in a table. A restart would repeat that lookup.
+    /// Adds to `replay_cost` that a write has found its key in a table. A restart would repeat that lookup.
     pub(in crate::kv) fn count_lookup(&mut self) {
         self.replay_cost += CLEARED_KEYS_PER_LOOKUP;
     }
 
-    /// Leaves a tombstone for a removed pair. `in_tree` is the length of the value, if the active tree held the pair.
+    /// Leaves a tombstone for a removed pair. `in_tree` is the length of the value if the active tree held the pair,
+    /// and `None` if an older layer held it.
     ///
     /// The tombstone is needed even if no older layer has the key. Another member's tables may have the key, and that
     /// member may catch up from this member's changes.
@@ -158,6 +166,7 @@ impl StorageLayers {
             None => self.replay_cost += 1,
         }
 
+        // A tombstone's version is the index of the current entry.
         self.tombstones.put(StoredPair { key, value: &[], version: self.index });
         self.tree_bytes += layer_memory_bytes(key, 0);
     }

@@ -5,10 +5,27 @@
 //!
 //! 1. The *active tree* (the memtable) holds the latest changes. All writes go here.
 //! 2. The *frozen tree*, if there is one, is the previous active tree while a snapshot writes it to a table.
-//! 3. The *tables* are immutable sorted files. Each is named by the range of log indexes whose changes it holds.
+//! 3. The *tables* are immutable sorted files. A table's name is a range of log indexes: it holds the keys that changed
+//!    `after` one index, as they were at the index `through`.
 //!
 //! Each layer has pairs and *tombstones*, which record that a key was removed. The newest layer that has a key decides.
-//! [TTLs](super::store::ttl) are stored beside the pairs, in two more *key spaces* of each layer.
+//!
+//! [TTLs](super::store::ttl) are stored beside the pairs, in two more *key spaces* of each layer: the *expiries* give
+//! the expiry time of each key, and the *expiry queue* lists the keys by that time. Releases up to 0.4.0 cannot read
+//! TTLs in tables, so the TTLs stay in memory until [`StateMachine::allow_ttls_in_tables`] is called.
+//!
+//! # Example
+//!
+//! A map was frozen at indexes 100, 200 and 300, and has applied entry 340. Its last table is not written yet:
+//!
+//! ```text
+//! layer:     table     table       frozen tree   active tree
+//! changes:   1..=100   101..=200   201..=300     301..=340
+//! key "a":   put "x"               tombstone                    "a" is absent
+//! key "b":   put "y"   put "z"                                  "b" is "z"
+//! ```
+//!
+//! # Changing the layers
 //!
 //! The node does all writing of files, and tells the map about the results:
 //!
@@ -16,10 +33,13 @@
 //! 2. Once the frozen tree is written, [`StateMachine::replace_frozen`] puts the new table in its place.
 //! 3. Once several tables are merged, [`StateMachine::replace_tables`] puts the result in their place.
 //!
-//! A member that has fallen behind may receive only the leader's changes since some index, as one table.
-//! [`StateMachine::stack_on_tables_of`] completes that map with the member's own older tables.
+//! A member that has fallen behind may receive only the leader's changes since some index, as one table. If it has
+//! tables through index 200, it may get a map whose only table holds 201..=900. [`StateMachine::stack_on_tables_of`]
+//! completes that *map of changes* with the member's own older tables.
 //!
 //! The layers are not replicated state: members with different layers have the same pairs, outcomes and digest.
+//!
+//! # Reading tables
 //!
 //! Reading a table may fail, and **an error never means that a key is absent**. By default a map has
 //! [`DiskWaitPolicy::Cached`], and a read fails instead of waiting for the disk. The caller then repeats the read on
@@ -52,7 +72,8 @@ pub type ReadResult<T> = Result<T, TableError>;
 pub(super) struct StorageLayers {
     /// The tombstones of the newest layer. Each is a pair without a value, whose version is the index of the removal.
     tombstones: PairTree,
-    /// The memory of the newest layer's pairs and tombstones in bytes, with the same overhead per pair as in the quota.
+    /// The memory of the newest layer's pairs and tombstones in bytes. Each counts with its key, its value and a fixed
+    /// overhead.
     tree_bytes: u64,
     /// An estimate of the table reads that a restart would repeat to rebuild the newest layer from the log. A key that
     /// a range clear removes costs 1, and a lookup costs `CLEARED_KEYS_PER_LOOKUP`.
@@ -93,13 +114,14 @@ pub struct FrozenTree {
 /// What a frozen tree that holds TTLs must know to write them to a table.
 #[derive(Clone, Debug)]
 struct FrozenTtls {
-    /// The log index from which on TTLs go into tables. The entry at this index counts as having set every TTL.
+    /// The log index at which TTLs were first allowed in tables. See [`FrozenTree::records`] for its use.
     in_tables_since: u64,
-    /// A lower bound of the keys in the expiry queue, which orders the TTLs by their expiry times.
+    /// The *floor* of the expiry queue: no TTL in the map has a lower queue key, and so none expires earlier.
     floor: Bytes,
 }
 
 impl ImmutableLayers {
+    /// Collects the layers, and finds their highest key.
     fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
         let last_of_tables = tables.iter().filter_map(|table| {
             let (_, last) = table.key_range(TablePart::Pairs)?;
@@ -120,6 +142,7 @@ impl StorageLayers {
         Self::new(ImmutableLayers::new(None, tables), index)
     }
 
+    /// Creates an empty newest layer above `older`, for a map that has applied the entry at `index`.
     fn new(older: Arc<ImmutableLayers>, index: u64) -> Self {
         Self {
             tombstones: PairTree::default(),
@@ -133,6 +156,7 @@ impl StorageLayers {
 }
 
 impl FrozenTree {
+    /// Returns the records or the tombstones of one key space.
     fn tree(&self, part: TablePart) -> &PairTree {
         &self.trees[part as usize]
     }
@@ -153,8 +177,10 @@ impl FrozenTree {
         self.name
     }
 
-    /// Returns the log index above which the tree has a tombstone for every removal. This is 0 except for a map's first
-    /// frozen tree, which is the whole map from a time when no tombstones were kept.
+    /// Returns the log index above which the tree has a tombstone for every removal.
+    ///
+    /// This is 0, except for a map's first frozen tree. A map without layers keeps no tombstones, so that tree lacks
+    /// those of all removals up to its last index.
     pub fn tombstone_horizon_index(&self) -> u64 {
         if self.name.after == 0 { self.name.through } else { 0 }
     }
@@ -166,8 +192,10 @@ impl FrozenTree {
 
     /// Returns the records of the table to write, part by part, and each part in key order.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
-        // TTLs that were set while they stayed in memory have no version. They get the index at which TTLs moved
-        // into tables, limited to this table's range of indexes.
+        // A TTL that was set while TTLs stayed in memory has no version, and no earlier table holds it. A lagging
+        // member is sent only the records with versions above its own index, and would miss that TTL. So every TTL
+        // counts as set no earlier than the entry that allowed TTLs in tables. That index is clamped to this table's
+        // range, within which all its versions must lie.
         let TableName { after, through } = self.name;
         let ttls_set_at = match &self.ttls {
             Some(ttls) => through.min(ttls.in_tables_since).max(after + 1),
@@ -194,12 +222,13 @@ impl PairStore {
         self.adopt_expiry_floor();
     }
 
-    /// Derives the *floor* of the expiry queue, a lower bound of its keys, from the tables.
+    /// Derives the floor of the expiry queue from the tables. The *floor* is a lower bound of the queue's keys, by
+    /// which the map can tell without reading the disk that no key has expired yet.
     fn adopt_expiry_floor(&mut self) {
         let Some(layers) = self.ttl_layers() else { return };
 
-        // Go from the oldest table to the newest. A recorded floor is valid for all tables up to its own. A table
-        // without one holds either changes or the whole queue, and can only lower the floor to its first key.
+        // Go from the oldest table to the newest. If a table has recorded a floor, that floor holds for the whole map
+        // as of that table, and replaces the result so far. Otherwise the table's first queue key may lower the result.
         let floor = layers.older.tables.iter().fold(FLOOR_OF_EMPTY_QUEUE, |floor, table| {
             match (table.expiry_floor(), table.key_range(TablePart::ExpiryQueue)) {
                 (Some(own), _) => own.clone(),
@@ -238,8 +267,8 @@ impl StateMachine {
         self.pairs.layers.is_some()
     }
 
-    /// Stores TTLs in tables along with the pairs, from the last applied entry on. New tables then have the second
-    /// format.
+    /// Stores TTLs in tables along with the pairs, from the last applied entry on. New tables then have
+    /// [`TableFormat::Second`], which release 0.4.0 cannot read.
     pub fn allow_ttls_in_tables(&mut self) {
         if !self.allows_ttls_in_tables() {
             Arc::make_mut(&mut self.pairs.ttls).in_tables_since = Some(self.applied.index.0);
@@ -277,7 +306,8 @@ impl StateMachine {
         self.pairs.layers.as_ref().map_or(0, |layers| layers.replay_cost / lookup::CLEARED_KEYS_PER_LOOKUP)
     }
 
-    /// Returns the [`Table::record_bytes`] of a single table that holds the whole map.
+    /// Returns the [`Table::record_bytes`] of a single table that holds the whole map: all keys and values, a fixed
+    /// overhead for each pair, and the TTLs if they go into tables.
     pub fn bytes_after_full_merge(&self) -> u64 {
         self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES + self.pairs.ttls.table_bytes()
     }
@@ -326,6 +356,7 @@ impl StateMachine {
     /// Freezes the active tree so that it can be written to a table, and begins an empty tree. Does nothing while there
     /// is a frozen tree, or if no entry has been applied since the last freeze.
     pub fn freeze(&mut self) {
+        // The tree holds the changes since the newest table.
         let after = self.tables().last().map_or(0, |table| table.name().through);
         let name = TableName { after, through: self.applied.index.0 };
         let bytes = self.active_tree_memory_bytes();
@@ -333,7 +364,8 @@ impl StateMachine {
             return;
         }
 
-        // Take the pairs and the tombstones. The count of the memory that read snapshots retain carries on.
+        // Take the pairs and the tombstones. `retained` is a running total of the memory that clients' open read
+        // snapshots keep alive, so the new tree continues it.
         let tables = self.tables().to_vec();
         let pairs = std::mem::take(&mut self.pairs.tree);
         self.pairs.tree.retained = pairs.retained.clone();
@@ -397,8 +429,8 @@ impl StateMachine {
         tables
     }
 
-    /// Returns the index up to which this map lacks tables. This is 0 unless the map was built from another member's
-    /// changes since that index.
+    /// Returns the index up to which this map lacks tables. This is 0 except for a map of changes, which was built from
+    /// another member's changes since that index.
     pub fn missing_tables_through_index(&self) -> u64 {
         self.tables().first().map_or(0, |oldest| oldest.name().after)
     }
@@ -409,8 +441,8 @@ impl StateMachine {
         self.missing_tables_through_index() <= available_through
     }
 
-    /// Returns whether this received map can be installed after `other`. A map of changes needs older tables beneath
-    /// it, so it cannot follow a map that is entirely in memory.
+    /// Returns whether this map can be installed after `other`, if both were received from a leader. A map of changes
+    /// needs older tables beneath it, so it cannot follow a map that is entirely in memory.
     pub fn can_follow(&self, other: &Self) -> bool {
         other.has_tables() || self.missing_tables_through_index() == 0
     }

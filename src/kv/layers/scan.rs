@@ -17,9 +17,15 @@
 //! them at its head. The scan therefore notes each long run of removed pairs as a *hint* in the table, and later scans
 //! jump over the run.
 //!
-//! All clones of a map share the tables and their hints. A hint must therefore rest only on *settled* removals, whose
-//! entries are committed and fully applied. It carries the index of its latest removal, so that a scan of an older
-//! state can ignore it.
+//! For example, a table holds `job/001` to `job/900`, and entries up to index 70 have removed the first 800. A scan
+//! steps over those 800 pairs once, and leaves the hint "`job/001` to `job/800` are removed as of index 70". The next
+//! scan finds `job/001` removed, looks for a hint, and continues at `job/801`.
+//!
+//! All clones of a map share the tables and their hints, which has two consequences:
+//!
+//! - A clone of an older state, such as index 60, still has some of those pairs. It ignores a hint with a later index.
+//! - The leader tries some writes out on a clone, and those removals may never happen. So a hint rests only on
+//!   *settled* removals, whose entries are committed and fully applied.
 
 use bytes::Bytes;
 use raftmap_storage::table::{
@@ -33,7 +39,8 @@ use crate::kv::store::tree::{Located, PairTree};
 
 /// A run of removed pairs is noted as a hint whenever it has grown by this many pairs.
 const REMOVED_RUN_RECORDING_INTERVAL_PAIRS: u32 = 16;
-/// Within a run of removed pairs, the scan looks for an existing hint once per this many pairs.
+/// Within a run of removed pairs, the scan looks for an existing hint at the first pair, and then once per this many
+/// pairs.
 const HINT_LOOKUP_INTERVAL_PAIRS: u32 = REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2;
 /// The age of the newest table, which comes after the active tree and the frozen tree.
 const NEWEST_TABLE_AGE: usize = 2;
@@ -46,6 +53,7 @@ const IMPATIENT_SCAN_REMOVED_PAIRS_MAX: u32 = 1_024;
 /// All layers of one key space: either the pairs, or one of the two indexes of their TTLs.
 #[derive(Clone, Copy)]
 pub(in crate::kv) struct LayeredSpace<'a> {
+    /// Which of the key spaces this is.
     pub(in crate::kv) space: KeySpace,
     /// The records of the newest layer.
     pub(in crate::kv) records: &'a PairTree,
@@ -61,14 +69,16 @@ pub(in crate::kv) struct MergedScan<'a> {
     /// first, so the first cursor is at the current pair.
     #[expect(clippy::vec_box, reason = "they change places at every step, and a cursor is large")]
     sources: Vec<Box<LayerCursor<'a>>>,
-    /// The layers that may have tombstones in the range, each with its age, newest first.
+    /// The layers that may have tombstones in the range, each as its age and a cursor, newest first.
     tombstones: Vec<(usize, LayerTombstoneCursor<'a>)>,
     /// The inclusive lower bound of the range.
     start: &'a [u8],
     /// The exclusive upper bound of the range, or `None` if it is unbounded.
     end: Option<&'a [u8]>,
     direction: Direction,
+    /// The key space that is scanned.
     space: KeySpace,
+    /// The layers below the active tree, with the index of the current entry and the policy on waiting for the disk.
     layers: &'a StorageLayers,
     /// The entries below this index are settled. The scan records and follows hints only for their removals.
     settled_below: u64,
@@ -76,8 +86,8 @@ pub(in crate::kv) struct MergedScan<'a> {
     impatient_from: Option<&'a [u8]>,
     /// The number of keys that were skipped because they are removed.
     removed: u32,
-    /// The number of records skipped minus the number returned by `current_pair`. If this is positive, the returned
-    /// pairs are sparse in their blocks.
+    /// The number of records that were skipped, minus the number that `current_pair` has returned. If this is positive,
+    /// the caller keeps less than half of each block that the scan reads from a table.
     skipped: i64,
 }
 
@@ -136,8 +146,11 @@ impl<'a> MergedScan<'a> {
         Self { settled_below, ..Self::without_sources(space, range, direction) }.begin(space)
     }
 
-    /// Begins an ascending scan from `start`, for a caller that needs only a lower bound of the keys from
-    /// `impatient_from` on. There the scan skips a limited number of removed pairs, and may then return a removed pair.
+    /// Begins an *impatient* ascending scan from `start`. Below the key `impatient_from` it is an ordinary scan. From
+    /// that key on, it gives up skipping once it has met many removed pairs, and may then return a removed pair.
+    ///
+    /// This suits the search for expired keys. Beyond the current time, that search needs only a lower bound of the
+    /// remaining keys.
     pub(in crate::kv) fn impatient_from(
         space: LayeredSpace<'a>,
         start: &'a [u8],
@@ -181,6 +194,7 @@ impl<'a> MergedScan<'a> {
             self.add_table(age, table)?;
         }
 
+        // Drop the exhausted cursors, and put the cursor with the first key in front.
         let direction = self.direction;
         self.sources.retain(|source| source.key().is_some());
         self.sources.sort_by(|one, other| one.merge_order(other, direction));
@@ -240,7 +254,8 @@ impl<'a> MergedScan<'a> {
         })
     }
 
-    /// Returns the length of the current value, and whether the value is in a table.
+    /// Returns the length of the current value in bytes, and `true` if the value is in a table or `false` if it is in
+    /// memory.
     pub(in crate::kv) fn locate_current_value(&mut self) -> ReadResult<(usize, bool)> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => (0, false),
@@ -266,7 +281,7 @@ impl<'a> MergedScan<'a> {
 
     /// Returns the current pair in a form that outlives the scan, or `None` at the end.
     pub(in crate::kv) fn current_pair(&mut self) -> ReadResult<Option<Pair>> {
-        // Advancing past this pair will count it as skipped. Subtract that, and count the pair as returned.
+        // Count the pair as returned, and cancel the 1 that advancing past it will add.
         self.skipped -= 2;
 
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
@@ -276,8 +291,8 @@ impl<'a> MergedScan<'a> {
                 value: page.value(pair),
                 version: pair.version,
             }),
-            // A pair that shares its block keeps the whole block in memory. If most records are skipped, a copy is
-            // smaller.
+            // A pair that is sliced from a table's block keeps the whole block in memory. If most records are skipped,
+            // a copy is smaller.
             Some(LayerPairSource::Table(cursor, _)) if self.skipped > 0 => {
                 let TableRecord { key, value, version, .. } = cursor.record()?;
                 Some(Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), version })
@@ -322,6 +337,7 @@ impl<'a> MergedScan<'a> {
             // The key exists unless a newer layer has removed it.
             let Some(index) = find_removal(&mut self.tombstones, first.age, key)? else { break };
 
+            // The key is removed. Skip it, unless that would hold up a thread that must not block.
             self.removed = self.removed.saturating_add(1);
             let may_block = self.layers.access == DiskWaitPolicy::Blocking;
             if !may_block && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX {
@@ -353,7 +369,7 @@ impl<'a> MergedScan<'a> {
 
         match (&mut source.pairs, removal) {
             (LayerPairSource::Tree(next, rest), _) => *next = rest.next(),
-            // The pair may not be part of a hint, so it ends the run.
+            // The pair exists, or its removal is not settled. No hint may cover it, so it ends the run.
             (LayerPairSource::Table(cursor, run), None) => {
                 *run = None;
                 cursor.step()?;
@@ -424,6 +440,7 @@ impl RemovedRun {
             return cursor.step();
         };
 
+        // With a hint, jump over it. `near` is the end of the hint that the scan reaches first.
         sometimes!("a scan jumped over removed pairs");
         let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
         self.index = self.index.max(index);

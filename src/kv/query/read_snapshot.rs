@@ -8,8 +8,13 @@
 //! A read snapshot is a copy-on-write clone of the map, so opening one is cheap. As the map moves on, the clone keeps
 //! two kinds of memory alive:
 //!
-//! - the pages of the map's tree that writes have replaced, and
-//! - in a map with LSM tables, whole trees (memtables) that have since been flushed to a table.
+//! - *Overwritten* pages: the parts of the map's B+tree that writes have replaced since the clone was made.
+//! - *Flushed* trees. A map with LSM tables regularly *freezes* its tree (the memtable), and writes it to a table. The
+//!   map then drops the tree, but an older clone still reads from it.
+//!
+//! For example, a tree takes the writes of entries 101 to 200, and its table is ready at entry 230. Any read snapshot
+//! with an index from 100 to 230 is then charged with that tree. The tree counts once, however many read snapshots hold
+//! it.
 //!
 //! A client may vanish without closing its read snapshots. The member therefore limits their number, their lifetime and
 //! their memory, and releases the oldest first. A later read then gets [`ReadSnapshotResponse::Gone`].
@@ -134,12 +139,13 @@ impl ReadSnapshotLimits {
 #[derive(Debug)]
 pub struct ReadSnapshots {
     limits: ReadSnapshotLimits,
+    /// The states of the open read snapshots.
     held: ReadSnapshotStates,
     /// A counter that rises whenever `held` changes.
     revision: u64,
-    /// The flushed trees that read snapshots may still hold.
+    /// The flushed trees that some read snapshot may still hold.
     written_trees: Vec<FlushedTree>,
-    /// The bytes of flushed trees that do not count against the memory limit.
+    /// The allowance for flushed trees: so many of their bytes do not count against the memory limit.
     written_bytes_max: u64,
 }
 
@@ -276,8 +282,9 @@ impl ReadSnapshots {
         self.retained_overwritten_bytes(map) + self.retained_flushed_tree_bytes()
     }
 
-    /// Returns an upper bound of the replaced pages that are kept alive, in bytes. The map has a running total of such
-    /// pages, so this is the growth of that total since the oldest read snapshot was opened.
+    /// Returns an upper bound of the overwritten pages that are kept alive, in bytes. The map's tree has a running
+    /// total of such pages, `retained.bytes`, so this is the growth of that total since the oldest read snapshot was
+    /// opened.
     fn retained_overwritten_bytes(&self, map: &StateMachine) -> u64 {
         let Some((_, oldest)) = self.held.0.get_min() else { return 0 };
         map.pairs.tree.retained.bytes.saturating_sub(oldest.pairs.tree.retained.bytes)
@@ -289,10 +296,11 @@ impl ReadSnapshots {
         held.map(|tree| tree.bytes).sum()
     }
 
-    /// Records that a table has replaced the tree `frozen` in `map`. From now on, read snapshots may keep `bytes_max`
-    /// of flushed trees in addition to their memory limit.
+    /// Records that the tree `frozen` has been flushed, so that a table has replaced it in `map`. From now on, read
+    /// snapshots may keep `bytes_max` of flushed trees in addition to their memory limit.
     pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
-        // Every state from the previous freeze until now holds the tree, either as its active or as its frozen tree.
+        // The tree began after the previous freeze. Every state from then until now holds it, either as the tree that
+        // takes writes or as the frozen tree.
         let indexes = frozen.name().after..=map.applied_index().0;
         self.written_trees.push(FlushedTree { indexes, bytes: frozen.memory_bytes() });
 
@@ -386,7 +394,8 @@ impl ReadSnapshots {
             self.release(*oldest);
         }
 
-        // The newest read snapshot may have been released, here or since the last call.
+        // The map counts overwritten pages by comparing with the newest read snapshot, which may have been released
+        // here or since the last call.
         let newest = self.held.0.get_max().map(|(_, state)| &state.pairs.tree);
         map.pairs.tree.retained.set_newest_snapshot_tree(newest);
     }

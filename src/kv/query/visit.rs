@@ -90,11 +90,12 @@ impl Visit {
         VisitedState(store): VisitedState<'_>,
         visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> ReadResult<VisitEnd<B>> {
+        // The bounds borrow from the scan, so take a copy that stays unchanged while `self.scan.after` moves on.
         let scan = self.scan.clone();
         let budget = PageBudget { pairs: scan.limit, bytes: SCAN_PAGE_BYTES_MAX };
         let (start, end) = scan.remaining_bounds(self.direction);
 
-        // A map that fits in memory is a single tree.
+        // A map that fits in memory is a single tree. Only a larger map has LSM layers.
         let Some(layers) = store.layered_pairs() else {
             return Ok(match self.direction {
                 Direction::Ascending => {
@@ -128,11 +129,13 @@ impl Visit {
         mut budget: PageBudget,
         mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> VisitEnd<B> {
+        // Visit pairs until one of them ends this call. Each item is a leaf of the tree and a pair in it.
         let ended = pairs.find_map(|(_, pair)| {
             let value = if self.omits_values { &[] } else { pair.value };
             let end = budget.spend(PairRef { key: pair.key, value, version: pair.version }, &mut visit)?;
             Some((end, pair.key))
         });
+
         let Some((end, last_key)) = ended else { return VisitEnd::Exhausted };
         self.scan.after = Some(Bytes::copy_from_slice(last_key));
         end

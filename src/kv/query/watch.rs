@@ -14,6 +14,13 @@
 //! 4. Once all pages are loaded, responses have only changes.
 //!
 //! After each response, the keys that the mirror has loaded thus equal the map at the response's index.
+//!
+//! For example, a client has loaded the keys through `m` as of index 50, and the member is at index 60:
+//!
+//! | the member's history is complete after | the response covers | and has                                      |
+//! |----------------------------------------|---------------------|----------------------------------------------|
+//! | index 40                               | 51..=60             | the changes up to `m`, and the page after it |
+//! | index 55                               | 56..=60             | the changes up to `m`, but a gap and no page |
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -61,9 +68,10 @@ pub enum MirrorLoadProgress {
 /// The response to a [`WatchRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchResponse {
-    /// The index after which `changes` start. If it differs from the requested index, this member lacks the changes between.
+    /// The log index after which `changes` start. If it is above the request's `after`, the changes in between are
+    /// missing, and the client has a gap.
     pub after: u64,
-    /// The index at which `changes` end.
+    /// The log index up to which `changes` are complete. The client sends it as `after` in its next request.
     pub index: u64,
     /// The changes to the mirrored keys, in log order, in whole entries.
     #[serde(deserialize_with = "codec::deserialize_at_most::<CHANGES_PER_WATCH_RESPONSE_MAX, _, _>")]
@@ -166,6 +174,8 @@ impl StateMachine {
         // A page shows the current state, so it can only join a mirror that the changes bring up to that state without
         // a gap.
         let is_up_to_date = response.after == watch.after && response.index == applied;
+
+        // `after` is the key after which the next page starts.
         let after = match &watch.through {
             MirrorLoadProgress::Nothing => None,
             MirrorLoadProgress::Key(last) if is_up_to_date => Some(last.clone()),
@@ -175,10 +185,12 @@ impl StateMachine {
         (response, Some(Scan { keys: watch.keys.clone(), after, limit: SCAN_PAGE_PAIRS_MAX }))
     }
 
-    /// Returns a part of an entry whose changes are too large for one response.
+    /// Returns a part of an entry whose changes are too large for one response, and that was therefore reported as a
+    /// gap.
     ///
-    /// The entry is the first after `watch.after` that changes a watched key, and its first `skip` changes are omitted.
-    /// The response's index stays just before the entry until a response includes the last change.
+    /// The entry is the first after `watch.after` that changes a watched key. `skip` is the number of its changes that
+    /// the client has from earlier parts. The response's index stays just before the entry until a response includes
+    /// the last change.
     pub(crate) fn partial_entry_response(
         &self,
         history: &ChangeHistory,
@@ -186,6 +198,7 @@ impl StateMachine {
         skip: u32,
     ) -> WatchResponse {
         let applied = self.applied.index.0;
+        // Find the entry.
         let after = watch.after.max(history.complete_after()).min(applied);
         let mut changes =
             history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key)).peekable();
@@ -193,6 +206,7 @@ impl StateMachine {
             return WatchResponse::without_changes(after..applied);
         };
 
+        // Add as many of its remaining changes as fit.
         let unsent = changes.take_while(|(index, ..)| *index == entry).skip(skip as usize);
         let mut response = WatchResponse::without_changes(after..entry);
         let mut bytes = 0;

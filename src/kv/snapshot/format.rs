@@ -27,8 +27,12 @@
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
-//! Every release reads version 1. A map switches to version 2 at its first transaction, which not every release can
-//! apply. Backups, digests and transfers of a whole content always use the first form, even if the pairs are in tables.
+//! Every release reads version 1. A map switches to version 2 at its first transaction, because only transactions set
+//! TTLs and leave the replies that version 1 cannot hold. Release 0.1.0 can neither apply a transaction nor read
+//! version 2.
+//!
+//! Backups, digests and transfers of a whole content always use the first of the three forms, even if the pairs are in
+//! tables.
 //!
 //! The in-memory tree also stores its pairs as `pair` records, so that a snapshot can copy whole pages.
 
@@ -53,6 +57,7 @@ pub(in crate::kv) const SNAPSHOT_HAS_TABLES_FLAG: u8 = 128;
 /// The additional flag in the first byte of a content whose TTLs are in tables too.
 pub(in crate::kv) const SNAPSHOT_TTLS_IN_TABLES_FLAG: u8 = 64;
 
+// The storage crate recognizes a content with tables by its first byte, and must agree with these constants.
 const _: () = assert!(
     snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG
         + SNAPSHOT_TTLS_IN_TABLES_FLAG
@@ -63,7 +68,6 @@ const _: () = assert!(
 );
 
 /// The length in bytes of a record's header: its kind and the length of its body.
-/// Bytes before a record's body.
 pub(in crate::kv) const SNAPSHOT_RECORD_HEADER_BYTES: usize = 5;
 /// The length in bytes of the head's body in version 1.
 const SNAPSHOT_HEAD_RECORD_BYTES: usize = 64;

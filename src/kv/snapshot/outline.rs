@@ -5,6 +5,10 @@
 //! 1. A [`SnapshotDecoder`] validates the content, and keeps only its counts and sessions: a [`SnapshotWithoutPairs`].
 //! 2. [`SnapshotWithoutPairs::for_each_pair`] reads the content again, and passes on each pair with its TTL. Pairs and
 //!    TTLs are both sorted by key, so a second reader walks through the TTLs in step with the pairs.
+//!
+//! For example, take the pairs `a`, `b` and `c`, of which only `b` has a TTL. The second reader waits at `b` while `a`
+//! is visited, supplies the TTL of `b`, and is exhausted when `c` is visited. Memory use is thus about one chunk for
+//! each reader, however large the content is.
 
 use std::time::Duration;
 
@@ -21,7 +25,7 @@ use crate::kv::machine::StateMachine;
 pub(crate) struct SnapshotWithoutPairs {
     /// A map with the content's counts and sessions, but without any pair or TTL.
     pub(super) map: StateMachine,
-    /// The offset of the first TTL record.
+    /// The byte offset of the first TTL record in the content. Meaningless if there are no TTLs.
     pub(super) ttls_at: u64,
     /// The length of the content in bytes.
     pub(super) end: u64,
@@ -65,7 +69,8 @@ impl SnapshotWithoutPairs {
     /// - `invalid` converts a decoding error into the caller's error type.
     /// - `has_read` receives the length of each chunk, for reporting progress.
     ///
-    /// The outer error is a failure to read or decode the content. The inner error is the first error of `visit`.
+    /// There are two kinds of error. `Err(E)` is a failure to read or decode the content, and `Ok(Err(V))` is the first
+    /// error that `visit` returned.
     pub(crate) fn for_each_pair<I: Iterator<Item = Result<Bytes, E>>, E, V>(
         &self,
         content_from: impl Fn(u64) -> I,
@@ -73,6 +78,7 @@ impl SnapshotWithoutPairs {
         mut has_read: impl FnMut(usize),
         mut visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), V>,
     ) -> Result<Result<(), V>, E> {
+        // Start the second reader at the TTLs, or at the end of the content if there are none.
         let ttls_at = if self.ttl_count() == 0 { self.end } else { self.ttls_at };
         let mut ttls = TtlRecords { chunks: content_from(ttls_at), unread: Bytes::new() };
         let mut decoder = SnapshotDecoder::without_keeping_ttls();
@@ -81,7 +87,8 @@ impl SnapshotWithoutPairs {
             let chunk = chunk?;
             has_read(chunk.len());
 
-            // The decoder's callback cannot fail, so keep the first error and ignore the rest of the chunk.
+            // The decoder's callback cannot fail, so keep the first error and ignore the rest of the chunk. The decoder
+            // also passes on the TTL records, which the second reader has already handled.
             let mut visited = Ok(Ok(()));
             let pass = |pair: TableRecord<'_>| {
                 if pair.part == TablePart::Pairs && matches!(visited, Ok(Ok(()))) {
@@ -107,6 +114,7 @@ impl<I: Iterator<Item = Result<Bytes, E>>, E> TtlRecords<I> {
     fn expiry_of(&mut self, key: &[u8]) -> Result<Option<LogTime>, E> {
         loop {
             match first_ttl_record(&self.unread) {
+                // Skip the TTLs of lower keys.
                 Some((_, found, length)) if found < key => self.unread.advance(length),
                 Some((end, found, _)) => return Ok((found == key).then_some(end)),
                 // The current record is incomplete, so read on.

@@ -10,15 +10,20 @@
 //!
 //! A map that is larger than memory keeps its pairs, and possibly its TTLs, in LSM tables. That affects both ends:
 //!
-//! - The *content* may omit the pairs or the TTLs, because they are in table files beside it.
-//! - The *decoder* may be told not to keep the pairs or the TTLs. If the content has them, the decoder passes them to a
-//!   callback, which can write them to a table.
+//! - The content may *omit* the pairs or the TTLs, because they are in table files beside it. Flags in the first byte
+//!   say so.
+//! - The decoder may be told not to *keep* the pairs or the TTLs. If the content has them, the decoder *passes* them to
+//!   a callback, which can write them to a table.
 //!
 //! | constructor                                | kept in memory        | usual last call                       |
 //! |--------------------------------------------|-----------------------|---------------------------------------|
 //! | [`SnapshotDecoder::new`]                   | pairs, sessions, TTLs | [`SnapshotDecoder::finish`]           |
 //! | [`SnapshotDecoder::without_keeping_pairs`] | sessions, TTLs        | [`SnapshotDecoder::finish_on_tables`] |
 //! | [`SnapshotDecoder::without_keeping_ttls`]  | sessions              | [`SnapshotDecoder::finish_on_tables`] |
+//!
+//! For example, a node whose map is in tables receives a content with all pairs. It decodes that content without
+//! keeping pairs, writes the passed pairs to a new table, and finishes on that table. At a restart it decodes its own
+//! content, which omits the pairs, and finishes on the tables that it already has.
 
 use std::sync::Arc;
 
@@ -97,21 +102,23 @@ pub struct SnapshotDecoder {
     ttls: Ttls,
     /// The key of the last TTL record, for checking the order.
     last_ttl_key: Vec<u8>,
-    /// The offset of the first TTL record.
+    /// The byte offset of the first TTL record in the content.
     ttls_at: u64,
     /// The content's format version, without its flags.
     version: u8,
     /// The head record, or a default until it has been read.
     head: SnapshotHeadRecord,
-    /// Whether the resulting map will have its pairs in tables, so that the decoder does not keep them.
+    /// The caller's choice: whether the pairs are passed on instead of kept, because the map will have them in tables.
     is_for_tables: bool,
-    /// Whether the content has no pair records.
+    /// From the content's first byte: whether the content has no pair records.
     omits_pairs: bool,
-    /// Whether the resulting map will have its TTLs in tables too, so that the decoder does not keep them.
+    /// Whether the TTLs are passed on instead of kept. This is the caller's choice for a content with pairs. A content
+    /// without pairs decides for itself, by whether it omits its TTLs.
     is_for_ttls_in_tables: bool,
-    /// Whether the content has no TTL records, because its TTLs are in tables.
+    /// From the content's first byte: whether the content has no TTL records, because its TTLs are in tables.
     omits_ttls: bool,
-    /// The total length of all keys and values, once a content without pair records has stated it.
+    /// The total length of all keys and values, as the *tables record* states it. A content that omits its pairs has
+    /// that record in their place. `None` until the record is read, and for a content with pairs.
     data_bytes: Option<u64>,
     /// The item that the next bytes belong to.
     next: ExpectedSnapshotItem,
@@ -119,7 +126,8 @@ pub struct SnapshotDecoder {
     pending: Vec<u8>,
     /// The number of bytes consumed so far.
     fed: u64,
-    /// The offset of the current record.
+    /// The byte offset of the current record in the content, which errors report. After the last record, this is the
+    /// content's length.
     record: u64,
     /// The first error, which every later call returns too.
     failed: Option<SnapshotDecodeError>,
@@ -134,8 +142,8 @@ pub(crate) struct FootprintEstimate {
     pub(crate) ttl_bytes: u64,
 }
 
-/// The number of records and the total length of their keys and values, for each key space of a table: the pairs, the
-/// TTLs by key, and the TTLs by expiry time.
+/// For each key space of a table, the number of its records and the total length of their keys and values. The key
+/// spaces are the pairs, the TTLs by key, and the TTLs by expiry time.
 type RecordTotals = [(u64, u64); 3];
 
 /// The number of bytes from the start of a content that is sure to include the head record.
@@ -303,15 +311,16 @@ impl SnapshotDecoder {
         let pairs = decoder.head.pairs.min(records_max);
         let ttls = decoder.head.ttls.min(records_max);
 
-        // `length` already includes the fixed fields of each pair's record.
+        // A pair's overhead in memory includes the fixed fields of its record, which `length` has already counted.
         let pair_overhead =
             PAIR_FOOTPRINT_BYTES - (SNAPSHOT_RECORD_HEADER_BYTES + PAIR_RECORD_FIXED_BYTES) as u64;
         let ttl_bytes = if decoder.omits_ttls { 0 } else { ttls * TTL_FOOTPRINT_BYTES };
         FootprintEstimate { bytes: length + pairs * pair_overhead + ttl_bytes, ttl_bytes }
     }
 
-    /// Returns the [`StateMachine::bytes_after_full_merge`] of the map in a content without pairs, from the content's
-    /// first bytes `start`. Returns `None` if those bytes are invalid or too few, or if the content has pairs.
+    /// Returns the size that the map's tables would have if they were merged into one
+    /// ([`StateMachine::bytes_after_full_merge`]). `start` holds the first bytes of a content without pairs. Returns
+    /// `None` if those bytes are invalid or too few, or if the content has pairs.
     pub(crate) fn live_bytes_of(start: &[u8]) -> Option<u64> {
         let mut decoder = Self::without_keeping_pairs();
         decoder.feed(start).ok()?;
@@ -356,8 +365,8 @@ impl SnapshotDecoder {
         let ttl_bytes = self.ttl_record_bytes();
         let mut map = self.into_state_machine()?;
 
-        // Tables that hold the whole map must be large enough for the counts in the head. Each pair takes at least
-        // one byte beyond its key and value.
+        // Tables that begin at log index 0 hold the whole map, and must be large enough for the counts in the head.
+        // Each pair takes at least one byte beyond its key and value.
         let needed = ttl_bytes.saturating_add(map.pairs.length as u64).saturating_add(map.pairs.bytes);
         let holds_whole_map = tables.first().is_none_or(|oldest| oldest.name().after == 0);
         if holds_whole_map && needed > tables.iter().map(Table::record_bytes).sum() {
@@ -469,7 +478,7 @@ impl SnapshotDecoder {
     fn read_version(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         match bytes {
             [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(SnapshotDecodeError::NeedsTables),
-            // Note the flags, and read the byte again without them.
+            // The pairs are in tables. Note the flags, and read the byte again without them.
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
                 self.omits_ttls = Self::has_ttls_in_tables(bytes);
@@ -515,7 +524,8 @@ impl SnapshotDecoder {
             "more sessions than the limits allow",
         )?;
 
-        // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
+        // The counts must be possible at this log index. Each session took an entry to open. An entry stores one pair
+        // in the first format, and at most one for each step of a transaction in later formats.
         let pairs_per_entry =
             if self.version == FIRST_SNAPSHOT_FORMAT_VERSION { 1 } else { STEPS_MAX as u64 };
         let entries_needed = head.pairs.div_ceil(pairs_per_entry).saturating_add(head.sessions);
@@ -587,6 +597,7 @@ impl SnapshotDecoder {
             self.ttls.count = self.head.ttls as usize;
         }
 
+        // The keys with a TTL are among all keys, and so cannot be longer in total.
         self.require(body.is_empty() && self.data_bytes >= Some(self.ttls.key_bytes), "wrong sizes")
     }
 

@@ -6,8 +6,10 @@
 //!
 //! The pairs come from one of three places:
 //!
-//! - A map in memory stores them in *pages* that already have the snapshot's format, so they are simply copied.
-//! - A map with LSM tables is scanned, which reads the disk. This is for backups, digests and transfers.
+//! - A map in memory stores them in *pages*, the leaves of its B+tree. These already have the snapshot's format, so
+//!   they are simply copied.
+//! - A larger map keeps them in LSM tables, which are scanned. That reads the disk, and is done for backups, digests
+//!   and transfers to other members.
 //! - A map with tables that only compacts its log leaves the pairs out, because they are already on disk.
 
 use std::sync::Arc;
@@ -57,11 +59,11 @@ impl SnapshotImage {
         self.machine.has_tables()
     }
 
-    /// Returns how many images like this one a node may hold for one purpose, given that it allows `in_memory` images
-    /// of a map in memory.
+    /// Returns how many images like this one a node may hold at once for one purpose, such as backups. `in_memory` is
+    /// the number that the caller allows for a map in memory.
     ///
-    /// An image with tables is limited to one. For as long as it takes to read the whole map, it keeps up to two trees
-    /// in memory, and keeps the tables that merges replace on disk.
+    /// An image with tables is limited to one, because it is expensive to hold. For as long as it takes to read the
+    /// whole map, it keeps up to two memtables in memory, and keeps the tables that merges replace on disk.
     pub fn copies_max(&self, in_memory: usize) -> usize {
         if self.has_tables() { 1 } else { in_memory }
     }
@@ -117,8 +119,8 @@ impl SnapshotImage {
         SnapshotChunks { scan, ttls, ..SnapshotChunks::new(start, self.machine) }
     }
 
-    /// Returns a reader of the TTLs that starts at the first key, and waits for the disk. It does not hold the tree of
-    /// pairs, whose pages can thus be released as they are read.
+    /// Returns a reader of the TTLs that starts at the first key, and waits for the disk. The reader does not hold the
+    /// tree of pairs, so that tree's pages can be released as they are copied.
     fn ttls_alone(&self) -> (Box<PairStore>, Bytes) {
         let pairs = self.machine.pairs.clone_allowing_blocking_reads();
         let layers = pairs.ttl_layers().cloned();
@@ -181,6 +183,9 @@ impl SnapshotImage {
 
 /// An iterator over the content of a [`SnapshotImage`], chunk by chunk. After an error, the next call retries the chunk
 /// that failed.
+///
+/// The records come from four sources, each of which is used up before the next: the pages of a map in memory, the scan
+/// of a map with tables, the sessions, and the TTLs.
 pub struct SnapshotChunks {
     /// The bytes with which the next chunk begins: the version and the head at first, and later the completed part of a
     /// chunk that has failed.
@@ -191,13 +196,13 @@ pub struct SnapshotChunks {
     page: LeafPage,
     /// The number of bytes of `page` that are already in chunks.
     read: usize,
-    /// For a map with tables: the pairs, and the scan that reads their next page. `None` once all have been read.
+    /// The source of the pairs of a map with tables. `None` for a map in memory, and once all pairs have been read.
     scan: Option<(Box<PairStore>, Scan)>,
     /// The pairs that the scan has read, and that are not in a chunk yet.
     scanned: std::vec::IntoIter<Pair>,
     /// The sessions that are not in a chunk yet.
     sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
-    /// The TTLs, and the key from which the next read of them starts. `None` if there are no more to read.
+    /// The source of the TTLs. `None` if the content has no TTLs left to read.
     ttls: Option<(Box<PairStore>, Bytes)>,
     /// The keys and expiry times that have been read, and that are not in a chunk yet.
     read_ttls: std::vec::IntoIter<(Bytes, LogTime)>,
@@ -221,7 +226,7 @@ impl SnapshotChunks {
         }
     }
 
-    /// Returns the next pair of a map with tables, scanning another page if needed. Returns `None` after the last.
+    /// Returns the next pair of a map with tables, scanning further if needed. Returns `None` after the last pair.
     fn next_scanned_pair(&mut self) -> ReadResult<Option<Pair>> {
         if self.scanned.len() == 0
             && let Some((pairs, scan)) = &self.scan
@@ -253,6 +258,7 @@ impl SnapshotChunks {
     /// Appends the next record to `chunk`, or the whole rest of a page if it fits. Returns `false` if no record is
     /// left.
     fn append_next_record(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
+        // Move to the next page once the current page is copied.
         if self.read == self.page.records().len()
             && let Some(page) = self.pages.next()
         {

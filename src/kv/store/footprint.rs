@@ -10,8 +10,15 @@
 //! 2. Near the quota, [`StateMachine::growth_of`] tries the write on a copy-on-write clone of the map, and measures the
 //!    effect. A write that frees as much as it adds can thus still be accepted.
 //!
-//! Before cluster version 5, TTLs cannot be stored in LSM tables and must fit in memory. Their share of the footprint
-//! has a bound of its own, and is therefore also measured separately.
+//! For example, a pair with a 4-byte key and a 100-byte value has a footprint of 4 + 100 + 64 = 168 bytes. A TTL on
+//! that key adds 160 + 2 * 4 = 168 more. A transaction that deletes such a pair without a TTL, and stores a new pair
+//! with a footprint of 200, has a *gross* growth of 200 and a *net* growth of 32.
+//!
+//! Until all members run release 0.5.0 or later (cluster version 5), TTLs cannot be stored in LSM tables and must fit
+//! in memory. Their share of the footprint has a bound of its own, and is therefore also measured separately.
+//!
+//! The steps of a transaction that matter here are *add*, which increments a decimal counter; *replace*, which stores a
+//! value and keeps the TTL; *insert*, which generates its key from a prefix; and *clear*, which removes a range.
 
 use super::pairs::PairStore;
 use crate::kv::command::Request;
@@ -40,8 +47,8 @@ pub struct FootprintGrowth {
     pub net: u64,
     /// The bytes that the write adds, ignoring what it frees under other keys. At least `net`.
     pub gross: u64,
-    /// The net growth of the TTLs alone, which may be positive even if `net` is 0. A new counter is charged for a TTL
-    /// even if it has none yet.
+    /// The net growth of the TTLs alone, which may be positive even if `net` is 0. A counter that the write creates is
+    /// charged for a TTL even if it has none yet, because it often gets one with the next write.
     pub ttl_net: u64,
     /// The keys that the write stores or removes.
     pub changed: Vec<Vec<u8>>,
@@ -71,11 +78,12 @@ struct Trial {
     pairs: PairStore,
     /// The keys that the write has stored or removed.
     changed: Vec<Vec<u8>>,
-    /// The conditions that were set aside.
+    /// The write's conditions, which the trial did not test.
     conditions: Vec<Condition>,
 }
 
 impl PairStore {
+    /// Returns the footprint of all pairs and TTLs, in bytes.
     fn footprint(&self) -> u64 {
         self.footprint_without_ttls() + self.ttl_footprint()
     }
@@ -157,7 +165,7 @@ fn keeps_ttl(step: &TransactionStepRef<'_>) -> bool {
 
 impl StateMachine {
     /// Returns the part of the [`footprint`](Self::footprint) that is due to TTLs that must stay in memory. This is 0
-    /// from cluster version 5 on.
+    /// once TTLs can go into tables.
     pub(crate) fn ttl_bytes(&self) -> u64 {
         if self.allows_ttls_in_tables() { 0 } else { self.pairs.ttl_footprint() }
     }
@@ -166,7 +174,7 @@ impl StateMachine {
     pub(crate) fn ttl_bytes_growth_bound(&self, operation: WriteOperation<'_>) -> u64 {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
 
-        // Charge each step that may lead to a TTL, unless its key already has one.
+        // Charge each step that may lead to a TTL, unless its key already has one. An insert always creates a new key.
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some() || keeps_ttl(step));
         let new = with_ttl.filter(|step| {
             step.verb == StepKind::Insert || self.pairs.ttls.expiries.records.get(step.key).is_none()
@@ -180,13 +188,14 @@ impl StateMachine {
         self.pairs.footprint()
     }
 
-    /// Returns the bytes that the pairs take in a snapshot's content.
+    /// Returns the bytes that the pairs take in a snapshot: their keys and values, and a record header for each.
     pub(crate) fn pair_records_bytes(&self) -> u64 {
         let header = StoredPair { key: &[], value: &[], version: 0 }.record_bytes();
         self.pairs.bytes + (self.pairs.length * header) as u64
     }
 
-    /// Returns about the bytes that the pairs, and the TTLs that are in tables, take in a snapshot's content.
+    /// Returns about the bytes that the data in LSM tables would take in a snapshot: the pairs, and the TTLs if they
+    /// are in tables too.
     pub(crate) fn table_record_bytes(&self) -> u64 {
         // Tables hold each TTL twice, but a snapshot holds it once.
         self.pair_records_bytes() + self.pairs.ttls.table_bytes() / KEY_COPIES_PER_TTL
@@ -234,6 +243,7 @@ impl StateMachine {
     /// that are ahead of it in the log may yet make them true.
     fn try_on_clone(&self, request: &Request) -> ReadResult<Trial> {
         let mut trial = self.pairs.clone();
+        // The write's version, which its tombstones also carry, is the index of the next entry.
         let version = self.applied.index.next().0;
         if let Some(layers) = &mut trial.layers {
             layers.index = version;
@@ -244,6 +254,7 @@ impl StateMachine {
         let mut conditions = Vec::new();
         match request {
             Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
+                // A compare-and-put is a put with a condition on the key's version.
                 let mut command = CommandRef::from(&write.command);
                 if let MapCommandKind::CompareAndPut { version } = command.verb {
                     conditions.push(Condition::at(command.key, version));

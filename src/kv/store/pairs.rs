@@ -195,7 +195,8 @@ impl PairStore {
                 bytes += pair.record_bytes();
             }
 
-            // Insert the window as a page, or else insert only its first pair and try again.
+            // Insert the window as a page. The tree refuses that if, for example, an existing key lies among the new
+            // keys. Then insert only the first pair, and try again with the window moved on.
             let page = &pairs[next..end];
             let is_inserted = self.tree.try_insert_page(page);
             if is_inserted {
@@ -260,18 +261,19 @@ impl PairStore {
     }
 
     /// Removes a pair that is known to exist with a value of `length` bytes, without reading any table.
-    /// `may_be_in_tree` is `false` if the caller found the pair in a table.
+    /// `may_be_in_tree` is `false` if the caller found the pair in a table, which saves a search of the tree.
     pub(in crate::kv) fn remove_existing_pair(&mut self, key: &[u8], length: usize, may_be_in_tree: bool) {
         self.bytes -= (key.len() + length) as u64;
         self.length -= 1;
 
-        // With layers, a pair in memory may be in the frozen tree, which is being flushed and never changes.
+        // With layers, a pair in memory may be in the *frozen* tree instead: the previous tree, which is being written
+        // to a table and never changes.
         let is_in_tree = may_be_in_tree && (self.layers.is_none() || self.tree.get(key).is_some());
         if is_in_tree {
             self.tree.remove(key);
         }
 
-        // A tombstone hides the key in the older layers.
+        // A *tombstone*, the record of a removal, hides the key in the older layers.
         if let Some(layers) = &mut self.layers {
             layers.on_pair_removed(key, is_in_tree.then_some(length));
         }

@@ -4,6 +4,12 @@
 //! *branches*, which hold children and the *separator* keys between them. All pages are at the same depth, and only the
 //! root may be empty.
 //!
+//! ```text
+//!              [   d   |   m   ]           a branch with two separators
+//!             /        |        \
+//!     [ant bee]   [dog fox]   [mole owl]   three pages
+//! ```
+//!
 //! Pages and branches are reference-counted, so cloning the tree copies one pointer. A write to a shared tree copies
 //! only one page and the branches above it. Snapshots and readers on other threads rely on this.
 //!
@@ -14,6 +20,10 @@
 //!
 //! A *read snapshot* is a clone of the tree that a client holds for a while. It keeps alive every page and branch that
 //! later writes replace. [`RetainedMemory`] counts those bytes, so that the node can limit them.
+//!
+//! For example, a read snapshot of the tree above is opened, and `eel` is stored. The map copies the branch and the
+//! middle page, and counts both originals as retained. A second write to that page counts nothing, because the read
+//! snapshot does not hold the copies.
 //!
 //! # Prefetching
 //!
@@ -51,8 +61,8 @@ pub(in crate::kv) struct PairTree {
 /// Counts the memory that writes leave to read snapshots.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct RetainedMemory {
-    /// The root of the newest read snapshot. Any node that an older read snapshot still shares with the map is also in
-    /// the newest, so only the newest needs to be checked.
+    /// The root of the newest read snapshot, which is dangling if there is none. Any node that an older read snapshot
+    /// still shares with the map is also in the newest, so only the newest needs to be checked.
     newest: Weak<TreeBranch>,
     /// The running total, in bytes, of the pages and branches that were replaced while a read snapshot held them. A
     /// read snapshot keeps no more memory alive than this total has grown since it was opened.
@@ -179,6 +189,7 @@ impl PairTree {
 
     /// Loads the branches and pages of the first [`KEYS_PER_PREFETCH_MAX`] keys into the processor's cache.
     pub(in crate::kv) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        // Each path is a key, and the node that its search has reached.
         let start = |key| Some((key, self.root.child_for(key)?));
         let mut paths: SmallVec<[_; KEYS_PER_PREFETCH_MAX]> =
             keys.take(KEYS_PER_PREFETCH_MAX).filter_map(start).collect();
@@ -313,7 +324,8 @@ impl PairTree {
     }
 }
 
-/// Returns the branch for writing, after copying it if a clone of the tree holds it too.
+/// Returns the branch for writing, after copying it if a clone of the tree holds it too. If that clone is a read
+/// snapshot, the original counts as retained.
 fn make_branch_writable<'a>(
     branch: &'a mut Arc<TreeBranch>,
     retained: &mut RetainedMemory,

@@ -14,11 +14,22 @@
 //! | expiries     | the pair's key                   | expiry time (8, little-endian) |
 //! | expiry queue | expiry time (8, big-endian), key | none                           |
 //!
-//! From cluster version 5 on, a map that outgrows memory keeps both key spaces in LSM [layers](crate::kv::layers), as
-//! it does the pairs. Before that version, they stay in memory.
+//! # Layers
+//!
+//! A map that outgrows memory keeps its older pairs in LSM [layers](crate::kv::layers), mostly tables on disk. Once all
+//! members run release 0.5.0 or later (cluster version 5), the layers hold both key spaces too. Removing a record then
+//! leaves a *tombstone*, which hides the record in the older layers. Until then, all TTLs stay in memory.
+//!
+//! # The floor
 //!
 //! Every entry must check for expired keys, and finding the head of the queue may need the disk. The map therefore
-//! keeps a *floor*, a lower bound of the queue's keys, and looks at the queue only once the floor's time has come.
+//! keeps a *floor*, a lower bound of the queue's keys, and looks at the queue only once the floor's time has come. For
+//! example:
+//!
+//! 1. Key `a` expires at time 500 and key `b` at 900. The floor is `(500, a)`.
+//! 2. `a` is deleted. The floor stays, because a bound that is too low does no harm.
+//! 3. An entry at time 400 compares its time with the floor, and is done.
+//! 4. An entry at time 600 reads the queue, finds nothing expired, and raises the floor to `(900, b)`.
 
 use std::sync::Arc;
 
@@ -37,13 +48,13 @@ use crate::kv::snapshot::format::StoredPair;
 
 /// The length in bytes of an expiry time in a record.
 pub(crate) const EXPIRY_TIME_BYTES: usize = 8;
-/// The floor of an empty queue, which has the latest possible expiry time.
+/// The floor of an empty queue, whose expiry time is the latest possible time.
 pub(in crate::kv) const FLOOR_OF_EMPTY_QUEUE: Bytes = Bytes::from_static(&[u8::MAX; EXPIRY_TIME_BYTES + 1]);
 /// The memory in bytes that a record takes in a tree, in addition to its key and its value.
 const TREE_RECORD_OVERHEAD_BYTES: u64 = 32;
 
-/// The maximum number of expired pairs that one write removes. Hundreds of writes are applied in a batch, and each waits for the
-/// removals of all of them.
+/// The maximum number of expired pairs that one write removes. It is small because hundreds of writes are applied in a
+/// batch, and each reply waits for the removals of the whole batch.
 pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 /// The maximum number of expired pairs that a tick removes.
 pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
@@ -79,17 +90,18 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) count: usize,
     /// The total length in bytes of the keys with a TTL.
     pub(in crate::kv) key_bytes: u64,
-    /// The number of times that a TTL has been set since the map was loaded. This is not replicated state.
+    /// The number of times that a TTL has been set since the map was loaded, by which the caller notices that an entry
+    /// has set one. This is not replicated state.
     pub(in crate::kv) set_count: u64,
     /// A lower bound of the keys in the queue. A floor that is too low costs a needless tick, but changes no outcome.
     pub(in crate::kv) floor: Bytes,
     /// The log index from which on TTLs go into tables, or `None` while they stay in memory.
     ///
-    /// The entry at this index counts as having set every TTL. A member that catches up from the changes since any
-    /// earlier index therefore receives all TTLs.
+    /// The first table with TTLs records all of them as set at this index. A lagging member that is sent the changes
+    /// since any earlier index therefore receives all TTLs.
     pub(in crate::kv) in_tables_since: Option<u64>,
-    /// The keys whose TTL belongs to a client's [lease](crate::kv::leftovers), with their expiry times. This is not
-    /// replicated state.
+    /// The keys that a client keeps alive by renewing their TTLs, such as locks, with their expiry times. See
+    /// [`leftovers`](crate::kv::leftovers). This is not replicated state.
     pub(in crate::kv) leased: OrdMap<CompactKey, LogTime>,
 }
 
@@ -132,7 +144,8 @@ impl Default for Ttls {
 }
 
 impl TtlLayer {
-    /// Stores a record. `index` is the index of the current entry, or `None` if there are no older layers.
+    /// Stores a record, and drops any tombstone for its key. `index` is the log index of the current entry, which
+    /// becomes the record's version. It is `None` if there are no older layers, because no version is needed then.
     fn put(&mut self, key: &[u8], value: &[u8], index: Option<u64>) {
         if self.tombstones.get(key).is_some() {
             self.tombstones.remove(key);
@@ -171,7 +184,9 @@ impl TtlLayer {
 
 impl Ttls {
     /// Changes the expiry time of `key` from `before` to `end`. `None` stands for no TTL, and at least one of the two
-    /// must be a time. `index` is the index of the current entry, or `None` if there are no older layers.
+    /// must be a time.
+    ///
+    /// `index` is the log index of the current entry if older layers hold TTLs, and `None` if all TTLs are in memory.
     pub(in crate::kv) fn replace(
         &mut self,
         key: &[u8],
@@ -192,6 +207,7 @@ impl Ttls {
             self.floor = FLOOR_OF_EMPTY_QUEUE;
         }
 
+        // Without a new TTL, only the record in the expiries is left to remove.
         let Some(end) = end else {
             self.expiries.remove(key, &[0; EXPIRY_TIME_BYTES], index);
             return;
@@ -205,6 +221,7 @@ impl Ttls {
         self.set_count += 1;
         self.key_bytes += key.len() as u64;
 
+        // The floor must stay at or below every key in the queue.
         if *queue_key < *self.floor {
             self.floor = Bytes::copy_from_slice(&queue_key);
         }
@@ -263,6 +280,8 @@ impl PairStore {
     ) -> ReadResult<()> {
         let may_have_ttl = has_existed && self.ttls.count > 0;
         let before = if may_have_ttl { self.find_expiry(key)? } else { None };
+
+        // A restart would repeat a lookup in a table, so the layers count it.
         let was_in_table = matches!(before, Some((_, true)));
         if was_in_table && let Some(layers) = &mut self.layers {
             layers.count_lookup();
@@ -333,8 +352,8 @@ impl PairStore {
             return Ok(expired);
         };
 
-        // Any key beyond `now` can serve as the floor, even a removed one. The scan therefore need not skip a long
-        // run of removed keys there.
+        // Beyond `now`, the first key is needed only as the new floor, and even a removed key will do for that. So the
+        // scan may be *impatient* there, and stop within a long run of removed keys.
         let after_now = now.0.checked_add(1).map(u64::to_be_bytes);
         let impatient_from = after_now.as_ref().map(|time| &time[..]);
         let queue = self.ttls.queue.above(layers, KeySpace::ExpiryQueue);
@@ -415,8 +434,8 @@ pub(crate) fn queue_key_of(expiry: TableRecord<'_>) -> Box<[u8]> {
     queue_key(decode_expiry(expiry.value), expiry.key)[..].into()
 }
 
-/// Returns the length of the map's key within a table record. Returns `None` if that key is empty, or if the record
-/// does not have the form that its key space requires.
+/// Returns the length of the map's key within a table record, for validating a table that was received. Returns `None`
+/// if that key is empty, or if the record does not have the form that its key space requires.
 pub(crate) fn map_key_length(record: TableRecord<'_>) -> Option<usize> {
     let length = match record.part.space() {
         KeySpace::Pairs => record.key.len(),

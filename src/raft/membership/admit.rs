@@ -11,11 +11,17 @@
 //! 4. Once that configuration is committed, the request succeeds. The [`change`](super::change) module promotes the
 //!    member when it has caught up.
 //!
-//! At cluster version 1 the membership is *static*: the bootstrap entry lists the voters, without disk ids. The first
-//! step of a change is then to append the first *dynamic* configuration, which records them.
-//!
 //! Several functions here return the configuration to append next, or `None` if the newest configuration already meets
 //! the goal.
+//!
+//! # Terms
+//!
+//! - A *joiner* is a node that asks to become a member. It becomes either a voter or a *learner*, which has no vote.
+//! - At cluster version 1 the membership is *static*: the bootstrap entry lists the voters, without disk ids. The first
+//!   step of a change is then to append the first *dynamic* configuration, which records them.
+//! - During joint consensus the old voters are *outgoing*. Those that are no longer members are *leaving*.
+//! - A configuration's `closed` set holds the ids that an operator has removed, and that may not rejoin.
+//! - An *origin* identifies the cluster that a log belongs to. A joiner sends its own, or `None` if its log is empty.
 
 use raftmap_storage::types::{DiskId, NodeId};
 
@@ -44,6 +50,7 @@ impl Leader {
         core: &mut RaftCore,
         admin_request: &AdminRequest,
     ) -> Result<(), AdminError> {
+        // Work out the next configuration, if one is needed.
         let wanted = match admin_request {
             AdminRequest::Join(joiner) => match self.with_joiner(core, joiner) {
                 Err(error) if error.is_final() => {
@@ -51,7 +58,7 @@ impl Leader {
                 }
                 wanted => wanted?,
             },
-            // An outgoing voter's vote is needed until the joint configuration ends.
+            // A leaving voter's vote is needed until the joint configuration ends.
             AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaving, _)| leaving == id) => {
                 return Err(self.change_in_progress_error(core));
             }
@@ -70,6 +77,7 @@ impl Leader {
             }
         };
 
+        // Without a further step, the request succeeds as soon as the newest configuration is committed.
         match wanted {
             Some(next) => self.append_requested_configuration(core, next),
             None if core.committed >= core.configurations.newest().0 => Ok(()),
@@ -248,7 +256,7 @@ impl Leader {
         core: &RaftCore,
         joiner: &JoinRequest,
     ) -> Result<Option<Configuration>, AdminError> {
-        // A joiner with a log is either an initial member, or belongs to another cluster.
+        // A joiner with an origin has a log. It is either an initial member, or belongs to another cluster.
         let incarnation = joiner.incarnation;
         if joiner.origin.is_some() {
             if core.configuration().contains_incarnation(incarnation) {
@@ -257,14 +265,16 @@ impl Leader {
             return Err(AdminError::Foreign);
         }
 
-        // The joiner may have sent the request while its log was empty, and have since bootstrapped the cluster with
-        // the others. A node that stays empty sends no response that counts, and eventually times out.
+        // The joiner's log was empty when it sent the request, but it may have bootstrapped the cluster with the others
+        // since. It is then an initial member, which this leader keeps hearing from. A node whose log stays empty falls
+        // silent instead, and is replaced below.
         let heard_disk = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id);
         if heard_disk == Some(incarnation.disk) && !self.is_replaceable(core, incarnation.id) {
             return Ok(None);
         }
 
-        // The members that the joiner succeeds may be gone for good, so the change must not wait for them.
+        // The joiner succeeds the voter with its own id, and the voter that it asks to replace. Those may be gone for
+        // good, so the change must not wait for them.
         self.check_id_is_free(core, incarnation.id)?;
         let replacing = joiner.wanted_role.member_to_replace();
         let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
@@ -273,8 +283,9 @@ impl Leader {
 
     /// Returns the role that a joiner asks for, but without the member to replace if that request may be outdated.
     ///
-    /// A joiner that is recorded as replacing nobody may name only an unreachable member. The member that it first
-    /// named may have left, and a new node may have reused the id.
+    /// For example, node 4 keeps asking to replace node 3. Node 3 is removed, so node 4 is recorded as replacing
+    /// nobody. If a new node then joins as node 3, the repeated request must not remove it. So a joiner that is
+    /// recorded as replacing nobody may name only a member that has long been silent.
     fn checked_wanted_role(&self, core: &RaftCore, joiner: &JoinRequest) -> JoinerWantedRole {
         let Some(target) = joiner.wanted_role.member_to_replace() else { return joiner.wanted_role };
 
@@ -365,7 +376,8 @@ impl Leader {
         disk.filter(|disk| *disk != WILDCARD_DISK_ID)
     }
 
-    /// Returns whether a member has been silent for so long that a new incarnation may replace it.
+    /// Returns whether a member has been silent for so long that a new incarnation may replace it. For a member without
+    /// a progress record, the silence counts from the start of this leader's term.
     fn is_replaceable(&self, core: &RaftCore, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, FollowerProgress::silent_since);
         core.now.saturating_sub(since) >= core.config.member_replacement_wait_ticks()
@@ -388,6 +400,7 @@ impl Leader {
         };
         self.probe = Some(probe);
 
+        // This node counts as having answered. A follower must have answered this round or a later one.
         let has_answered = |peer: &FollowerProgress| peer.round >= probe.round && peer.is_recently_active();
         if next.is_quorum(self.value_per_voter(core, true, has_answered)) {
             self.probe = None;
@@ -425,7 +438,8 @@ impl Leader {
             return Some(WAITING_FOR_TRANSFER_TEXT.into());
         }
 
-        // Both the newest configuration and this term's no-op must commit before the next step.
+        // Both the newest configuration and this term's no-op, which is at index `first`, must commit before the next
+        // step.
         let (index, configuration) = core.configurations.newest();
         if core.committed < index {
             return Some(format!("{WAITING_FOR_COMMIT_TEXT} {index}"));

@@ -12,9 +12,17 @@
 //! If a step would remove the leader, the leader transfers leadership instead. Every step depends only on the log and
 //! the followers' responses, so the next leader continues where this leader stopped.
 //!
-//! Only one change is in progress at a time, and none starts before the leader has committed an entry of its own term.
-//! Until then the leader may lack a configuration that is in effect, or mistake an uncommitted configuration for a
-//! committed one.
+//! Only one change is in progress at a time, and none starts before the leader has committed its *no-op*, the first
+//! entry of its term, at index `Leader::first`. Until then the leader may lack a configuration that is in effect, or
+//! mistake an uncommitted configuration for a committed one.
+//!
+//! # Example
+//!
+//! Nodes 1, 2 and 3 vote, and node 4 has joined to replace node 3. Once node 4 has caught up, step 3 appends a *joint*
+//! configuration with the *incoming* voters 1, 2, 4 and the *outgoing* voters 1, 2, 3. Once that is committed, step 2
+//! appends the configuration with only 1, 2, 4.
+//!
+//! A follower is *active* if it has responded within the last one or two election timeouts.
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
@@ -61,10 +69,11 @@ impl Leader {
             return Err(ChangeError::LeaderLeaves);
         }
 
-        // The first configuration after the bootstrap entry fixes the cluster id, as part of its origin.
+        // The configuration that ends cluster version 1 fixes the *origin*: the 32 bytes that identify this cluster's
+        // history, and that begin with the cluster id.
         let position = if core.configuration().cluster_version.has_static_membership() {
-            // An entry of an earlier leader may already carry a cluster id. The driver knows that id only once the
-            // entry is applied.
+            // At version 1, an ordinary entry of an earlier leader may already carry a cluster id. The driver knows
+            // that id only once the entry is applied.
             if core.applied < self.first {
                 return Err(ChangeError::UnderWay);
             }
@@ -118,6 +127,7 @@ impl Leader {
             return;
         }
 
+        // Find the step that is due, if any.
         let next = match core.configuration().cluster_version {
             Version::V1 if !self.all_ready_for_v2(core) => None,
             Version::V1 => self.first_dynamic_configuration(core, &self.overdue_initial_members(core)).ok(),
@@ -142,8 +152,8 @@ impl Leader {
         self.next_configuration(core).is_some()
     }
 
-    /// Checks that the newest configuration has cluster version 2 or later. The error says what the cluster is waiting
-    /// for.
+    /// Checks that the newest configuration has cluster version 2 or later, which allows both membership changes and
+    /// transactions. The error says what the cluster is waiting for.
     pub(in crate::raft) fn check_dynamic_membership(&self, core: &RaftCore) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
@@ -159,9 +169,10 @@ impl Leader {
         Err(AdminError::UnderWay { waits_for: waits_for.into() })
     }
 
-    /// Returns whether the cluster may leave version 1. It may if it is new, or if all voters have supported version 2
-    /// for long enough. The voters must also be reachable, because an unreachable voter may be in the middle of a
-    /// rollback.
+    /// Returns whether the cluster may leave version 1. Every voter must be reachable and support version 2, except for
+    /// initial members that never came. Unless the cluster is new, the upgrades must also be final.
+    ///
+    /// An unreachable voter blocks the step, because it may be in the middle of a rollback.
     fn all_ready_for_v2(&self, core: &RaftCore) -> bool {
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
         let absent = self.overdue_initial_members(core);
@@ -190,9 +201,10 @@ impl Leader {
         hello.max_protocol >= version && is_final(hello.since)
     }
 
-    /// Returns the highest version, from 3 on, to which the cluster can be raised now. Every member, with or without a
-    /// vote, must have finally upgraded to that version. Returns `None` if there is no such version, or while `init` is
-    /// still adding the initial members.
+    /// Returns the highest version, from 3 on, to which the cluster can be raised now. The upgrade of every member to
+    /// that version must be final, whether or not the member has a vote.
+    ///
+    /// Returns `None` if there is no such version, or while a new cluster is still adding its initial members.
     pub(super) fn highest_common_version(&self, core: &RaftCore) -> Option<Version> {
         if !core.initial_voters.is_empty() {
             return None;
@@ -205,6 +217,7 @@ impl Leader {
 
     /// Returns whether every node of the newest configuration is reachable, and has finally upgraded to `version`.
     fn all_support_version(&self, core: &RaftCore, version: Version) -> bool {
+        // A cluster that was founded with this version has no older release to roll back to.
         let at_once = core.bootstrapped_with >= version;
         let mut nodes = core.configuration().members_and_leaving_voters();
         nodes.all(|(id, _)| self.supports_version(core, *id, version, at_once))
@@ -218,8 +231,8 @@ impl Leader {
 
     /// Returns the initial members that have never connected, once a new cluster has stopped waiting for them.
     ///
-    /// A member that arrives in time votes at once, even if it runs release 0.1.0. A member that arrives later must
-    /// install a snapshot first.
+    /// A new cluster stays at version 1 for a while, so that a member that arrives in time votes at once, even if it
+    /// runs release 0.1.0. A member that arrives later must install a snapshot first.
     fn overdue_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
         let has_waited = core.now.saturating_sub(self.began) >= core.config.upgrade_wait_ticks();
         if !self.is_first_leader() || !has_waited {
@@ -253,10 +266,11 @@ impl Leader {
             return None;
         }
 
-        // The initial members of a new cluster are promoted all at once.
+        // The members with which a new cluster is founded are promoted all at once, so wait until all have caught up.
         if !core.initial_voters.iter().all(|incarnation| next.has_vote(*incarnation)) {
             return None;
         }
+
         next.outgoing = configuration.incoming_voters();
 
         // While a voter is down, promote only if more failures are tolerated afterwards. A fourth voter beside a dead
@@ -301,15 +315,16 @@ impl Leader {
     }
 
     /// Returns whether member `id` has caught up enough to vote. It must be active, and hold both the newest
-    /// configuration and everything that was committed at the last quorum check.
+    /// configuration and everything that was committed at the last quorum check. That check is at most an election
+    /// timeout old, so a joiner can catch up even under constant writes.
     pub(in crate::raft) fn is_caught_up(&self, core: &RaftCore, id: NodeId) -> bool {
         let enough = self.commit_at_quorum_check.max(core.configurations.newest().0);
         let Some(peer) = self.peers.get(&id) else { return false };
         peer.is_recently_active() && peer.index_counted_for_commit() >= enough
     }
 
-    /// Returns whether every quorum of `configuration` has responded recently. Without that, a change to it could be
-    /// neither completed nor rolled back.
+    /// Returns whether this node and the active followers form every quorum of `configuration`. Without that, a change
+    /// to it could be neither completed nor rolled back.
     fn has_responsive_quorums(&self, core: &RaftCore, configuration: &Configuration) -> bool {
         configuration.is_quorum(self.value_per_voter(core, true, FollowerProgress::is_recently_active))
     }
@@ -324,7 +339,8 @@ impl Leader {
     }
 }
 
-/// Panics if a leader breaks [invariant](crate::raft#invariants) 10 or 12. `first` is the index of the leader's no-op.
+/// Panics if a leader has more than one change in progress, or has no vote. These are
+/// [invariants](crate::raft#invariants) 10 and 12. `first` is the index of the leader's no-op.
 pub(in crate::raft) fn check_membership_invariants(core: &RaftCore, first: Index) {
     // Until its no-op commits, a leader may have inherited any number of configurations that it does not know to be
     // committed.

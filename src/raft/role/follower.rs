@@ -7,9 +7,15 @@
 //! 2. It skips the entries that it already has, truncates its log at the first conflict, and appends the rest.
 //! 3. It acknowledges the entries once they are durable.
 //!
-//! There are three additions to the paper. A follower whose log or disk is full accepts only part of an append, and
-//! tells the leader when it has space again. A follower with an empty log accepts only a snapshot. And a follower whose
-//! committed entries contradict the leader's log reports that, so that the node stops instead of losing them.
+//! There are three additions to the paper:
+//!
+//! - A follower whose log or disk is full accepts only part of an append, and tells the leader when it has space again.
+//! - A follower with an empty log, which is not *bootstrapped*, accepts only a snapshot.
+//! - A follower whose committed entries contradict the leader's log reports that, so that the node stops instead of
+//!   losing them.
+//!
+//! The state machine, or *map*, is *damaged* if its files are corrupt (`core.needs_snapshot`). The follower then keeps
+//! replicating, until a snapshot from the leader repairs the map.
 
 use std::sync::Arc;
 
@@ -106,8 +112,8 @@ impl Follower {
             return core.send(from, MessageBody::AppendReply(AppendOutcome::EMPTY_LOG_REJECTION));
         }
 
-        // Commit only up to `verified`. Beyond that index, a damaged disk may have left entries that differ from the
-        // leader's.
+        // The leader caps `commit` at what this node has acknowledged. But a faulty disk may have lost those entries
+        // and left older ones, so commit only up to `verified`.
         if commit > self.verified {
             sometimes!("a follower was told of a commit beyond what it had verified");
         }
@@ -146,6 +152,8 @@ impl Follower {
 
             // Entries beyond this append may still differ from the leader's (Raft paper, Figure 2).
             core.commit(commit.min(matched));
+
+            // A restarted node restricts its votes until it is sure to hold every committed entry.
             core.maybe_lift_vote_restriction(matched, commit);
         }
 

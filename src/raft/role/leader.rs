@@ -13,8 +13,17 @@
 //! waits until a quorum has answered a round of heartbeats that was sent after the read arrived (ReadIndex, thesis
 //! 6.4). A leader that hears from no quorum for an election timeout steps down (CheckQuorum, thesis 6.2).
 //!
-//! A [*span*](entry) is a single entry that carries several writes, with a log index for each. An [`Incarnation`] is
-//! a node id together with the id of one data directory. The *driver* is the code that performs the node's I/O.
+//! # Terms
+//!
+//! - The *driver* is the code that performs the node's I/O, and reports time in *ticks*. The [`RaftCore`] holds the log
+//!   and the other state that every role shares.
+//! - The *no-op* is the empty entry with which a leader begins its term, at index [`Leader::first`].
+//! - A [*span*](entry) is a single entry that carries several writes, with a log index for each.
+//! - An [`Incarnation`] is a node id together with the *disk id* of one data directory.
+//! - An entry is *evicted* when its payload has left memory, and must be read back from disk to be sent.
+//! - The state machine, or *map*, is *damaged* if its files are corrupt (`core.needs_snapshot`). A damaged leader
+//!   cannot send snapshots, and tries to give up its leadership.
+//! - A voter *declines leadership* if it is configured to transfer leadership whenever it is elected.
 
 use std::collections::BTreeMap;
 
@@ -148,6 +157,7 @@ impl Leader {
         let is_reserved = core.reserve_disk_space(payload.len());
         if !is_reserved {
             sometimes!("an entry was refused on a nearly full disk");
+            // The disk, not the backlog, is the limit here, so report the current backlog as the maximum.
             return Err(ProposeError::Busy { bytes: backlog, max: backlog });
         }
 
@@ -228,6 +238,7 @@ impl Leader {
     /// Advances the heartbeat timer by one tick, and sends the heartbeats that are due.
     fn tick_heartbeats(&mut self, core: &mut RaftCore) {
         let previous_commit = self.commit_at_last_tick;
+        // Heartbeats carry the commit index only as far as this node's own disk has synced it.
         self.commit_at_last_tick = core.durable_commit_index(core.committed);
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
 
@@ -309,7 +320,8 @@ impl Leader {
         core.log.set_retained_from(first_needed);
     }
 
-    /// Requests another snapshot for each active follower whose transfer has failed and whose backoff has passed.
+    /// Requests another snapshot for each active follower whose last snapshot failed to arrive, once its backoff has
+    /// passed.
     fn retry_snapshots(&mut self, core: &mut RaftCore) {
         let now = core.now;
         let backoff = core.config.election_timeout_min();
@@ -452,6 +464,7 @@ impl Leader {
         outcome: AppendOutcome,
     ) {
         if outcome == AppendOutcome::EMPTY_LOG_REJECTION {
+            // The member has no log at all, and can only start from a snapshot.
             return self.seed_empty_member(core, incarnation);
         }
 
@@ -521,7 +534,8 @@ impl Leader {
 
     /// Requests a snapshot for a member that reports an empty log.
     fn seed_empty_member(&mut self, core: &mut RaftCore, incarnation: Incarnation) {
-        // At cluster version 1, the node id in the log could refer to another incarnation.
+        // At cluster version 1, the log names members by node id alone. An empty node with a member's id may have lost
+        // that member's votes, and must not take its place.
         let (configured_at, configuration) = core.configurations.newest();
         if configuration.cluster_version.has_static_membership() {
             return;
@@ -577,7 +591,8 @@ impl Leader {
         incarnation: Incarnation,
         result: Result<SnapshotId, ()>,
     ) {
-        // The result for a removed incarnation says nothing about the incarnation that replaced it.
+        // The result for a removed incarnation says nothing about the incarnation that replaced it. The wildcard stands
+        // for a member whose disk id is not recorded.
         let is_current =
             incarnation.disk == WILDCARD_DISK_ID || core.configuration().contains_incarnation(incarnation);
         if !is_current {

@@ -13,8 +13,28 @@
 //! Messages may be lost or reordered. So every response is first checked against the current state, and an append that
 //! stays unanswered for a heartbeat interval is followed up when the follower next answers a heartbeat.
 //!
+//! # Lost entries
+//!
 //! Raft assumes that a follower never loses an entry that it has acknowledged, but a faulty disk can. [`AckTrust`]
-//! tracks the evidence for such a loss, and keeps the follower out of quorums until it has recovered.
+//! tracks the evidence for such a loss, and keeps the follower out of quorums until it has recovered. Appends are
+//! numbered, so that fresh evidence can be told from a late response. For example:
+//!
+//! 1. The follower has acknowledged index 90, and the leader has sent 12 appends.
+//! 2. A rejection of append 11 says that the log ends at 80. It may have been delayed, so the follower is only
+//!    *doubted*. The leader probes with append 13.
+//! 3. Append 13 is rejected too, so the follower has *regressed*. The leader resends the entries from 81 on.
+//! 4. The follower acknowledges index 90 again, and is *trusted*.
+//!
+//! # Timers
+//!
+//! Time is counted in *ticks*. The leader has two periodic timers, and each has its own fields here:
+//!
+//! - After each *heartbeat interval*, it notes whether a response to an append is missing (`answered`, `overdue`).
+//! - At each *quorum check*, once per election timeout, it notes whether the follower has responded at all
+//!   (`recent_active`, `silent_checks`).
+//!
+//! Heartbeats are sent in numbered *rounds*. A follower that answers a round confirms the leader for the reads that
+//! wait for that round.
 
 use std::collections::VecDeque;
 
@@ -123,6 +143,7 @@ pub(in crate::raft) struct FollowerProgress {
     sending: ReplicationMode,
     /// The number of consecutive failed snapshot transfers.
     failed_transfers: u32,
+    /// Whether the follower is suspected or known to have lost acknowledged entries.
     ack_trust: AckTrust,
     /// The window of unacknowledged appends, used while pipelining.
     inflight: InflightAppends,
@@ -140,7 +161,7 @@ pub(in crate::raft) struct FollowerProgress {
     /// Whether the follower's latest heartbeat response reported a stuck disk.
     pub(in crate::raft) stuck: bool,
     /// Whether the follower has connected anew since it last acknowledged `matched`. It may have restarted with a
-    /// shorter log, which neither a version 1 configuration nor a heartbeat response would reveal.
+    /// shorter log, which only its response to an append reveals.
     pub(in crate::raft) reconnected: bool,
     /// The highest commit index that the follower was sent and can act on.
     commit_sent: Index,
@@ -199,8 +220,8 @@ impl FollowerProgress {
         self.has_responded = true;
     }
 
-    /// Records that the follower has connected and sent a `GreetingRequest`. That shows that it is alive, but is not
-    /// yet a response to this leader.
+    /// Records that the follower was heard from the data directory `disk`. By itself this shows only that the follower
+    /// is alive, for example because it has connected, and not that it responds to this leader.
     pub(in crate::raft) fn on_startup_check_request(&mut self, disk: DiskId, now: u64) {
         self.heard = Some((disk, now));
     }
@@ -235,8 +256,8 @@ impl FollowerProgress {
         self.next
     }
 
-    /// Moves the next index back to `first`, the start of the entry that contains it. An entry can span several
-    /// indexes, but `matched` is always the end of an entry, and so stays below `first`.
+    /// Moves the next index back to `first`, the start of the entry that contains it. An entry with several writes has
+    /// a log index for each, and is sent whole. `matched` is always the end of an entry, and so stays below `first`.
     pub(in crate::raft) fn rewind_next_to(&mut self, first: Index) {
         if first < self.next {
             sometimes!("a follower's next index went back to the start of a span");
@@ -340,6 +361,7 @@ impl FollowerProgress {
     pub(in crate::raft) fn end_heartbeat_interval(&mut self) {
         self.overdue = match self.sending {
             ReplicationMode::Probe { waiting } => waiting,
+            // Entries were sent beyond `matched`, and no response came in the whole interval.
             ReplicationMode::Replicate => !self.answered && self.matched < self.next.prev(),
             ReplicationMode::Snapshot(_) => true,
         };
@@ -383,7 +405,7 @@ impl FollowerProgress {
     /// than the follower was ever sent.
     ///
     /// `full` says that the follower had no space for further entries. `base` is the index just before the first entry
-    /// that the leader can still send.
+    /// that the leader can still send, and `committed` is the leader's commit index.
     pub(in crate::raft) fn on_accepted(
         &mut self,
         matched: Index,
@@ -484,7 +506,7 @@ impl FollowerProgress {
             return AppendRejectionEffect::Late;
         }
 
-        // Work out how far the follower's log may still match.
+        // Work out how far the follower's log may still match: up to its end, or to just before the conflicting term.
         let shown = match conflict {
             Some(conflict) => conflict.index.prev().min(last),
             None => last,
@@ -507,12 +529,16 @@ impl FollowerProgress {
     /// when an append that was sent after the doubt arose is rejected too.
     fn on_acknowledged_entries_missing(&mut self, number: u64, shown: Index) -> AppendRejectionEffect {
         let asked = self.appends;
+
+        // Unless the loss is confirmed, return early. Otherwise find the index that the follower must reach again.
         let acknowledged = match self.ack_trust {
             AckTrust::Trusted => return self.suspect_data_loss(AckTrust::Doubted { asked }),
+            // The append was sent before the last sign of a loss, so its rejection says nothing new.
             AckTrust::Doubted { asked } | AckTrust::Regressed { asked, .. } if number <= asked => {
                 return AppendRejectionEffect::Late;
             }
             AckTrust::Doubted { .. } => self.matched,
+            // A follower that is still recovering may lose entries again, which needs its own confirmation.
             AckTrust::Regressed { acknowledged, doubted: false, .. } => {
                 return self.suspect_data_loss(AckTrust::Regressed { acknowledged, asked, doubted: true });
             }
@@ -543,8 +569,9 @@ impl FollowerProgress {
         self.recent_active = false;
     }
 
-    /// Records that the member has reported an empty log. That does not count as a voter's activity, but it makes the
-    /// leader keep the entries that will follow the member's snapshot.
+    /// Records that the member has reported an empty log. Such a member cannot help a quorum, so it stays inactive. But
+    /// its count of silent checks is held at 1, so that the leader keeps the entries that will follow the member's
+    /// snapshot.
     pub(in crate::raft) fn on_empty_log(&mut self) {
         self.silent_checks = self.silent_checks.min(1);
     }

@@ -11,8 +11,18 @@
 //!    surrounding code to stop the node.
 //!
 //! After a restart, a node also waits for the greetings of all voters before it takes part in Raft. That is the
-//! *startup check*, whose rules are in [`wait`](super::wait). A *run* is one process of a node, from its start to its
-//! exit. An [`Incarnation`] is a node id together with the id of one data directory.
+//! *startup check*, whose rules are in [`wait`](super::wait). The check has two phases:
+//!
+//! 1. While it is *open*, the node waits for greetings and ignores all other Raft messages.
+//! 2. Afterwards the *vote restriction* remains for a while: the node supports no candidate whose log is behind the
+//!    longest log in any greeting.
+//!
+//! # Terms
+//!
+//! - A *run* is one process of a node, from its start to its exit. `RaftConfig::start` identifies this node's run.
+//! - An [`Incarnation`] is a node id together with the id of one data directory.
+//! - Version 2 of the protocol introduced both greetings and *dynamic membership*, by which a node with a stale
+//!   directory can be replaced by a new incarnation. Release 0.1.0 has only version 1.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -83,8 +93,11 @@ impl RaftCore {
         self.term() > self.greetings.lost_votes_through
     }
 
-    /// Lifts the startup check's restriction on votes if this log, which matches the leader's up to `matched`, holds
-    /// every committed entry. The leader's `commit` index shows that only if it points to an entry of the current term.
+    /// Lifts the vote restriction if this log holds every committed entry, so that nothing it may have lost matters any
+    /// more. `matched` is the index up to which the log matches the leader's, and `commit` is the leader's commit
+    /// index.
+    ///
+    /// A new leader's commit index may lag, so it counts only if it points to an entry of the current term.
     pub(in crate::raft) fn maybe_lift_vote_restriction(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
             && commit <= matched
@@ -94,8 +107,8 @@ impl RaftCore {
         }
     }
 
-    /// Returns the commit index to put in heartbeats. Followers remember that index as held by this node, so it is
-    /// capped at what is durable here.
+    /// Returns the commit index to put in heartbeats. Followers remember that index as held by this node, and would
+    /// report a loss if a crash took it away. So it is capped at what is durable here.
     pub(in crate::raft) fn durable_commit_index(&self, committed: Index) -> Index {
         if self.config.max_protocol.has_dynamic_membership() {
             committed.min(self.disk.durable_index())
@@ -148,9 +161,10 @@ impl Raft {
     /// Records that `incarnation` has connected from `address`, and supports protocol versions up to `max_protocol`.
     /// Asks the peer for its greeting.
     ///
-    /// After this call, the caller must not pass in a [`MessageBody::GreetingRequest`] from an earlier connection. On a
-    /// full disk a node cannot raise its count of starts, so the request of a dead process would be mistaken for that
-    /// of a running copy, and the live member would be rebuilt needlessly.
+    /// After this call, the caller must not pass in a [`MessageBody::GreetingRequest`] from an earlier connection. Such
+    /// a request may come from a process that has since exited. Runs are normally ordered by a boot counter, but a node
+    /// with a full disk cannot raise that counter. The late request would then look like a second running copy, and the
+    /// live member would be rebuilt needlessly.
     pub fn on_peer_connected(
         &mut self,
         incarnation: Incarnation,
@@ -169,8 +183,8 @@ impl Raft {
         core.record_hello(incarnation, max_protocol, address);
         core.greetings.others.on_connected(incarnation);
 
-        // A node with an empty log has nothing to lose. The peer's handshake is not recorded if too many peers are
-        // known.
+        // Ask for a greeting, unless this node's log is empty and so has nothing to lose. The peer's handshake, or
+        // *hello*, is missing if too many peers are known.
         let wants_greeting = core.config.max_protocol.has_dynamic_membership() && core.is_bootstrapped();
         let can_greet = core.hellos.contains_key(&incarnation.id) && core.supports_greetings(incarnation.id);
         if wants_greeting && can_greet {
@@ -196,6 +210,8 @@ impl Raft {
         } else {
             None
         };
+
+        // Note which run is connected now, and answer it.
         let configuration = core.configurations.newest().1;
         core.greetings.others.on_startup_check_request(from, start, |id| configuration.disk_of(id).is_some());
 
@@ -265,8 +281,8 @@ impl Raft {
         self.maybe_expire_vote_restriction();
     }
 
-    /// Lifts the restriction on votes that remains after the wait, once the node has been without a leader for too
-    /// long.
+    /// Lifts the vote restriction once the node has been without a leader for too long. The only node with the longest
+    /// log may have died.
     fn maybe_expire_vote_restriction(&mut self) {
         let has_leader = self.soft_state().leader.is_some();
         let core = &mut self.core;
@@ -275,6 +291,7 @@ impl Raft {
             return;
         }
 
+        // Each tick with a leader restarts the timeout.
         if has_leader {
             check.until = core.now + core.config.vote_restriction_timeout();
         } else if core.now >= check.until {
@@ -293,7 +310,7 @@ impl Raft {
             return;
         }
 
-        // Keep the check's result, which restricts this node's votes for a while longer.
+        // Close the check, but keep its result for the vote restriction.
         let highest_term = check.term;
         let until = core.now + core.config.vote_restriction_timeout();
         if let Some(check) = &mut core.greetings.startup_check {

@@ -5,8 +5,13 @@
 //! of that durable before reporting it, and none of it is ever undone, so an intact directory still has it. For
 //! example, a peer that acknowledged committed entry 90 and restarts with a log that ends at 80 has lost data.
 //!
-//! A node also remembers which *run* (one process, from start to exit) of the peer last took part in Raft. That reveals
-//! two processes that run from a directory and its copy.
+//! A node also remembers which *run* (one process, from start to exit) of the peer last *took part* in Raft, by voting
+//! or responding. That reveals two processes that run from a directory and its copy. Each run has a boot counter and a
+//! random mark. A run that asks for a greeting is *superseded*, and must stop, in two cases:
+//!
+//! - A run with a higher boot counter has taken part. For example, run 7 has voted, and then run 5 connects.
+//! - The run has taken part, another has done so since, and now the first is back. This catches two copies that both
+//!   started with the boot counter 7.
 //!
 //! The records exist only in memory, and each belongs to an [`Incarnation`]: a node id together with the id of one data
 //! directory. They reach the peer in a [greeting](super::greeting).
@@ -83,8 +88,8 @@ pub(in crate::raft) struct ReportedDirectoryState {
 }
 
 impl RememberedPeerProgress {
-    /// Compares these memories of node `by` with the directory's actual state, `shown`. Returns the first loss found,
-    /// or `None` if the directory has everything.
+    /// Compares what node `by` remembers of this node with `shown`, the actual state of this node's directory. Returns
+    /// the first loss found, or `None` if the directory has everything.
     pub(in crate::raft) fn find_loss(
         &self,
         by: NodeId,
@@ -98,6 +103,7 @@ impl RememberedPeerProgress {
         } else if self.term > term {
             Some(DetectedDataLoss::Term { had: self.term, has: term })
         } else if self.voted == term && term > Term(0) && vote != Some(by) {
+            // The directory stores only the vote of its current term, so a vote in an earlier term cannot be checked.
             Some(DetectedDataLoss::Vote { term })
         } else {
             None
@@ -114,11 +120,12 @@ pub(in crate::raft) struct RememberedPeers(BTreeMap<NodeId, RememberedPeer>);
 struct RememberedPeer {
     /// The id of the data directory.
     disk: DiskId,
-    /// The run that sent a `GreetingRequest` on the newest connection, if any has.
+    /// The run that is connected now, as named by its `GreetingRequest`. `None` from a new connection until that
+    /// request arrives.
     calls: Option<NodeRunId>,
     /// The peer's latest run that passed its startup check and took part in Raft.
     took_part: Option<NodeRunId>,
-    /// The run that took part before the latest run did.
+    /// The run that took part before `took_part` did. If it returns, two processes are running.
     before: Option<NodeRunId>,
     /// The highest term, vote and index that the peer has reported from this directory.
     known: RememberedPeerProgress,
@@ -226,8 +233,7 @@ impl RememberedPeers {
     ) -> Option<RememberedPeerProgress> {
         let peer = self.record(incarnation)?;
 
-        // Boot counters may be equal. A run that returns after another run has taken part then shows that there are two
-        // processes.
+        // The run is superseded if it has returned after another run took part, or if its boot counter is lower.
         let has_returned = peer.before == Some(start) && peer.took_part != Some(start);
         let followed = has_returned || peer.took_part.is_some_and(|latest| latest.count > start.count);
         Some(RememberedPeerProgress { followed, ..peer.known })
