@@ -308,9 +308,9 @@ impl StateMachine {
         command: CommandRef<'_>,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
-        let version = self.applied.index.0;
+        let key_version = self.applied.index.0;
         let run = |pairs: &mut PairStore, limits: &Limits| {
-            pairs.execute_command(command, version, limits, observer)
+            pairs.execute_command(command, key_version, limits, observer)
         };
 
         let executed = self.execute_once(owner, id, command.fingerprint(), CachedReply::to_reply, run)?;
@@ -335,9 +335,9 @@ impl StateMachine {
         // The first snapshot format can hold neither TTLs nor the cached result of a transaction.
         self.version = NEWEST_SNAPSHOT_FORMAT_VERSION;
 
-        let version = self.applied.index.0;
+        let key_version = self.applied.index.0;
         let now = self.log_time;
-        let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, version, now, limits);
+        let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, key_version, now, limits);
 
         // Only a transaction can set a TTL. The counter shows whether this one did.
         let ttls_set = self.pairs.ttls.set_count;
@@ -458,7 +458,7 @@ impl StateMachine {
 
     /// Returns whether expired keys are still waiting to be removed. Each entry removes only a bounded number.
     pub fn has_expired_keys(&self) -> bool {
-        self.next_key_expiry().is_some_and(|end| end <= self.log_time)
+        self.next_key_expiry().is_some_and(|expires_at| expires_at <= self.log_time)
     }
 
     /// Returns the TTL that `key` has left at the last entry's log time, or `None` if the key is absent or has no TTL.
@@ -466,12 +466,12 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn remaining_ttl(&self, key: &[u8]) -> ReadResult<Option<std::time::Duration>> {
-        Ok(self.pairs.expiry(key)?.map(|end| self.time_until(end)))
+        Ok(self.pairs.expiry(key)?.map(|expires_at| self.time_until(expires_at)))
     }
 
-    /// Returns the time from the map's log time until `end`, or zero if `end` has passed.
-    pub(super) fn time_until(&self, end: LogTime) -> std::time::Duration {
-        std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0))
+    /// Returns the time from the map's log time until `expires_at`, or zero if `expires_at` has passed.
+    pub(super) fn time_until(&self, expires_at: LogTime) -> std::time::Duration {
+        std::time::Duration::from_millis(expires_at.0.saturating_sub(self.log_time.0))
     }
 
     /// Returns the number of keys that have a TTL.

@@ -165,12 +165,12 @@ impl PairStore {
 
         // Then write the TTLs. Any of the keys may have an old TTL to replace. A transaction with a *lease mark* sets
         // TTLs that its client keeps renewing, as for a lock, and the map remembers those keys: see `leftovers`.
-        for (key, end) in expiries {
-            self.set_expiry(&key, true, end)?;
-            if let Some(end) = end
+        for (key, expires_at) in expiries {
+            self.set_expiry(&key, true, expires_at)?;
+            if let Some(expires_at) = expires_at
                 && transaction.has_lease_mark()
             {
-                self.mark_leased(&key, end);
+                self.mark_leased(&key, expires_at);
             }
         }
 
@@ -235,8 +235,8 @@ impl<'a> TransactionOverlay<'a> {
 
     /// Makes `key` expire `ttl_ms` from now, or never if that is `None`.
     fn set_ttl(&mut self, key: &Bytes, ttl_ms: Option<u64>) {
-        let end = ttl_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
-        self.expiries.insert(key.clone(), end);
+        let expires_at = ttl_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
+        self.expiries.insert(key.clone(), expires_at);
     }
 
     /// Removes `key` and its TTL.

@@ -113,12 +113,12 @@ impl PairStore {
             };
 
             let PlannedStepTtl::Set(ttl_ms) = ttl else { continue };
-            let end = ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl)));
-            self.set_expiry(key, has_existed, end)?;
-            if let Some(end) = end
+            let expires_at = ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl)));
+            self.set_expiry(key, has_existed, expires_at)?;
+            if let Some(expires_at) = expires_at
                 && has_lease_mark
             {
-                self.mark_leased(key, end);
+                self.mark_leased(key, expires_at);
             }
         }
 
@@ -135,7 +135,7 @@ impl PairStore {
     ) -> ReadResult<Option<(StepPlan<'a>, i64)>> {
         let mut plan = StepPlan::new();
         let mut number = 0;
-        let mut stored = 0;
+        let mut stored_bytes = 0;
 
         for (position, TransactionStepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
             let (value, ttl) = match verb {
@@ -169,7 +169,7 @@ impl PairStore {
                 if limits.check_value(value.len() as u64).is_err() {
                     return Ok(None);
                 }
-                stored += value.len() as u64;
+                stored_bytes += value.len() as u64;
             }
 
             let key = if verb == StepKind::Insert {
@@ -183,7 +183,7 @@ impl PairStore {
         // The overlay reports changes in key order. Two steps on the same key need the overlay.
         plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);
-        if !are_distinct || stored > limits.transaction_stored_bytes_max() {
+        if !are_distinct || stored_bytes > limits.transaction_stored_bytes_max() {
             return Ok(None);
         }
         Ok(Some((plan, number)))
@@ -201,8 +201,8 @@ impl PairStore {
         let mut pairs = Vec::with_capacity(transaction.step_count);
         pairs.extend(transaction.steps().map(|step| (step.key, step.value)));
 
-        let stored: u64 = pairs.iter().map(|(_, value)| value.len() as u64).sum();
-        if stored > limits.transaction_stored_bytes_max() {
+        let stored_bytes: u64 = pairs.iter().map(|(_, value)| value.len() as u64).sum();
+        if stored_bytes > limits.transaction_stored_bytes_max() {
             return Ok(None);
         }
 

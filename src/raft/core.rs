@@ -9,6 +9,8 @@
 //! machine. A message must not promise what a crash could undo, so it may have to wait for a sync: see
 //! [`RaftCore::send`].
 //!
+//! The [`timeouts`] module detects a slow or stuck disk, and [`capacity`] decides whether another entry fits.
+//!
 //! # Terms
 //!
 //! - An [`Incarnation`] is a node id together with the *disk id* of one data directory.
@@ -20,12 +22,15 @@
 //! - A map is *damaged* if its files are corrupt although the log is intact. A snapshot from the leader repairs it.
 //! - A [*span*](super::entry) is a single entry that carries several writes, with a log index for each.
 
+mod capacity;
+mod timeouts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raftmap_storage::types::{
-    DiskId, Entry, FRAME_ALIGN, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term, frame_len,
+    DiskId, Entry, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term,
 };
 
 use super::Version;
@@ -39,7 +44,7 @@ use super::message::{Message, MessageBody, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
 use super::repair::Handover;
 use super::startup_check::greeting::StartupCheckState;
-use super::timer::{ElectionTimer, RaftRng};
+use super::timer::RaftRng;
 use super::{EvictedEntries, EvictedReadError};
 
 /// The maximum payload bytes that one `Ready` delivers to be applied. A single larger entry is still delivered.
@@ -48,28 +53,6 @@ const APPLY_BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum number of log indexes that one `Ready` delivers to be applied. Each command may copy a 1 MiB value, and
 /// a leader sends no heartbeats while it applies.
 const APPLY_BATCH_ENTRIES_MAX: usize = 256;
-
-/// The timeout for a sync or an election, as a multiple of the slowest recent sync. It allows for one sync on this
-/// node, one on a voter, and one for the disks' other work.
-const SLOWEST_SYNC_TO_TIMEOUT_MULTIPLIER: u64 = 3;
-
-/// The limit on adaptive timeouts, as a multiple of the minimum election timeout. A slower disk counts as stuck.
-const SYNC_TIMEOUT_FACTOR_MAX: u64 = 8;
-
-/// The bytes that a disk must write per tick (about 6 MiB/s) to be fast enough for a leader.
-const LEADER_DISK_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
-
-/// The most unsynced bytes for which a sync gets extra time. This is the largest single write of the write-ahead log.
-const STUCK_CHECK_BYTES_MAX: u64 = 4 * 1024 * 1024;
-
-/// The size on disk of a hard state, whose payload is a term and a vote of 8 bytes each.
-const HARD_STATE_FRAME_BYTES: u64 = frame_len(16);
-
-/// A span takes at most one part in this many of the log's size limit.
-const LOG_TO_SPAN_RATIO: u64 = 8;
-
-/// An upper bound on the bytes that a frame adds to its payload: the header and the padding.
-const FRAME_OVERHEAD_BYTES_MAX: u64 = frame_len(FRAME_ALIGN);
 
 /// The part of a node's Raft state that outlives changes of role.
 #[derive(Debug)]
@@ -259,77 +242,10 @@ impl RaftCore {
         voters.map(|incarnation| incarnation.id).filter(|voter| *voter != self.config.id).collect()
     }
 
-    /// Returns a new election timer. `leader` is the current term's leader, if known.
-    ///
-    /// An election timeout must be longer than a vote takes, including its sync (Raft paper 5.6), so the timeout grows
-    /// if this node's disk is slow.
-    pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> ElectionTimer {
-        let (min, max) = self.config.election_ticks;
-
-        // The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
-        let failed_elections = if leader.is_some() { 0 } else { self.leaderless_terms() };
-        let doublings = failed_elections.min(SYNC_TIMEOUT_FACTOR_MAX.ilog2());
-        let timeout = (self.sync_timeout() << doublings).min(self.sync_timeout_max());
-
-        // Shift the whole configured range, so that it starts at the adapted timeout.
-        let shift = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
-        ElectionTimer::new(&mut self.random, (min.saturating_add(shift), max.saturating_add(shift)))
-    }
-
-    /// Returns the number of terms strictly between the last entry's term and the current term. Their elections have
-    /// presumably failed, because a leader starts its term with an entry.
-    fn leaderless_terms(&self) -> u32 {
-        let terms = self.term().0.saturating_sub(self.log.last().term.0);
-        u32::try_from(terms).unwrap_or(u32::MAX).saturating_sub(1)
-    }
-
-    /// Returns the ticks without a completed sync after which the disk counts as stuck. This is the minimum election
-    /// timeout, or more if recent syncs were slow.
-    fn sync_timeout(&self) -> u64 {
-        let shortest = u64::from(self.config.election_timeout_min());
-        self.disk
-            .slowest_sync_ticks()
-            .saturating_mul(SLOWEST_SYNC_TO_TIMEOUT_MULTIPLIER)
-            .clamp(shortest, self.sync_timeout_max())
-    }
-
-    /// Returns the limit on adaptive timeouts, in ticks.
-    fn sync_timeout_max(&self) -> u64 {
-        u64::from(self.config.election_timeout_min()) * SYNC_TIMEOUT_FACTOR_MAX
-    }
-
     /// Returns a new id for a linearizable read.
     pub(super) fn allocate_read_id(&mut self) -> ReadId {
         self.last_read.0 += 1;
         self.last_read
-    }
-
-    /// Returns whether a sync has been pending for so long that another member should lead. Returns `false` if this
-    /// node alone is a quorum.
-    pub(super) fn is_disk_sync_stuck(&self) -> bool {
-        // A large write gets extra time.
-        let write_ticks =
-            self.disk.in_flight_bytes().min(STUCK_CHECK_BYTES_MAX) / LEADER_DISK_BYTES_PER_TICK_MIN;
-        !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + write_ticks)
-    }
-
-    /// Returns whether reading or applying committed entries has waited for the disk for so long that another member
-    /// should lead. Returns `false` if this node alone is a quorum.
-    pub(super) fn is_stuck_reading(&self) -> bool {
-        let hangs =
-            self.has_waited_too_long(self.awaits_evicted) || self.has_waited_too_long(self.blocked_since);
-        hangs && !self.is_quorum_alone()
-    }
-
-    /// Returns whether a wait for the disk that began at tick `since` has exceeded the longest timeout. `None` means
-    /// that nothing is waiting.
-    fn has_waited_too_long(&self, since: Option<u64>) -> bool {
-        since.is_some_and(|since| self.now - since > self.sync_timeout_max())
-    }
-
-    /// Returns whether this node's disk hangs, on writes or on reads of committed entries.
-    pub(super) fn is_disk_stuck(&self) -> bool {
-        self.is_disk_sync_stuck() || self.is_stuck_reading()
     }
 
     /// Returns whether the startup check is over, and this log is as up to date as every log that the peers reported
@@ -354,158 +270,6 @@ impl RaftCore {
     /// not.
     pub(super) fn is_voter(&self, id: NodeId) -> bool {
         self.configuration().voters().any(|incarnation| incarnation.id == id)
-    }
-
-    /// Returns the size that counts against the log's limit: the frames above the last durable snapshot, plus one hard
-    /// state.
-    pub(super) fn raft_state_bytes(&self) -> u64 {
-        HARD_STATE_FRAME_BYTES.saturating_add(self.log.frame_bytes_above_snapshot())
-    }
-
-    /// Returns the log's size limit if the log has reached that limit, and `None` otherwise.
-    pub(super) fn reached_log_limit(&self) -> Option<u64> {
-        // A follower cannot accept half a span, so the size of one span is held in reserve.
-        let reserve = if self.configuration().cluster_version.has_multi_write_spans() {
-            self.span_frame_max()
-        } else {
-            0
-        };
-
-        self.config.log_bytes_max.filter(|max| self.raft_state_bytes().saturating_add(reserve) >= *max)
-    }
-
-    /// Returns the maximum frame size of a span, in bytes. A small log gets proportionally small spans.
-    fn span_frame_max(&self) -> u64 {
-        match self.config.log_bytes_max {
-            Some(log_bytes_max) => (log_bytes_max / LOG_TO_SPAN_RATIO).min(entry::SPAN_FRAME_BYTES_MAX),
-            None => entry::SPAN_FRAME_BYTES_MAX,
-        }
-    }
-
-    /// Returns whether both the log's size limit and the disk allow more entries.
-    pub(super) fn has_room_for_entries(&self) -> bool {
-        !self.no_space && self.reached_log_limit().is_none()
-    }
-
-    /// Records how many frame bytes fit in the log's existing files, or `None` for no limit. `expects_spare` says
-    /// whether the log's next file is expected to fit on the disk.
-    pub(super) fn set_preallocated_bytes(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
-        self.expects_spare = expects_spare;
-
-        // The driver's figure does not allow for the entries that are not synced yet, so subtract those entries with
-        // their headers and padding.
-        self.preallocated_bytes = preallocated_bytes.map(|reported| {
-            let (entries, payload_bytes) = self.disk.unsynced_entries_and_bytes(&self.log);
-            let overhead_bytes = entries.saturating_mul(FRAME_OVERHEAD_BYTES_MAX);
-            reported.saturating_sub(payload_bytes).saturating_sub(overhead_bytes)
-        });
-    }
-
-    /// Returns whether an entry with a payload of `payload_len` bytes fits in the log's existing files.
-    pub(super) fn has_disk_space_for(&self, payload_len: usize) -> bool {
-        self.preallocated_bytes.is_none_or(|free| free >= frame_len(payload_len as u64))
-    }
-
-    /// Reserves disk space for an entry, and returns whether the entry may be appended.
-    ///
-    /// An entry that waited for space would block the votes queued after it, so an entry that does not fit is normally
-    /// refused.
-    pub(super) fn reserve_disk_space(&mut self, payload_len: usize) -> bool {
-        let Some(free) = &mut self.preallocated_bytes else { return true };
-        if let Some(left) = free.checked_sub(frame_len(payload_len as u64)) {
-            *free = left;
-            return true;
-        }
-
-        // A single entry may wait for the log's next file. If that file never comes, the entry shows the disk to be
-        // stuck.
-        if self.expects_spare {
-            let (unsynced_entries, _) = self.disk.unsynced_entries_and_bytes(&self.log);
-            if unsynced_entries == 0 {
-                *free = 0;
-                return true;
-            }
-        }
-
-        // The driver reports a new file only together with a sync, so cause a sync.
-        if self.disk.is_idle() {
-            self.disk.force_batch();
-        }
-        false
-    }
-
-    /// Returns the payload size of the largest span that fits in the log and on the disk, and that every member
-    /// accepts.
-    pub(super) fn span_room(&self) -> u64 {
-        let in_log = if self.reached_log_limit().is_some() { 0 } else { self.span_frame_max() };
-        let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
-        frame.saturating_sub(FRAME_OVERHEAD_BYTES_MAX).min(self.config.payload_max as u64)
-    }
-
-    /// Reserves space for an entry that a follower has received, and returns whether the follower may append the entry.
-    /// `commit` is the leader's commit index, capped at the index up to which the two logs match.
-    ///
-    /// A full log refuses entries, except for those without which the cluster could never make progress again.
-    pub(super) fn try_reserve_entry(&mut self, entry: &Entry, commit: Index) -> bool {
-        // Nothing commits until a new leader's no-op does (thesis 3.6.2). Without configurations, a member that the log
-        // is waiting for could never be replaced.
-        if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::NoOp | EntryKind::Configuration)) {
-            return true;
-        }
-
-        let frame_bytes = frame_len(entry.payload.len() as u64);
-        let fits_existing_files = self.preallocated_bytes.is_some_and(|free| free >= frame_bytes);
-        let is_reserved = self.reserve_disk_space(entry.payload.len());
-        if !is_reserved {
-            sometimes!("an entry was refused on a nearly full disk");
-            return false;
-        }
-
-        self.has_room_for_entries() || self.accepts_when_full(entry, commit, fits_existing_files)
-    }
-
-    /// Returns whether a follower must accept `entry` although its log or its disk is full. `fits_existing_files` says
-    /// that the log's files have space for the entry even if no file can be added.
-    fn accepts_when_full(&self, entry: &Entry, commit: Index, fits_existing_files: bool) -> bool {
-        if self.no_space && !fits_existing_files {
-            return false;
-        }
-
-        // A damaged map is repaired with a snapshot above its applied index. If the log ends at that index, one more
-        // entry must commit before such a snapshot can exist, and the quorum may need this node's copy.
-        if self.needs_snapshot && self.log.last().index <= self.applied {
-            sometimes!("a full follower accepted the entry that its repair needs");
-            return true;
-        }
-
-        // A new leader can commit nothing until its no-op is on a quorum, and the no-op comes after all entries of
-        // earlier terms. A leader with a higher limit may have more of those than fit here. So accept them, unless
-        // waiting for a compaction would help.
-        let is_of_earlier_term = entry.position.term < self.term();
-        let accepts = is_of_earlier_term && (self.no_space || self.is_compaction_blocked(commit));
-        if accepts {
-            sometimes!("a full follower accepted an entry of an earlier term");
-        }
-        accepts
-    }
-
-    /// Returns whether this log cannot be compacted until the leader has committed more than `commit`.
-    fn is_compaction_blocked(&self, commit: Index) -> bool {
-        // A compaction needs a committed entry above the current snapshot.
-        if self.committed.max(commit) <= self.log.snapshot_index() {
-            return true;
-        }
-
-        // A damaged node takes no snapshots, and the leader has none for it until more is committed than is applied.
-        self.needs_snapshot && commit <= self.applied
-    }
-
-    /// Submits an empty batch if the disk is idle, to check that the disk still responds.
-    pub(super) fn probe_disk(&mut self) {
-        if self.disk.is_idle() {
-            sometimes!("a leader probed its idle disk");
-            self.disk.force_batch();
-        }
     }
 
     /// Sets the term and the vote, which are persisted together in one record (Raft paper, Figure 2).
@@ -681,15 +445,6 @@ impl RaftCore {
         assert!(self.log.holds(position), "snapshot at {position} is not of this log");
 
         self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset: false });
-    }
-
-    /// Records that a sync has completed, even if it covered only part of a batch. Its duration is capped at the
-    /// longest duration that can still affect the timeouts.
-    pub(super) fn on_sync_progress(&mut self) {
-        self.disk.record_sync_duration(
-            self.now,
-            self.sync_timeout_max().div_ceil(SLOWEST_SYNC_TO_TIMEOUT_MULTIPLIER),
-        );
     }
 
     /// Records that all batches up to `through` are durable. This releases the messages that waited for them, and

@@ -271,8 +271,8 @@ impl RaftLog {
     }
 
     /// Sets the first index that some follower still needs, or `None` to retain nothing for followers.
-    pub(super) fn set_retained_from(&mut self, awaited: Option<Index>) {
-        self.awaited = awaited;
+    pub(super) fn set_retained_from(&mut self, first_needed: Option<Index>) {
+        self.awaited = first_needed;
         self.trim_memory();
     }
 

@@ -286,9 +286,9 @@ impl Raft {
             return self.send_greeting(from, start);
         }
         if let MessageBody::Greeting(greeting) = &message.body {
-            return self.on_startup_check_reply(from, message.term, greeting);
+            return self.on_greeting(from, message.term, greeting);
         }
-        if self.core.is_in_startup_check() || self.core.awaits_startup_check_reply(from.id) {
+        if self.core.is_in_startup_check() || self.core.awaits_greeting_from(from.id) {
             return; // the sender repeats any message that matters
         }
 

@@ -104,9 +104,9 @@ impl StorageLayers {
 
         // Find the newest table with a record, and only then ask the newer tables for a tombstone. An absent key thus
         // costs one Bloom filter per table instead of two.
-        for (at, table) in self.older.tables.iter().enumerate().rev() {
+        for (position, table) in self.older.tables.iter().enumerate().rev() {
             let Some(found) = table.get(space.records(), key, self.access)? else { continue };
-            for newer in &self.older.tables[at + 1..] {
+            for newer in &self.older.tables[position + 1..] {
                 if newer.get(space.tombstones(), key, self.access)?.is_some() {
                     return Ok(None);
                 }
@@ -155,13 +155,13 @@ impl StorageLayers {
         self.replay_cost += CLEARED_KEYS_PER_LOOKUP;
     }
 
-    /// Leaves a tombstone for a removed pair. `in_tree` is the length of the value if the active tree held the pair,
-    /// and `None` if an older layer held it.
+    /// Leaves a tombstone for a removed pair. `active_value_length` is the length of the value if the active tree held
+    /// the pair, and `None` if an older layer held it.
     ///
     /// The tombstone is needed even if no older layer has the key. Another member's tables may have the key, and that
     /// member may catch up from this member's changes.
-    pub(in crate::kv) fn on_pair_removed(&mut self, key: &[u8], in_tree: Option<usize>) {
-        match in_tree {
+    pub(in crate::kv) fn on_pair_removed(&mut self, key: &[u8], active_value_length: Option<usize>) {
+        match active_value_length {
             Some(length) => self.tree_bytes -= layer_memory_bytes(key, length),
             None => self.replay_cost += 1,
         }

@@ -229,13 +229,14 @@ impl PairStore {
 
         // Go from the oldest table to the newest. If a table has recorded a floor, that floor holds for the whole map
         // as of that table, and replaces the result so far. Otherwise the table's first queue key may lower the result.
-        let floor = layers.older.tables.iter().fold(FLOOR_OF_EMPTY_QUEUE, |floor, table| {
-            match (table.expiry_floor(), table.key_range(TablePart::ExpiryQueue)) {
-                (Some(own), _) => own.clone(),
-                (None, Some((first, _))) => floor.min(first.clone()),
-                (None, None) => floor,
+        let mut floor = FLOOR_OF_EMPTY_QUEUE;
+        for table in &layers.older.tables {
+            if let Some(recorded) = table.expiry_floor() {
+                floor = recorded.clone();
+            } else if let Some((first_key, _)) = table.key_range(TablePart::ExpiryQueue) {
+                floor = floor.min(first_key.clone());
             }
-        });
+        }
 
         Arc::make_mut(&mut self.ttls).floor = floor;
     }

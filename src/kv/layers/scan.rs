@@ -42,7 +42,11 @@ const REMOVED_RUN_RECORDING_INTERVAL_PAIRS: u32 = 16;
 /// Within a run of removed pairs, the scan looks for an existing hint at the first pair, and then once per this many
 /// pairs.
 const HINT_LOOKUP_INTERVAL_PAIRS: u32 = REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2;
-/// The age of the newest table, which comes after the active tree and the frozen tree.
+/// The age of the active tree, which takes all writes.
+const ACTIVE_TREE_AGE: usize = 0;
+/// The age of the frozen tree.
+const FROZEN_TREE_AGE: usize = 1;
+/// The age of the newest table. Each older table has the next higher age.
 const NEWEST_TABLE_AGE: usize = 2;
 /// The maximum number of removed pairs that a non-blocking scan skips. Its thread must not be held up for long, so the
 /// scan then fails as if it needed the disk, and the caller repeats it on a thread that may block.
@@ -68,7 +72,7 @@ pub(in crate::kv) struct MergedScan<'a> {
     /// The cursors of the layers that have pairs left, sorted by their next keys. For equal keys the newer layer comes
     /// first, so the first cursor is at the current pair.
     #[expect(clippy::vec_box, reason = "they change places at every step, and a cursor is large")]
-    sources: Vec<Box<LayerCursor<'a>>>,
+    cursors: Vec<Box<LayerCursor<'a>>>,
     /// The layers that may have tombstones in the range, each as its age and a cursor, newest first.
     tombstones: Vec<(usize, LayerTombstoneCursor<'a>)>,
     /// The inclusive lower bound of the range.
@@ -85,10 +89,10 @@ pub(in crate::kv) struct MergedScan<'a> {
     /// The key from which on the scan may stop at a removed pair, or `None` if it must skip all removed pairs.
     impatient_from: Option<&'a [u8]>,
     /// The number of keys that were skipped because they are removed.
-    removed: u32,
+    removed_key_count: u32,
     /// The number of records that were skipped, minus the number that `current_pair` has returned. If this is positive,
     /// the caller keeps less than half of each block that the scan reads from a table.
-    skipped: i64,
+    skipped_minus_returned: i64,
 }
 
 /// A cursor over the pairs of one layer.
@@ -112,9 +116,9 @@ struct RemovedRun {
     /// The run's first key, in the scan's direction.
     from: Bytes,
     /// The number of pairs stepped over since the run began, or since the last jump over a hint.
-    passed: u32,
+    stepped_over: u32,
     /// The log index of the latest removal in the run.
-    index: u64,
+    latest_removal: u64,
 }
 
 /// Looks up the tombstones of one layer.
@@ -133,7 +137,7 @@ impl<'a> MergedScan<'a> {
         range: (&'a [u8], Option<&'a [u8]>),
         direction: Direction,
     ) -> ReadResult<Self> {
-        Self::without_sources(space, range, direction).begin(space)
+        Self::without_cursors(space, range, direction).begin(space)
     }
 
     /// Begins a scan like [`new`](Self::new), for a read between two entries. The last applied entry counts as settled.
@@ -143,7 +147,7 @@ impl<'a> MergedScan<'a> {
         direction: Direction,
     ) -> ReadResult<Self> {
         let settled_below = space.layers.index.saturating_add(1);
-        Self { settled_below, ..Self::without_sources(space, range, direction) }.begin(space)
+        Self { settled_below, ..Self::without_cursors(space, range, direction) }.begin(space)
     }
 
     /// Begins an *impatient* ascending scan from `start`. Below the key `impatient_from` it is an ordinary scan. From
@@ -156,18 +160,18 @@ impl<'a> MergedScan<'a> {
         start: &'a [u8],
         impatient_from: Option<&'a [u8]>,
     ) -> ReadResult<Self> {
-        Self { impatient_from, ..Self::without_sources(space, (start, None), Direction::Ascending) }
+        Self { impatient_from, ..Self::without_cursors(space, (start, None), Direction::Ascending) }
             .begin(space)
     }
 
     /// Creates a scan that has no cursors yet.
-    fn without_sources(
+    fn without_cursors(
         LayeredSpace { space, layers, .. }: LayeredSpace<'a>,
         (start, end): (&'a [u8], Option<&'a [u8]>),
         direction: Direction,
     ) -> Self {
         Self {
-            sources: Vec::new(),
+            cursors: Vec::new(),
             tombstones: Vec::new(),
             start,
             end,
@@ -176,8 +180,8 @@ impl<'a> MergedScan<'a> {
             layers,
             settled_below: layers.index,
             impatient_from: None,
-            removed: 0,
-            skipped: 0,
+            removed_key_count: 0,
+            skipped_minus_returned: 0,
         }
     }
 
@@ -186,9 +190,9 @@ impl<'a> MergedScan<'a> {
         let Self { space, layers, .. } = self;
 
         // Add the layers from newest to oldest, which is the order that `tombstones` must have.
-        self.add_tree(0, newest.records, newest.tombstones);
+        self.add_tree(ACTIVE_TREE_AGE, newest.records, newest.tombstones);
         if let Some(frozen) = &layers.older.frozen {
-            self.add_tree(1, frozen.tree(space.records()), frozen.tree(space.tombstones()));
+            self.add_tree(FROZEN_TREE_AGE, frozen.tree(space.records()), frozen.tree(space.tombstones()));
         }
         for (age, table) in (NEWEST_TABLE_AGE..).zip(layers.older.tables.iter().rev()) {
             self.add_table(age, table)?;
@@ -196,8 +200,8 @@ impl<'a> MergedScan<'a> {
 
         // Drop the exhausted cursors, and put the cursor with the first key in front.
         let direction = self.direction;
-        self.sources.retain(|source| source.key().is_some());
-        self.sources.sort_by(|one, other| one.merge_order(other, direction));
+        self.cursors.retain(|layer| layer.key().is_some());
+        self.cursors.sort_by(|one, other| one.merge_order(other, direction));
 
         self.skip_removed()?;
         Ok(self)
@@ -210,7 +214,7 @@ impl<'a> MergedScan<'a> {
             Direction::Descending => Box::new(pairs.descending(self.end)),
         };
         let first = pairs.next();
-        self.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Tree(first, pairs) }));
+        self.cursors.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Tree(first, pairs) }));
 
         let has_tombstones = tombstones.page_for(self.start).is_some();
         if has_tombstones {
@@ -226,7 +230,7 @@ impl<'a> MergedScan<'a> {
                 (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
                 (Direction::Descending, None) => {}
             }
-            self.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
+            self.cursors.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
         }
 
         if let Some(cursor) = self.cursor_if_overlapping(table, self.space.tombstones()) {
@@ -244,7 +248,7 @@ impl<'a> MergedScan<'a> {
 
     /// Returns the current key and its version, or `None` at the end.
     pub(in crate::kv) fn current_key(&mut self) -> ReadResult<Option<(&[u8], u64)>> {
-        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+        Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
             None => None,
             Some(LayerPairSource::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
             Some(LayerPairSource::Table(cursor, _)) => {
@@ -257,7 +261,7 @@ impl<'a> MergedScan<'a> {
     /// Returns the length of the current value in bytes, and `true` if the value is in a table or `false` if it is in
     /// memory.
     pub(in crate::kv) fn locate_current_value(&mut self) -> ReadResult<(usize, bool)> {
-        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+        Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
             None => (0, false),
             Some(LayerPairSource::Tree(next, _)) => (next.map_or(0, |(_, pair)| pair.value.len()), false),
             Some(LayerPairSource::Table(cursor, _)) => (cursor.value_length()?, true),
@@ -267,7 +271,7 @@ impl<'a> MergedScan<'a> {
     /// Returns the current pair without copying it, or `None` at the end.
     #[inline]
     pub(in crate::kv) fn current_pair_ref(&mut self) -> ReadResult<Option<PairRef<'_>>> {
-        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+        Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
             None => None,
             Some(LayerPairSource::Tree(next, _)) => {
                 next.map(|(_, pair)| PairRef { key: pair.key, value: pair.value, version: pair.version })
@@ -282,9 +286,9 @@ impl<'a> MergedScan<'a> {
     /// Returns the current pair in a form that outlives the scan, or `None` at the end.
     pub(in crate::kv) fn current_pair(&mut self) -> ReadResult<Option<Pair>> {
         // Count the pair as returned, and cancel the 1 that advancing past it will add.
-        self.skipped -= 2;
+        self.skipped_minus_returned -= 2;
 
-        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+        Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
             None => None,
             Some(LayerPairSource::Tree(next, _)) => next.map(|(page, pair)| Pair {
                 key: Bytes::copy_from_slice(pair.key),
@@ -293,7 +297,7 @@ impl<'a> MergedScan<'a> {
             }),
             // A pair that is sliced from a table's block keeps the whole block in memory. If most records are skipped,
             // a copy is smaller.
-            Some(LayerPairSource::Table(cursor, _)) if self.skipped > 0 => {
+            Some(LayerPairSource::Table(cursor, _)) if self.skipped_minus_returned > 0 => {
                 let TableRecord { key, value, version, .. } = cursor.record()?;
                 Some(Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), version })
             }
@@ -305,7 +309,7 @@ impl<'a> MergedScan<'a> {
     }
 
     pub(in crate::kv) fn is_at_end(&self) -> bool {
-        self.sources.is_empty()
+        self.cursors.is_empty()
     }
 
     /// Moves to the next pair that exists.
@@ -316,7 +320,7 @@ impl<'a> MergedScan<'a> {
 
     /// Advances until the current key exists, or the range ends.
     fn skip_removed(&mut self) -> ReadResult<()> {
-        while let Some(first) = self.sources.first()
+        while let Some(first) = self.cursors.first()
             && let Some(key) = first.key()
         {
             let is_beyond_range = match self.direction {
@@ -324,12 +328,12 @@ impl<'a> MergedScan<'a> {
                 Direction::Descending => key < self.start,
             };
             if is_beyond_range {
-                self.sources.clear();
+                self.cursors.clear();
                 break;
             }
 
             // An impatient scan stops here, without asking whether the key is removed.
-            let has_skipped_many = self.removed >= IMPATIENT_SCAN_REMOVED_PAIRS_MAX;
+            let has_skipped_many = self.removed_key_count >= IMPATIENT_SCAN_REMOVED_PAIRS_MAX;
             if has_skipped_many && self.impatient_from.is_some_and(|from| key >= from) {
                 break;
             }
@@ -338,9 +342,9 @@ impl<'a> MergedScan<'a> {
             let Some(index) = find_removal(&mut self.tombstones, first.age, key)? else { break };
 
             // The key is removed. Skip it, unless that would hold up a thread that must not block.
-            self.removed = self.removed.saturating_add(1);
+            self.removed_key_count = self.removed_key_count.saturating_add(1);
             let may_block = self.layers.access == DiskWaitPolicy::Blocking;
-            if !may_block && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX {
+            if !may_block && self.removed_key_count > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX {
                 return Err(TableError::NotCached);
             }
 
@@ -354,20 +358,20 @@ impl<'a> MergedScan<'a> {
     /// or `None` if the key exists or its removal is not settled.
     fn skip_current_key(&mut self, removal: Option<u64>) -> ReadResult<()> {
         // Skip the key's older values first, while the first cursor still identifies the key.
-        while matches!(&self.sources[..], [first, second, ..] if first.key() == second.key()) {
+        while matches!(&self.cursors[..], [first, second, ..] if first.key() == second.key()) {
             self.advance_layer(1, removal)?;
         }
         self.advance_layer(0, removal)
     }
 
-    /// Advances the cursor `sources[at]`, and restores the order of `sources`. `removal` is as for `skip_current_key`.
+    /// Advances the cursor `cursors[at]`, and restores the order of `cursors`. `removal` is as for `skip_current_key`.
     fn advance_layer(&mut self, at: usize, removal: Option<u64>) -> ReadResult<()> {
-        self.skipped += 1;
-        let Some((source, later)) = self.sources.get_mut(at..).and_then(<[_]>::split_first_mut) else {
+        self.skipped_minus_returned += 1;
+        let Some((layer, later)) = self.cursors.get_mut(at..).and_then(<[_]>::split_first_mut) else {
             return Ok(());
         };
 
-        match (&mut source.pairs, removal) {
+        match (&mut layer.pairs, removal) {
             (LayerPairSource::Tree(next, rest), _) => *next = rest.next(),
             // The pair exists, or its removal is not settled. No hint may cover it, so it ends the run.
             (LayerPairSource::Table(cursor, run), None) => {
@@ -377,19 +381,23 @@ impl<'a> MergedScan<'a> {
             // The pair begins or extends a run of removed pairs.
             (LayerPairSource::Table(cursor, run), Some(index)) => {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
-                let run = run.get_or_insert_with(|| RemovedRun { from: from(), passed: 0, index });
-                run.index = run.index.max(index);
+                let run = run.get_or_insert_with(|| RemovedRun {
+                    from: from(),
+                    stepped_over: 0,
+                    latest_removal: index,
+                });
+                run.latest_removal = run.latest_removal.max(index);
                 run.skip_removed_pair(cursor, self.space, self.direction, self.settled_below)?;
             }
         }
 
         // Drop the cursor if it is exhausted. Otherwise move it behind the cursors that now come before it.
-        if source.key().is_none() {
-            self.sources.remove(at);
+        if layer.key().is_none() {
+            self.cursors.remove(at);
         } else {
-            let passed =
-                later.iter().take_while(|other| other.merge_order(source, self.direction).is_lt()).count();
-            self.sources[at..=at + passed].rotate_left(1);
+            let overtaken =
+                later.iter().take_while(|other| other.merge_order(layer, self.direction).is_lt()).count();
+            self.cursors[at..=at + overtaken].rotate_left(1);
         }
         Ok(())
     }
@@ -425,7 +433,7 @@ impl RemovedRun {
     ) -> ReadResult<()> {
         let table = cursor.table();
         let key = cursor.key().unwrap_or_default();
-        let hint = if self.passed.is_multiple_of(HINT_LOOKUP_INTERVAL_PAIRS) {
+        let hint = if self.stepped_over.is_multiple_of(HINT_LOOKUP_INTERVAL_PAIRS) {
             table.scan_skip_hint_containing(space, key, settled_below)
         } else {
             None
@@ -433,8 +441,8 @@ impl RemovedRun {
 
         // Without a hint, step over the pair, and from time to time note the run so far.
         let Some(ScanSkipHint { first, last, index }) = hint else {
-            self.passed = self.passed.wrapping_add(1);
-            if self.passed.is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS) {
+            self.stepped_over = self.stepped_over.wrapping_add(1);
+            if self.stepped_over.is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS) {
                 table.add_scan_skip_hint(space, self.hint_through(Bytes::copy_from_slice(key), direction));
             }
             return cursor.step();
@@ -443,7 +451,7 @@ impl RemovedRun {
         // With a hint, jump over it. `near` is the end of the hint that the scan reaches first.
         sometimes!("a scan jumped over removed pairs");
         let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
-        self.index = self.index.max(index);
+        self.latest_removal = self.latest_removal.max(index);
 
         if direction.order(&near, &self.from).is_le() {
             // The hint already covers the whole run, and the run now begins where the hint does.
@@ -453,7 +461,7 @@ impl RemovedRun {
             table.add_scan_skip_hint(space, self.hint_through(far.clone(), direction));
         }
 
-        self.passed = 0;
+        self.stepped_over = 0;
         seek_past(cursor, &far)
     }
 
@@ -461,7 +469,7 @@ impl RemovedRun {
     fn hint_through(&self, key: Bytes, direction: Direction) -> ScanSkipHint {
         let from = self.from.clone();
         let (first, last) = if direction == Direction::Ascending { (from, key) } else { (key, from) };
-        ScanSkipHint { first, last, index: self.index }
+        ScanSkipHint { first, last, index: self.latest_removal }
     }
 }
 

@@ -297,15 +297,15 @@ impl ReadSnapshots {
     }
 
     /// Records that the tree `frozen` has been flushed, so that a table has replaced it in `map`. From now on, read
-    /// snapshots may keep `bytes_max` of flushed trees in addition to their memory limit.
-    pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
+    /// snapshots may keep `allowance_bytes` of flushed trees in addition to their memory limit.
+    pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, allowance_bytes: u64) {
         // The tree began after the previous freeze. Every state from then until now holds it, either as the tree that
         // takes writes or as the frozen tree.
         let indexes = frozen.name().after..=map.applied_index().0;
         self.written_trees.push(FlushedTree { indexes, bytes: frozen.memory_bytes() });
 
         self.written_trees.retain(|tree| self.held.has_state_in_range(&tree.indexes));
-        self.written_bytes_max = bytes_max;
+        self.written_bytes_max = allowance_bytes;
     }
 
     /// Releases the oldest read snapshot, and returns whether it did. Read snapshots with an unlimited lifetime are

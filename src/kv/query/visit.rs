@@ -132,13 +132,13 @@ impl Visit {
         // Visit pairs until one of them ends this call. Each item is a leaf of the tree and a pair in it.
         let ended = pairs.find_map(|(_, pair)| {
             let value = if self.omits_values { &[] } else { pair.value };
-            let end = budget.spend(PairRef { key: pair.key, value, version: pair.version }, &mut visit)?;
-            Some((end, pair.key))
+            let reason = budget.spend(PairRef { key: pair.key, value, version: pair.version }, &mut visit)?;
+            Some((reason, pair.key))
         });
 
-        let Some((end, last_key)) = ended else { return VisitEnd::Exhausted };
+        let Some((reason, last_key)) = ended else { return VisitEnd::Exhausted };
         self.scan.after = Some(Bytes::copy_from_slice(last_key));
-        end
+        reason
     }
 
     /// Visits the pairs of a scan over LSM layers. Keeps `last_key` at the last key visited, reusing its allocation.
@@ -158,8 +158,8 @@ impl Visit {
             let Some(pair) = pair else { return Ok(VisitEnd::Exhausted) };
 
             pair.key.clone_into(last_key.get_or_insert_default());
-            if let Some(end) = budget.spend(pair, &mut visit) {
-                return Ok(end);
+            if let Some(reason) = budget.spend(pair, &mut visit) {
+                return Ok(reason);
             }
             pairs.advance()?;
         }

@@ -263,10 +263,10 @@ pub(in crate::kv) fn encode_session(out: &mut Vec<u8>, id: SessionId, session: &
     }
 }
 
-/// Appends the record that says that `key` expires at `end`.
-pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
+/// Appends the record that says that `key` expires at `expires_at`.
+pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], expires_at: LogTime) {
     encode_record_header(out, SnapshotRecordKind::Ttl, TTL_RECORD_FIXED_BYTES + key.len());
-    out.put_u64_le(end.0);
+    out.put_u64_le(expires_at.0);
     out.put_slice(key);
 }
 

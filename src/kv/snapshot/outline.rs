@@ -92,8 +92,8 @@ impl SnapshotWithoutPairs {
             let mut visited = Ok(Ok(()));
             let pass = |pair: TableRecord<'_>| {
                 if pair.part == TablePart::Pairs && matches!(visited, Ok(Ok(()))) {
-                    visited = ttls.expiry_of(pair.key).map(|end| {
-                        let remaining_ttl = end.map(|end| self.map.time_until(end));
+                    visited = ttls.expiry_of(pair.key).map(|expires_at| {
+                        let remaining_ttl = expires_at.map(|time| self.map.time_until(time));
                         visit(pair, remaining_ttl)
                     });
                 }
@@ -115,8 +115,8 @@ impl<I: Iterator<Item = Result<Bytes, E>>, E> TtlRecords<I> {
         loop {
             match first_ttl_record(&self.unread) {
                 // Skip the TTLs of lower keys.
-                Some((_, found, length)) if found < key => self.unread.advance(length),
-                Some((end, found, _)) => return Ok((found == key).then_some(end)),
+                Some((_, ttl_key, length)) if ttl_key < key => self.unread.advance(length),
+                Some((expires_at, ttl_key, _)) => return Ok((ttl_key == key).then_some(expires_at)),
                 // The current record is incomplete, so read on.
                 None => match self.chunks.next().transpose()? {
                     Some(chunk) => self.unread = [&self.unread[..], &chunk].concat().into(),
@@ -132,6 +132,6 @@ impl<I: Iterator<Item = Result<Bytes, E>>, E> TtlRecords<I> {
 fn first_ttl_record(bytes: &[u8]) -> Option<(LogTime, &[u8], usize)> {
     let ([_, length @ ..], rest) = bytes.split_first_chunk::<SNAPSHOT_RECORD_HEADER_BYTES>()?;
     let body = rest.get(..u32::from_le_bytes(*length) as usize)?;
-    let (end, key) = decode_ttl_record(SnapshotRecordReader(body))?;
-    Some((end, key, SNAPSHOT_RECORD_HEADER_BYTES + body.len()))
+    let (expires_at, key) = decode_ttl_record(SnapshotRecordReader(body))?;
+    Some((expires_at, key, SNAPSHOT_RECORD_HEADER_BYTES + body.len()))
 }

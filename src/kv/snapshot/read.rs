@@ -25,26 +25,26 @@
 //! keeping pairs, writes the passed pairs to a new table, and finishes on that table. At a restart it decodes its own
 //! content, which omits the pairs, and finishes on the tables that it already has.
 
+mod sizes;
+
 use std::sync::Arc;
 
-use raftmap_storage::table::{RECORD_OVERHEAD_BYTES, Table, TablePart, TableRecord};
+use raftmap_storage::table::{Table, TablePart, TableRecord};
 use raftmap_storage::types::Position;
 use thiserror::Error;
 
 use super::format::{
-    FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION, PAIR_RECORD_FIXED_BYTES,
-    SNAPSHOT_HAS_TABLES_FLAG, SNAPSHOT_RECORD_HEADER_BYTES, SNAPSHOT_TTLS_IN_TABLES_FLAG, SnapshotHeadRecord,
-    SnapshotRecordKind, SnapshotRecordReader, decode_pair, decode_session, decode_ttl_record,
+    FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION, SNAPSHOT_HAS_TABLES_FLAG,
+    SNAPSHOT_RECORD_HEADER_BYTES, SNAPSHOT_TTLS_IN_TABLES_FLAG, SnapshotHeadRecord, SnapshotRecordKind,
+    SnapshotRecordReader, decode_pair, decode_session, decode_ttl_record,
 };
 use super::outline::SnapshotWithoutPairs;
 use crate::kv::command::SessionId;
-use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::builder::PairStoreBuilder;
-use crate::kv::store::footprint::{PAIR_FOOTPRINT_BYTES, TTL_FOOTPRINT_BYTES};
 use crate::kv::store::pairs::PairStore;
-use crate::kv::store::ttl::{EXPIRY_TIME_BYTES, Ttls, ttl_table_bytes};
+use crate::kv::store::ttl::Ttls;
 use crate::kv::transaction::STEPS_MAX;
 
 /// Why a snapshot's content was rejected. No part of a rejected content is used.
@@ -133,21 +133,6 @@ pub struct SnapshotDecoder {
     failed: Option<SnapshotDecodeError>,
 }
 
-/// An estimate of the memory that a snapshot's map takes once it is loaded.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FootprintEstimate {
-    /// The bytes needed with all pairs in memory.
-    pub(crate) bytes: u64,
-    /// The bytes needed with the pairs in tables, which leaves only the TTLs in memory.
-    pub(crate) ttl_bytes: u64,
-}
-
-/// For each key space of a table, the number of its records and the total length of their keys and values. The key
-/// spaces are the pairs, the TTLs by key, and the TTLs by expiry time.
-type RecordTotals = [(u64, u64); 3];
-
-/// The number of bytes from the start of a content that is sure to include the head record.
-const HEAD_SEARCH_BYTES: usize = 256;
 /// The description of the damage if a TTL record has no matching pair.
 pub(super) const TTL_OF_ABSENT_KEY_MESSAGE: &str = "TTL of an absent key";
 
@@ -284,57 +269,6 @@ impl SnapshotDecoder {
         if self.omits_pairs { Err(SnapshotDecodeError::NeedsTables) } else { Ok(self.head.applied) }
     }
 
-    /// Checks that a content without pairs is complete. Returns its position, its limits, and the totals of the records
-    /// that its tables must hold.
-    pub(crate) fn summary(&self) -> Result<(Position, Limits, RecordTotals), SnapshotDecodeError> {
-        self.check_complete()?;
-
-        let SnapshotHeadRecord { applied, limits, pairs, ttls, .. } = self.head;
-        let pair_totals = (pairs, self.data_bytes.unwrap_or(0));
-
-        // Each of the two key spaces of TTLs holds every key and every expiry time once.
-        let time_bytes = ttls.saturating_mul(EXPIRY_TIME_BYTES as u64);
-        let ttl_totals =
-            if self.omits_ttls { (ttls, self.ttls.key_bytes.saturating_add(time_bytes)) } else { (0, 0) };
-
-        Ok((applied, limits, [pair_totals, ttl_totals, ttl_totals]))
-    }
-
-    /// Estimates the memory of the map in a content of `length` bytes, from the content's first bytes `start`.
-    pub(crate) fn estimate_footprint(start: &[u8], length: u64) -> FootprintEstimate {
-        // Decode only the head. An error is ignored, because loading the snapshot will report it.
-        let mut decoder = Self::without_keeping_pairs();
-        let _found_again_by_the_load = decoder.feed(&start[..start.len().min(HEAD_SEARCH_BYTES)]);
-
-        // The counts are untrusted, but no record is shorter than its header.
-        let records_max = length / SNAPSHOT_RECORD_HEADER_BYTES as u64;
-        let pairs = decoder.head.pairs.min(records_max);
-        let ttls = decoder.head.ttls.min(records_max);
-
-        // A pair's overhead in memory includes the fixed fields of its record, which `length` has already counted.
-        let pair_overhead =
-            PAIR_FOOTPRINT_BYTES - (SNAPSHOT_RECORD_HEADER_BYTES + PAIR_RECORD_FIXED_BYTES) as u64;
-        let ttl_bytes = if decoder.omits_ttls { 0 } else { ttls * TTL_FOOTPRINT_BYTES };
-        FootprintEstimate { bytes: length + pairs * pair_overhead + ttl_bytes, ttl_bytes }
-    }
-
-    /// Returns the size that the map's tables would have if they were merged into one
-    /// ([`StateMachine::bytes_after_full_merge`]). `start` holds the first bytes of a content without pairs. Returns
-    /// `None` if those bytes are invalid or too few, or if the content has pairs.
-    pub(crate) fn live_bytes_of(start: &[u8]) -> Option<u64> {
-        let mut decoder = Self::without_keeping_pairs();
-        decoder.feed(start).ok()?;
-
-        let pair_bytes =
-            decoder.data_bytes?.saturating_add(decoder.head.pairs.saturating_mul(RECORD_OVERHEAD_BYTES));
-        Some(pair_bytes.saturating_add(decoder.ttl_record_bytes()))
-    }
-
-    /// Returns the bytes that the content's TTLs take as records in tables, or 0 if the content holds the TTLs itself.
-    fn ttl_record_bytes(&self) -> u64 {
-        if self.omits_ttls { ttl_table_bytes(self.head.ttls, self.ttls.key_bytes) } else { 0 }
-    }
-
     /// Checks that the content is complete and includes its pairs, and returns the counts and sessions that a decoder
     /// [`without_keeping_ttls`](Self::without_keeping_ttls) has kept.
     pub(crate) fn finish_without_pairs(self) -> Result<SnapshotWithoutPairs, SnapshotDecodeError> {
@@ -376,11 +310,6 @@ impl SnapshotDecoder {
 
         map.pairs.set_tables(tables, map.applied.index.0);
         Ok(map)
-    }
-
-    /// Returns a lower bound of the record bytes in any tables that hold this snapshot's pairs.
-    pub fn record_bytes_min(&self) -> u64 {
-        self.head.pairs.saturating_add(self.data_bytes.unwrap_or(0)).saturating_add(self.ttl_record_bytes())
     }
 
     /// Checks that the content is complete, and assembles the map from the decoded parts.
@@ -607,7 +536,7 @@ impl SnapshotDecoder {
         bytes: &[u8],
         pass: &mut impl FnMut(TableRecord<'_>),
     ) -> Result<(), SnapshotDecodeError> {
-        let (end, key) = decode_ttl_record(SnapshotRecordReader(bytes))
+        let (expires_at, key) = decode_ttl_record(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
         self.require(*self.last_ttl_key < *key, "TTLs out of order")?;
 
@@ -622,11 +551,11 @@ impl SnapshotDecoder {
             pass(TableRecord {
                 part: TablePart::Expiries,
                 key,
-                value: &end.0.to_le_bytes(),
+                value: &expires_at.0.to_le_bytes(),
                 version: self.head.applied.index.0,
             });
         } else {
-            self.ttls.replace(key, None, Some(end), None);
+            self.ttls.replace(key, None, Some(expires_at), None);
         }
         Ok(())
     }

@@ -111,20 +111,22 @@ impl SnapshotImage {
     pub fn into_chunks(self) -> SnapshotChunks {
         let start = self.encoded_head();
         let scan = if self.has_tables() {
-            Some((Box::new(self.machine.pairs.clone_allowing_blocking_reads()), Scan::prefix("")))
+            let pairs = Box::new(self.machine.pairs.clone_allowing_blocking_reads());
+            Some(PairReader { pairs, next_scan: Scan::prefix("") })
         } else {
             None
         };
-        let ttls = Some(self.ttls_alone());
+        let ttls = Some(self.ttl_reader());
         SnapshotChunks { scan, ttls, ..SnapshotChunks::new(start, self.machine) }
     }
 
     /// Returns a reader of the TTLs that starts at the first key, and waits for the disk. The reader does not hold the
     /// tree of pairs, so that tree's pages can be released as they are copied.
-    fn ttls_alone(&self) -> (Box<PairStore>, Bytes) {
+    fn ttl_reader(&self) -> TtlReader {
         let pairs = self.machine.pairs.clone_allowing_blocking_reads();
         let layers = pairs.ttl_layers().cloned();
-        (Box::new(PairStore { layers, ttls: pairs.ttls, ..PairStore::default() }), Bytes::new())
+        let store = Box::new(PairStore { layers, ttls: pairs.ttls, ..PairStore::default() });
+        TtlReader { store, next_key: Bytes::new() }
     }
 
     /// Returns the start of the content with pairs: the version byte and the head record. The length depends only on
@@ -149,7 +151,7 @@ impl SnapshotImage {
 
         // The sessions follow, and perhaps the TTLs, but no pairs.
         self.machine.pairs.tree = PairTree::default();
-        let ttls = if omits_ttls { None } else { Some(self.ttls_alone()) };
+        let ttls = if omits_ttls { None } else { Some(self.ttl_reader()) };
         SnapshotChunks { ttls, ..SnapshotChunks::new(start, self.machine) }
     }
 
@@ -195,17 +197,32 @@ pub struct SnapshotChunks {
     /// The page that is being copied.
     page: LeafPage,
     /// The number of bytes of `page` that are already in chunks.
-    read: usize,
+    page_offset: usize,
     /// The source of the pairs of a map with tables. `None` for a map in memory, and once all pairs have been read.
-    scan: Option<(Box<PairStore>, Scan)>,
+    scan: Option<PairReader>,
     /// The pairs that the scan has read, and that are not in a chunk yet.
     scanned: std::vec::IntoIter<Pair>,
     /// The sessions that are not in a chunk yet.
     sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
     /// The source of the TTLs. `None` if the content has no TTLs left to read.
-    ttls: Option<(Box<PairStore>, Bytes)>,
+    ttls: Option<TtlReader>,
     /// The keys and expiry times that have been read, and that are not in a chunk yet.
     read_ttls: std::vec::IntoIter<(Bytes, LogTime)>,
+}
+
+/// The position of a scan over all pairs of a map with tables.
+struct PairReader {
+    pairs: Box<PairStore>,
+    /// The request for the next group of pairs.
+    next_scan: Scan,
+}
+
+/// The position of a pass over all TTLs, in key order.
+struct TtlReader {
+    /// A store that holds the map's TTLs, but not its tree of pairs.
+    store: Box<PairStore>,
+    /// The key from which the next read starts.
+    next_key: Bytes,
 }
 
 impl SnapshotChunks {
@@ -217,7 +234,7 @@ impl SnapshotChunks {
             start,
             pages: if layers.is_some() { PairTree::default() } else { tree }.into_pages(),
             page: LeafPage::default(),
-            read: 0,
+            page_offset: 0,
             scan: None,
             scanned: Vec::new().into_iter(),
             sessions: machine.sessions.table.into_iter(),
@@ -229,11 +246,17 @@ impl SnapshotChunks {
     /// Returns the next pair of a map with tables, scanning further if needed. Returns `None` after the last pair.
     fn next_scanned_pair(&mut self) -> ReadResult<Option<Pair>> {
         if self.scanned.len() == 0
-            && let Some((pairs, scan)) = &self.scan
+            && let Some(reader) = &self.scan
         {
-            let page = pairs.scan(scan)?;
-            self.scan = self.scan.take().and_then(|(pairs, scan)| Some((pairs, scan.next(&page)?)));
-            self.scanned = page.pairs.into_iter();
+            let found = reader.pairs.scan(&reader.next_scan)?;
+
+            // Keep the reader only if more pairs follow.
+            if let Some(PairReader { pairs, next_scan }) = self.scan.take()
+                && let Some(next_scan) = next_scan.next(&found)
+            {
+                self.scan = Some(PairReader { pairs, next_scan });
+            }
+            self.scanned = found.pairs.into_iter();
         }
 
         Ok(self.scanned.next())
@@ -242,11 +265,11 @@ impl SnapshotChunks {
     /// Returns the next key with a TTL and its expiry time, reading more if needed. Returns `None` after the last.
     fn next_ttl(&mut self) -> ReadResult<Option<(Bytes, LogTime)>> {
         if self.read_ttls.len() == 0
-            && let Some((pairs, start)) = &mut self.ttls
+            && let Some(reader) = &mut self.ttls
         {
-            let read = pairs.expiries_from(start, TTLS_PER_READ)?;
+            let read = reader.store.expiries_from(&reader.next_key, TTLS_PER_READ)?;
             match read.last() {
-                Some((last, _)) => *start = raftmap_storage::table::next_possible_key(last),
+                Some((last, _)) => reader.next_key = raftmap_storage::table::next_possible_key(last),
                 None => self.ttls = None,
             }
             self.read_ttls = read.into_iter();
@@ -259,27 +282,27 @@ impl SnapshotChunks {
     /// left.
     fn append_next_record(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         // Move to the next page once the current page is copied.
-        if self.read == self.page.records().len()
+        if self.page_offset == self.page.records().len()
             && let Some(page) = self.pages.next()
         {
             self.page = page;
-            self.read = 0;
+            self.page_offset = 0;
         }
 
         // Take from the first source that has anything left, in the order of the format.
-        let unread = &self.page.records()[self.read..];
+        let unread = &self.page.records()[self.page_offset..];
         if !unread.is_empty() && chunk.len() + unread.len() <= SNAPSHOT_ENCODER_CHUNK_BYTES {
             chunk.extend_from_slice(unread);
-            self.read += unread.len();
+            self.page_offset += unread.len();
         } else if let Some(pair) = format::PairRecordIter(unread).next() {
             pair.encode(chunk);
-            self.read += pair.record_bytes();
+            self.page_offset += pair.record_bytes();
         } else if let Some(Pair { key, value, version }) = self.next_scanned_pair()? {
             StoredPair { key: &key, value: &value, version }.encode(chunk);
         } else if let Some((id, session)) = self.sessions.next() {
             encode_session(chunk, id, &session);
-        } else if let Some((key, end)) = self.next_ttl()? {
-            encode_ttl_record(chunk, &key, end);
+        } else if let Some((key, expires_at)) = self.next_ttl()? {
+            encode_ttl_record(chunk, &key, expires_at);
         } else {
             return Ok(false);
         }

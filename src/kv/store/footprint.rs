@@ -151,7 +151,7 @@ impl WriteOperation<'_> {
 
 /// Returns the maximum number of bytes that a TTL adds for `key`, or for a key that is generated with `key` as its
 /// prefix.
-fn ttl_bytes_of(key: &[u8]) -> u64 {
+fn ttl_footprint_bound(key: &[u8]) -> u64 {
     TTL_FOOTPRINT_BYTES + KEY_COPIES_PER_TTL * (key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64
 }
 
@@ -179,7 +179,7 @@ impl StateMachine {
         let new = with_ttl.filter(|step| {
             step.verb == StepKind::Insert || self.pairs.ttls.expiries.records.get(step.key).is_none()
         });
-        new.map(|step| ttl_bytes_of(step.key)).sum()
+        new.map(|step| ttl_footprint_bound(step.key)).sum()
     }
 
     /// Returns the map's size as the quota counts it: the bytes of all keys and values, plus the overhead of each pair
@@ -300,7 +300,7 @@ impl StateMachine {
                 && !self.sessions.has_executed(transact.id)
                 && self.pairs.find(key)?.is_none()
             {
-                bytes += ttl_bytes_of(key);
+                bytes += ttl_footprint_bound(key);
             }
         }
         Ok(bytes)

@@ -182,35 +182,35 @@ impl PairStore {
     /// page (a leaf of the tree) at a time.
     pub(in crate::kv) fn put_ascending(&mut self, pairs: &[(&[u8], &[u8])], version: u64) -> ReadResult<()> {
         let pairs: Vec<_> = pairs.iter().map(|&(key, value)| StoredPair { key, value, version }).collect();
-        // `pairs[next..end]` is a sliding window of the next pairs that fit into one page, and `bytes` is its size.
-        let mut next = 0;
-        let mut end = 0;
-        let mut bytes = 0;
-        while let Some(first) = pairs.get(next) {
+        // Slide a window over the pairs, which holds the next pairs that fit into one page.
+        let mut window_start = 0;
+        let mut window_end = 0;
+        let mut window_bytes = 0;
+        while let Some(first) = pairs.get(window_start) {
             // Extend the window. It always takes its first pair, however long that is.
-            while let Some(pair) = pairs.get(end)
-                && (end == next || bytes + pair.record_bytes() <= LEAF_PAGE_BYTES_MAX)
+            while let Some(pair) = pairs.get(window_end)
+                && (window_end == window_start || window_bytes + pair.record_bytes() <= LEAF_PAGE_BYTES_MAX)
             {
-                end += 1;
-                bytes += pair.record_bytes();
+                window_end += 1;
+                window_bytes += pair.record_bytes();
             }
 
             // Insert the window as a page. The tree refuses that if, for example, an existing key lies among the new
             // keys. Then insert only the first pair, and try again with the window moved on.
-            let page = &pairs[next..end];
+            let page = &pairs[window_start..window_end];
             let is_inserted = self.tree.try_insert_page(page);
             if is_inserted {
                 for pair in page {
                     let has_existed = self.count_stored_pair(*pair, None)?;
                     self.set_expiry(pair.key, has_existed, None)?;
                 }
-                next = end;
-                bytes = 0;
+                window_start = window_end;
+                window_bytes = 0;
             } else {
                 let has_existed = self.put(first.key, first.value, version)?;
                 self.set_expiry(first.key, has_existed, None)?;
-                next += 1;
-                bytes -= first.record_bytes();
+                window_start += 1;
+                window_bytes -= first.record_bytes();
             }
         }
 

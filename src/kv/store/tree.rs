@@ -78,16 +78,16 @@ impl RetainedMemory {
     /// Returns the bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not
     /// count.
     #[inline]
-    fn child_cost(&self, child: &TreeChild) -> u64 {
+    fn held_child_bytes(&self, child: &TreeChild) -> u64 {
         match child {
-            TreeChild::Branch(branch) => self.branch_cost(branch),
-            TreeChild::Page(page) => self.page_cost(page),
+            TreeChild::Branch(branch) => self.held_branch_bytes(branch),
+            TreeChild::Page(page) => self.held_page_bytes(page),
         }
     }
 
     /// Returns the size of `page` in bytes if the newest read snapshot holds it, and otherwise 0.
     #[inline]
-    fn page_cost(&self, page: &LeafPage) -> u64 {
+    fn held_page_bytes(&self, page: &LeafPage) -> u64 {
         // The usual case: nothing else shares the page.
         if page.reference_count() <= 1 {
             return 0;
@@ -100,7 +100,7 @@ impl RetainedMemory {
 
     /// Returns the size of `branch` in bytes if the newest read snapshot holds it, and otherwise 0.
     #[inline]
-    fn branch_cost(&self, branch: &Arc<TreeBranch>) -> u64 {
+    fn held_branch_bytes(&self, branch: &Arc<TreeBranch>) -> u64 {
         // The usual case: nothing else shares the branch.
         if Arc::strong_count(branch) <= 1 {
             return 0;
@@ -330,7 +330,7 @@ fn make_branch_writable<'a>(
     branch: &'a mut Arc<TreeBranch>,
     retained: &mut RetainedMemory,
 ) -> &'a mut TreeBranch {
-    retained.bytes += retained.branch_cost(branch);
+    retained.bytes += retained.held_branch_bytes(branch);
     Arc::make_mut(branch)
 }
 
@@ -396,17 +396,17 @@ impl TreeBranch {
                 replaced
             }
             Some(TreeChild::Page(page)) => {
-                let cost = retained.page_cost(page);
+                let held_bytes = retained.held_page_bytes(page);
                 let old_records = page.records().as_ptr();
                 let (replaced, split_off) = page.put(pair);
 
                 // A read snapshot is left with the old page only if the map no longer uses it. The map does keep
                 // a full page if the pair goes before or after all of its records.
-                if cost > 0 {
+                if held_bytes > 0 {
                     let mut pages = iter::once(&*page).chain(split_off.iter().flatten());
                     let is_still_used = pages.any(|new| new.records().as_ptr() == old_records);
                     if !is_still_used {
-                        retained.bytes += cost;
+                        retained.bytes += held_bytes;
                     }
                 }
 
@@ -440,7 +440,7 @@ impl TreeBranch {
         match self.children.get_mut(at) {
             Some(TreeChild::Branch(below)) => make_branch_writable(below, retained).remove(key, retained),
             Some(TreeChild::Page(page)) => {
-                retained.bytes += retained.page_cost(page);
+                retained.bytes += retained.held_page_bytes(page);
                 page.remove(key);
             }
             None => return,
@@ -488,7 +488,7 @@ impl TreeBranch {
 
         // Both children are replaced. A read snapshot may hold the neighbour, even if it no longer shares this child.
         retained.bytes +=
-            self.children[left..=left + 1].iter().map(|child| retained.child_cost(child)).sum::<u64>();
+            self.children[left..=left + 1].iter().map(|child| retained.held_child_bytes(child)).sum::<u64>();
 
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
             (TreeChild::Page(one), TreeChild::Page(next)) => TreeChild::Page(one.concat(next)),

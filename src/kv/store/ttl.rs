@@ -105,6 +105,14 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) leased: OrdMap<CompactKey, LogTime>,
 }
 
+/// A TTL that a lookup has found.
+#[derive(Clone, Copy)]
+struct FoundExpiry {
+    expires_at: LogTime,
+    /// Whether the TTL was read from a table, and not from memory.
+    is_in_table: bool,
+}
+
 /// The expired keys at the head of the queue.
 struct ExpiredKeys {
     /// The keys in their queue form, with the expiry time in front.
@@ -118,7 +126,8 @@ impl ExpiredKeys {
     /// `keys_max` are taken. Otherwise the key becomes the new floor, and the search is over.
     #[inline]
     fn offer(&mut self, queue_key: &[u8], now: LogTime, keys_max: usize) -> bool {
-        if self.queue_keys.len() < keys_max && split_queue_key(queue_key).0 <= now {
+        let (expires_at, _) = split_queue_key(queue_key);
+        if self.queue_keys.len() < keys_max && expires_at <= now {
             self.queue_keys.push(Bytes::copy_from_slice(queue_key));
             true
         } else {
@@ -183,20 +192,20 @@ impl TtlLayer {
 }
 
 impl Ttls {
-    /// Changes the expiry time of `key` from `before` to `end`. `None` stands for no TTL, and at least one of the two
-    /// must be a time.
+    /// Changes the expiry time of `key` from `previous` to `expires_at`. `None` stands for no TTL, and at least one of
+    /// the two must be a time.
     ///
     /// `index` is the log index of the current entry if older layers hold TTLs, and `None` if all TTLs are in memory.
     pub(in crate::kv) fn replace(
         &mut self,
         key: &[u8],
-        before: Option<LogTime>,
-        end: Option<LogTime>,
+        previous: Option<LogTime>,
+        expires_at: Option<LogTime>,
         index: Option<u64>,
     ) {
         // Take the old TTL out of the queue. The key stops being leased, unless the caller marks it again.
-        if let Some(before) = before {
-            self.queue.remove(&queue_key(before, key), &[], index);
+        if let Some(previous) = previous {
+            self.queue.remove(&queue_key(previous, key), &[], index);
             self.count = self.count.saturating_sub(1);
             self.key_bytes = self.key_bytes.saturating_sub(key.len() as u64);
             if self.leased.contains_key(key) {
@@ -208,14 +217,14 @@ impl Ttls {
         }
 
         // Without a new TTL, only the record in the expiries is left to remove.
-        let Some(end) = end else {
+        let Some(expires_at) = expires_at else {
             self.expiries.remove(key, &[0; EXPIRY_TIME_BYTES], index);
             return;
         };
 
         // Store the new TTL in both key spaces.
-        let queue_key = queue_key(end, key);
-        self.expiries.put(key, &end.0.to_le_bytes(), index);
+        let queue_key = queue_key(expires_at, key);
+        self.expiries.put(key, &expires_at.0.to_le_bytes(), index);
         self.queue.put(&queue_key, &[], index);
         self.count += 1;
         self.set_count += 1;
@@ -229,12 +238,18 @@ impl Ttls {
 
     /// Returns the bytes that the records of all TTLs take in one table, or 0 while TTLs stay in memory.
     pub(in crate::kv) fn table_bytes(&self) -> u64 {
-        self.in_tables_since.map_or(0, |_| ttl_table_bytes(self.count as u64, self.key_bytes))
+        if self.in_tables_since.is_none() {
+            return 0;
+        }
+        ttl_table_bytes(self.count as u64, self.key_bytes)
     }
 
     /// Returns the memory in bytes that the next flush moves to a table, or 0 while TTLs stay in memory.
     pub(in crate::kv) fn unflushed_bytes(&self) -> u64 {
-        self.in_tables_since.map_or(0, |_| self.expiries.memory_bytes + self.queue.memory_bytes)
+        if self.in_tables_since.is_none() {
+            return 0;
+        }
+        self.expiries.memory_bytes + self.queue.memory_bytes
     }
 }
 
@@ -247,17 +262,17 @@ impl PairStore {
 
     /// Returns the expiry time of `key`, or `None` if it has no TTL.
     pub(in crate::kv) fn expiry(&self, key: &[u8]) -> ReadResult<Option<LogTime>> {
-        Ok(self.find_expiry(key)?.map(|(end, _)| end))
+        Ok(self.find_expiry(key)?.map(|found| found.expires_at))
     }
 
-    /// Returns the expiry time of `key`, and whether it was found in a table. Returns `None` if the key has no TTL.
-    fn find_expiry(&self, key: &[u8]) -> ReadResult<Option<(LogTime, bool)>> {
+    /// Looks up the TTL of `key` in all layers. Returns `None` if the key has no TTL.
+    fn find_expiry(&self, key: &[u8]) -> ReadResult<Option<FoundExpiry>> {
         if self.ttls.count == 0 {
             return Ok(None);
         }
 
         if let Some((_, found)) = self.ttls.expiries.records.get(key) {
-            return Ok(Some((decode_expiry(found.value), false)));
+            return Ok(Some(FoundExpiry { expires_at: decode_expiry(found.value), is_in_table: false }));
         }
 
         let Some(layers) = self.ttl_layers() else { return Ok(None) };
@@ -265,10 +280,11 @@ impl PairStore {
             return Ok(None);
         };
         sometimes!("a TTL was found below the newest layer");
-        Ok(Some((decode_expiry(&found.value()?), found.is_in_table())))
+        let expires_at = decode_expiry(&found.value()?);
+        Ok(Some(FoundExpiry { expires_at, is_in_table: found.is_in_table() }))
     }
 
-    /// Sets the expiry time of `key` to `end`. `None`, the common case, removes any TTL.
+    /// Sets the expiry time of `key` to `expires_at`. `None`, the common case, removes any TTL.
     ///
     /// `has_existed` says whether the key existed before the current write. A new key has no old TTL to look up.
     #[inline]
@@ -276,33 +292,33 @@ impl PairStore {
         &mut self,
         key: &[u8],
         has_existed: bool,
-        end: Option<LogTime>,
+        expires_at: Option<LogTime>,
     ) -> ReadResult<()> {
         let may_have_ttl = has_existed && self.ttls.count > 0;
-        let before = if may_have_ttl { self.find_expiry(key)? } else { None };
+        let previous = if may_have_ttl { self.find_expiry(key)? } else { None };
 
         // A restart would repeat a lookup in a table, so the layers count it.
-        let was_in_table = matches!(before, Some((_, true)));
+        let was_in_table = previous.is_some_and(|found| found.is_in_table);
         if was_in_table && let Some(layers) = &mut self.layers {
             layers.count_lookup();
         }
 
-        if before.is_some() || end.is_some() {
-            self.replace_expiry(key, before.map(|(before, _)| before), end);
+        if previous.is_some() || expires_at.is_some() {
+            self.replace_expiry(key, previous.map(|found| found.expires_at), expires_at);
         }
         Ok(())
     }
 
-    /// Changes the expiry time of `key` from `before` to `end`, as a change of the current entry.
-    fn replace_expiry(&mut self, key: &[u8], before: Option<LogTime>, end: Option<LogTime>) {
+    /// Changes the expiry time of `key` from `previous` to `expires_at`, as a change of the current entry.
+    fn replace_expiry(&mut self, key: &[u8], previous: Option<LogTime>, expires_at: Option<LogTime>) {
         let index = self.ttl_layers().map(|layers| layers.index);
-        Arc::make_mut(&mut self.ttls).replace(key, before, end, index);
+        Arc::make_mut(&mut self.ttls).replace(key, previous, expires_at, index);
     }
 
-    /// Records that the TTL of `key`, which ends at `end`, belongs to a client's lease. Setting the TTL again undoes
-    /// this.
-    pub(in crate::kv) fn mark_leased(&mut self, key: &[u8], end: LogTime) {
-        Arc::make_mut(&mut self.ttls).leased.insert(CompactKey::copy(key), end);
+    /// Records that the TTL of `key`, which ends at `expires_at`, belongs to a client's lease. Setting the TTL again
+    /// undoes this.
+    pub(in crate::kv) fn mark_leased(&mut self, key: &[u8], expires_at: LogTime) {
+        Arc::make_mut(&mut self.ttls).leased.insert(CompactKey::copy(key), expires_at);
     }
 
     /// Returns the earliest expiry time, or `None` if no key has a TTL. This reads no table, so with layers the result
@@ -382,10 +398,10 @@ impl PairStore {
         }
 
         let ExpiredKeys { queue_keys, floor } = self.find_expired(now, keys_max)?;
-        for (end, key) in queue_keys.iter().map(|key| split_queue_key(key)) {
+        for (expires_at, key) in queue_keys.iter().map(|key| split_queue_key(key)) {
             sometimes!("a key expired");
             self.remove_pair(key)?;
-            self.replace_expiry(key, Some(end), None);
+            self.replace_expiry(key, Some(expires_at), None);
             observer(key, KeyEffect::Expired);
         }
 
@@ -451,8 +467,8 @@ pub(crate) fn map_key_length(record: TableRecord<'_>) -> Option<usize> {
 }
 
 /// Returns the key under which `key` is in the expiry queue. The time is big-endian, so that keys sort by it.
-fn queue_key(end: LogTime, key: &[u8]) -> SmallVec<[u8; 128]> {
-    let mut queue_key = SmallVec::from_slice(&end.0.to_be_bytes());
+fn queue_key(expires_at: LogTime, key: &[u8]) -> SmallVec<[u8; 128]> {
+    let mut queue_key = SmallVec::from_slice(&expires_at.0.to_be_bytes());
     queue_key.extend_from_slice(key);
     queue_key
 }
@@ -461,14 +477,14 @@ fn queue_key(end: LogTime, key: &[u8]) -> SmallVec<[u8; 128]> {
 #[inline]
 fn split_queue_key(queue_key: &[u8]) -> (LogTime, &[u8]) {
     match queue_key.split_first_chunk::<EXPIRY_TIME_BYTES>() {
-        Some((end, key)) => (LogTime(u64::from_be_bytes(*end)), key),
+        Some((expires_at, key)) => (LogTime(u64::from_be_bytes(*expires_at)), key),
         None => (LogTime(0), &[][..]),
     }
 }
 
 /// Decodes the value of a record of the expiries. A value that is too short gives the latest possible time.
 fn decode_expiry(value: &[u8]) -> LogTime {
-    LogTime(value.first_chunk().map_or(u64::MAX, |end| u64::from_le_bytes(*end)))
+    LogTime(value.first_chunk().map_or(u64::MAX, |expires_at| u64::from_le_bytes(*expires_at)))
 }
 
 /// Returns the memory in bytes that a record takes in a tree.

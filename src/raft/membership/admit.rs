@@ -23,21 +23,15 @@
 //! - A configuration's `closed` set holds the ids that an operator has removed, and that may not rejoin.
 //! - An *origin* identifies the cluster that a log belongs to. A joiner sends its own, or `None` if its log is empty.
 
-use raftmap_storage::types::{DiskId, NodeId};
+use raftmap_storage::types::NodeId;
 
-use super::configuration::{
-    Address, BAN_LIST_MAX, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX, Member, Role,
-    WILDCARD_DISK_ID,
-};
-use super::request::{
-    AdminError, AdminRequest, JoinRequest, JoinerWantedRole, WAITING_FOR_COMMIT_TEXT,
-    WAITING_FOR_TRANSFER_TEXT,
-};
+use super::configuration::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role};
+use super::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::RaftCore;
 use crate::raft::role::leader::{Leader, QuorumProbe};
-use crate::raft::role::progress::{FollowerProgress, ReplicationMode};
+use crate::raft::role::progress::FollowerProgress;
 
 /// How long the heartbeat round of a quorum check stays usable after its timeout, in milliseconds. The result is read
 /// only when the request is repeated, which a non-voter does every 10 s.
@@ -80,8 +74,14 @@ impl Leader {
         // Without a further step, the request succeeds as soon as the newest configuration is committed.
         match wanted {
             Some(next) => self.append_requested_configuration(core, next),
-            None if core.committed >= core.configurations.newest().0 => Ok(()),
-            None => Err(self.change_in_progress_error(core)),
+            None => {
+                let (configured_at, _) = core.configurations.newest();
+                if core.committed >= configured_at {
+                    Ok(())
+                } else {
+                    Err(self.change_in_progress_error(core))
+                }
+            }
         }
     }
 
@@ -325,60 +325,9 @@ impl Leader {
         Err(AdminError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
     }
 
-    /// Builds the first configuration with disk ids (cluster version 2 or later), or returns what prevents that.
-    ///
-    /// Every voter must support version 2, and its disk id must be known. Long-silent voters in `lost` are exempt. If
-    /// their disk id is unknown they get [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], which no data directory has.
-    pub(in crate::raft) fn first_dynamic_configuration(
-        &self,
-        core: &RaftCore,
-        lost: &[NodeId],
-    ) -> Result<Configuration, AdminError> {
-        let is_lost = |id: NodeId| lost.contains(&id) && self.is_replaceable(core, id);
-
-        let voters = core.configuration().members.keys().copied();
-        let older: Vec<NodeId> =
-            voters.filter(|id| supports_only_version_1(core, *id) && !is_lost(*id)).collect();
-        if !older.is_empty() {
-            return Err(AdminError::Older { ids: older });
-        }
-
-        let mut next = core.configuration().clone();
-        next.cluster_version = self.highest_common_version(core).unwrap_or(Version::V2);
-        for (id, member) in &mut next.members {
-            member.disk = match self.initial_voter_disk_id(core, *id) {
-                Some(disk) => disk,
-                None if is_lost(*id) => LOST_MEMBER_PLACEHOLDER_DISK_ID,
-                None => return Err(AdminError::UnderWay { waits_for: format!("node {id} to be connected") }),
-            };
-
-            // A leader that was started with only a join address has no list of peer addresses, and uses the address of
-            // the connection instead.
-            member.address = match core.config.addresses.get(id) {
-                Some(address) => Some(address.clone()),
-                None => core.hellos.get(id).map(|hello| Address::from(hello.address)),
-            };
-        }
-
-        Ok(next)
-    }
-
-    /// Returns the disk id of a voter of the bootstrap configuration, if known. It comes from the voter's recent
-    /// messages, or else from its *hello* (connection handshake).
-    fn initial_voter_disk_id(&self, core: &RaftCore, id: NodeId) -> Option<DiskId> {
-        if id == core.id() {
-            return Some(core.config.disk);
-        }
-
-        let peer = if self.is_replaceable(core, id) { None } else { self.peers.get(&id) };
-        let heard_disk = peer.and_then(FollowerProgress::last_heard_disk_id);
-        let disk = heard_disk.or_else(|| core.hellos.get(&id).map(|hello| hello.disk));
-        disk.filter(|disk| *disk != WILDCARD_DISK_ID)
-    }
-
     /// Returns whether a member has been silent for so long that a new incarnation may replace it. For a member without
     /// a progress record, the silence counts from the start of this leader's term.
-    fn is_replaceable(&self, core: &RaftCore, id: NodeId) -> bool {
+    pub(super) fn is_replaceable(&self, core: &RaftCore, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, FollowerProgress::silent_since);
         core.now.saturating_sub(since) >= core.config.member_replacement_wait_ticks()
     }
@@ -423,69 +372,6 @@ impl Leader {
         let heard = core.configuration().voters().filter(|incarnation| answers(*incarnation));
         AdminError::NoMajority { heard: heard.map(|incarnation| incarnation.id).collect() }
     }
-
-    /// Builds the error that tells a client to repeat its request, and what the leader is waiting for.
-    fn change_in_progress_error(&self, core: &RaftCore) -> AdminError {
-        let waits_for =
-            self.describe_membership_change_wait(core).unwrap_or_else(|| "the next heartbeat".into());
-        AdminError::UnderWay { waits_for }
-    }
-
-    /// Describes what the membership change in progress is waiting for, or returns `None` if there is no such change.
-    /// The text completes the phrase "waiting for".
-    pub(in crate::raft) fn describe_membership_change_wait(&self, core: &RaftCore) -> Option<String> {
-        if self.is_transferring_leadership() {
-            return Some(WAITING_FOR_TRANSFER_TEXT.into());
-        }
-
-        // Both the newest configuration and this term's no-op, which is at index `first`, must commit before the next
-        // step.
-        let (index, configuration) = core.configurations.newest();
-        if core.committed < index {
-            return Some(format!("{WAITING_FOR_COMMIT_TEXT} {index}"));
-        }
-        if core.committed < self.first {
-            return Some(format!("{WAITING_FOR_COMMIT_TEXT} {}", self.first));
-        }
-        if configuration.is_joint() {
-            return Some("joint consensus to end".into());
-        }
-
-        let mut members = configuration.members.iter();
-        let (joiner, _) = members.find(|(_, member)| matches!(member.role, Role::Joining { .. }))?;
-        Some(self.describe_joiner_promotion_wait(core, *joiner))
-    }
-
-    /// Describes why the joining member `id` has not been promoted to voter yet.
-    fn describe_joiner_promotion_wait(&self, core: &RaftCore, id: NodeId) -> String {
-        let mode = self.peers.get(&id).map(FollowerProgress::replication_mode);
-        if matches!(mode, Some(ReplicationMode::Snapshot(_))) {
-            return format!("node {id} to install a snapshot");
-        }
-
-        let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(FollowerProgress::is_recently_active);
-        if is_silent(&id) {
-            return format!("node {id} to answer");
-        }
-        if !self.is_caught_up(core, id) {
-            return format!("node {id} to catch up");
-        }
-
-        match core.other_voters().into_iter().find(is_silent) {
-            Some(silent) => format!(
-                "node {silent}, which is unreachable: start or remove it; until then another voter adds no fault tolerance"
-            ),
-            None => format!("a quorum to respond before node {id} is promoted"),
-        }
-    }
-}
-
-/// Returns whether node `id` is known to support only protocol version 1.
-fn supports_only_version_1(core: &RaftCore, id: NodeId) -> bool {
-    if id == core.id() {
-        return core.config.max_protocol.has_static_membership();
-    }
-    core.hellos.get(&id).is_some_and(|hello| hello.max_protocol.has_static_membership())
 }
 
 /// Returns whether a round of heartbeats is recent enough for its responses to decide a quorum check.

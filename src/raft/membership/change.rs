@@ -6,7 +6,7 @@
 //!    directory.
 //! 2. End joint consensus, once the joint configuration is committed.
 //! 3. Promote the *joiners* (members that wait for a vote) that have caught up, which starts joint consensus.
-//! 4. Raise the [cluster version](super::version), once the upgrade is *final*: all members have supported the new
+//! 4. [Raise](super::upgrade) the cluster version, once the upgrade is *final*: all members have supported the new
 //!    version for so long that no rollback is expected.
 //!
 //! If a step would remove the leader, the leader transfers leadership instead. Every step depends only on the log and
@@ -27,7 +27,6 @@
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::configuration::{Configuration, Incarnation, Role};
-use super::request::AdminError;
 use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::RaftCore;
@@ -150,101 +149,6 @@ impl Leader {
     /// Returns whether joint consensus is about to be ended, or a joiner is about to be promoted.
     pub(in crate::raft) fn is_automatic_change_due(&self, core: &RaftCore) -> bool {
         self.next_configuration(core).is_some()
-    }
-
-    /// Checks that the newest configuration has cluster version 2 or later, which allows both membership changes and
-    /// transactions. The error says what the cluster is waiting for.
-    pub(in crate::raft) fn check_dynamic_membership(&self, core: &RaftCore) -> Result<(), AdminError> {
-        if core.configuration().cluster_version.has_transactions() {
-            return Ok(());
-        }
-
-        // Report first any voter that is too old or not connected.
-        self.first_dynamic_configuration(core, &[])?;
-        let waits_for = if self.all_ready_for_v2(core) {
-            "the next heartbeat"
-        } else {
-            "the upgrade to become final, a minute after the last member was upgraded"
-        };
-        Err(AdminError::UnderWay { waits_for: waits_for.into() })
-    }
-
-    /// Returns whether the cluster may leave version 1. Every voter must be reachable and support version 2, except for
-    /// initial members that never came. Unless the cluster is new, the upgrades must also be final.
-    ///
-    /// An unreachable voter blocks the step, because it may be in the middle of a rollback.
-    fn all_ready_for_v2(&self, core: &RaftCore) -> bool {
-        let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
-        let absent = self.overdue_initial_members(core);
-        let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
-        core.configuration().members.keys().copied().all(is_ready)
-    }
-
-    /// Returns whether member `id` is reachable and supports `version`. Unless `at_once` is set, the member must have
-    /// supported the version for long enough that its upgrade is final.
-    fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, at_once: bool) -> bool {
-        let is_final =
-            |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait_ticks();
-
-        // This node has supported its version since it started, at tick 0.
-        if id == core.id() {
-            return core.config.max_protocol >= version && is_final(0);
-        }
-
-        let Some(heard_at) = self.peers.get(&id).and_then(FollowerProgress::heard_at) else { return false };
-        if core.now.saturating_sub(heard_at) > u64::from(core.config.election_timeout_min()) {
-            return false;
-        }
-
-        // A peer announces its version in its hello, the handshake that opens a connection.
-        let Some(hello) = core.hellos.get(&id) else { return false };
-        hello.max_protocol >= version && is_final(hello.since)
-    }
-
-    /// Returns the highest version, from 3 on, to which the cluster can be raised now. The upgrade of every member to
-    /// that version must be final, whether or not the member has a vote.
-    ///
-    /// Returns `None` if there is no such version, or while a new cluster is still adding its initial members.
-    pub(super) fn highest_common_version(&self, core: &RaftCore) -> Option<Version> {
-        if !core.initial_voters.is_empty() {
-            return None;
-        }
-
-        let lowest = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
-        let mut newest_first = (lowest..=Version::NEWEST.0).rev().map(Version);
-        newest_first.find(|version| self.all_support_version(core, *version))
-    }
-
-    /// Returns whether every node of the newest configuration is reachable, and has finally upgraded to `version`.
-    fn all_support_version(&self, core: &RaftCore, version: Version) -> bool {
-        // A cluster that was founded with this version has no older release to roll back to.
-        let at_once = core.bootstrapped_with >= version;
-        let mut nodes = core.configuration().members_and_leaving_voters();
-        nodes.all(|(id, _)| self.supports_version(core, *id, version, at_once))
-    }
-
-    /// Returns the newest configuration with a higher cluster version, or `None` if no upgrade is final.
-    fn upgraded_configuration(&self, core: &RaftCore) -> Option<Configuration> {
-        let cluster_version = self.highest_common_version(core)?;
-        Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
-    }
-
-    /// Returns the initial members that have never connected, once a new cluster has stopped waiting for them.
-    ///
-    /// A new cluster stays at version 1 for a while, so that a member that arrives in time votes at once, even if it
-    /// runs release 0.1.0. A member that arrives later must install a snapshot first.
-    fn overdue_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
-        let has_waited = core.now.saturating_sub(self.began) >= core.config.upgrade_wait_ticks();
-        if !self.is_first_leader() || !has_waited {
-            return Vec::new();
-        }
-        core.other_voters().into_iter().filter(|id| !core.hellos.contains_key(id)).collect()
-    }
-
-    /// Returns whether no other leader has written to this log, so that this term's no-op directly follows the
-    /// bootstrap entry.
-    fn is_first_leader(&self) -> bool {
-        self.first == Index(2)
     }
 
     /// Returns the configuration that ends joint consensus or promotes the joiners that have caught up, or `None` if

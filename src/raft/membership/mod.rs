@@ -6,10 +6,14 @@
 //! - `admit` turns such a request into the next configuration.
 //! - `change` appends configurations, and takes the steps that follow by themselves.
 //! - `version` defines the cluster version, which says what features all members understand.
+//! - `upgrade` decides when the leader raises that version.
+//! - `waiting` describes what a change is waiting for.
 
 pub(super) mod admit;
 pub(super) mod change;
 pub mod configuration;
 pub mod history;
 pub mod request;
+mod upgrade;
 pub(super) mod version;
+mod waiting;

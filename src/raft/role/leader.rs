@@ -369,7 +369,7 @@ impl Leader {
         // A follower with a stuck disk still knows its term, which is all that confirming a read requires.
         peer.round = peer.round.max(round);
         let (_, election_timeout_max) = core.config.election_ticks;
-        peer.on_heard_from_follower(core.now, election_timeout_max);
+        peer.follow_up_if_overdue(core.now, election_timeout_max);
         self.confirm_reads(core);
 
         // Only a follower with a working disk can take over in a leadership transfer.
@@ -520,7 +520,7 @@ impl Leader {
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
 
         peer.reset_progress(last_sendable_index(core, peer), inflight_limits(core), core.now);
-        peer.on_startup_check_request(incarnation.disk, core.now);
+        peer.record_heard(incarnation.disk, core.now);
     }
 
     /// Returns the index that each follower has acknowledged since its progress was last reset, even if the follower is now

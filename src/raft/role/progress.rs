@@ -216,13 +216,13 @@ impl FollowerProgress {
 
     /// Records a response from the follower, whose data directory has the id `disk`.
     pub(in crate::raft) fn on_response(&mut self, disk: DiskId, now: u64) {
-        self.on_startup_check_request(disk, now);
+        self.record_heard(disk, now);
         self.has_responded = true;
     }
 
     /// Records that the follower was heard from the data directory `disk`. By itself this shows only that the follower
     /// is alive, for example because it has connected, and not that it responds to this leader.
-    pub(in crate::raft) fn on_startup_check_request(&mut self, disk: DiskId, now: u64) {
+    pub(in crate::raft) fn record_heard(&mut self, disk: DiskId, now: u64) {
         self.heard = Some((disk, now));
     }
 
@@ -370,7 +370,7 @@ impl FollowerProgress {
 
     /// Follows up on an overdue response, after a heartbeat response has shown that the follower is reachable. A
     /// snapshot counts as overdue once it was sent more than `timeout` ticks ago.
-    pub(in crate::raft) fn on_heard_from_follower(&mut self, now: u64, timeout: u32) {
+    pub(in crate::raft) fn follow_up_if_overdue(&mut self, now: u64, timeout: u32) {
         if !self.overdue {
             return;
         }
@@ -640,11 +640,11 @@ impl FollowerProgress {
     }
 
     /// Returns whether to retry a failed snapshot transfer. Each attempt may send the whole file, so the follower must
-    /// be active, and a backoff that starts at `ticks` must have passed.
-    pub(in crate::raft) fn should_retry_snapshot(&self, now: u64, ticks: u32) -> bool {
+    /// be active, and a backoff that starts at `first_backoff` must have passed.
+    pub(in crate::raft) fn should_retry_snapshot(&self, now: u64, first_backoff: u32) -> bool {
         match self.sending {
             ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
-                self.recent_active && self.is_snapshot_retry_due(now.saturating_sub(at), ticks)
+                self.recent_active && self.is_snapshot_retry_due(now.saturating_sub(at), first_backoff)
             }
             ReplicationMode::Snapshot(SnapshotTransferState::Asked | SnapshotTransferState::Sent { .. })
             | ReplicationMode::Probe { .. }
@@ -667,11 +667,11 @@ impl FollowerProgress {
         }
     }
 
-    /// Returns whether the backoff after a failed transfer has passed. The backoff starts at `ticks`, and doubles with
-    /// each further failure.
-    fn is_snapshot_retry_due(&self, ticks_since_failure: u64, ticks: u32) -> bool {
+    /// Returns whether the backoff after a failed transfer has passed. The backoff starts at `first_backoff`, and
+    /// doubles with each further failure.
+    fn is_snapshot_retry_due(&self, ticks_since_failure: u64, first_backoff: u32) -> bool {
         let doublings = self.failed_transfers.saturating_sub(1).min(SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX);
-        let backoff = u64::from(ticks) << doublings;
+        let backoff = u64::from(first_backoff) << doublings;
         ticks_since_failure >= backoff
     }
 

@@ -7,7 +7,7 @@
 //!    until it has the answer.
 //! 2. The peer answers with a [`Greeting`], which says what it [remembers](super::remembered) of the requester's
 //!    directory ([`Raft::send_greeting`]).
-//! 3. The requester compares that with what it has ([`Raft::on_startup_check_reply`]). If it has less, it tells the
+//! 3. The requester compares that with what it has ([`Raft::on_greeting`]). If it has less, it tells the
 //!    surrounding code to stop the node.
 //!
 //! After a restart, a node also waits for the greetings of all voters before it takes part in Raft. That is the
@@ -131,7 +131,7 @@ impl RaftCore {
         let others = &mut self.greetings.others;
         let configuration = self.configurations.newest().1;
         if !others.has_record_of(incarnation) {
-            others.on_startup_check_request(incarnation, NodeRunId::default(), |id| {
+            others.on_greeting_request(incarnation, NodeRunId::default(), |id| {
                 configuration.disk_of(id).is_some()
             });
         }
@@ -140,12 +140,12 @@ impl RaftCore {
 
     /// Returns whether a peer's greeting is outstanding. The peer's other messages are ignored until the greeting
     /// arrives.
-    pub(in crate::raft) fn awaits_startup_check_reply(&self, from: NodeId) -> bool {
+    pub(in crate::raft) fn awaits_greeting_from(&self, from: NodeId) -> bool {
         self.greetings.called.contains(&from)
     }
 
     /// Sends a `GreetingRequest` to a peer, and records that its greeting is outstanding.
-    fn send_startup_check_request(&mut self, other: NodeId) {
+    fn send_greeting_request(&mut self, other: NodeId) {
         self.greetings.called.insert(other);
         self.send(other, MessageBody::GreetingRequest { start: self.config.start });
     }
@@ -188,7 +188,7 @@ impl Raft {
         let wants_greeting = core.config.max_protocol.has_dynamic_membership() && core.is_bootstrapped();
         let can_greet = core.hellos.contains_key(&incarnation.id) && core.supports_greetings(incarnation.id);
         if wants_greeting && can_greet {
-            core.send_startup_check_request(incarnation.id);
+            core.send_greeting_request(incarnation.id);
         }
     }
 
@@ -213,7 +213,7 @@ impl Raft {
 
         // Note which run is connected now, and answer it.
         let configuration = core.configurations.newest().1;
-        core.greetings.others.on_startup_check_request(from, start, |id| configuration.disk_of(id).is_some());
+        core.greetings.others.on_greeting_request(from, start, |id| configuration.disk_of(id).is_some());
 
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
         let greeting = Greeting { to: start, last: core.log.last(), voters, known };
@@ -241,12 +241,7 @@ impl Raft {
 
     /// Handles the greeting that the peer `by`, which is in `term`, has sent in response to this node's
     /// `GreetingRequest`.
-    pub(in crate::raft) fn on_startup_check_reply(
-        &mut self,
-        by: Incarnation,
-        term: Term,
-        greeting: &Greeting,
-    ) {
+    pub(in crate::raft) fn on_greeting(&mut self, by: Incarnation, term: Term, greeting: &Greeting) {
         let core = &mut self.core;
         if greeting.to != core.config.start {
             return; // addressed to another run of this node
@@ -273,7 +268,7 @@ impl Raft {
         let core = &mut self.core;
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
             for other in core.greetings.called.clone() {
-                core.send_startup_check_request(other);
+                core.send_greeting_request(other);
             }
         }
 

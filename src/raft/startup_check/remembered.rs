@@ -132,12 +132,12 @@ struct RememberedPeer {
 }
 
 impl RememberedPeers {
-    /// Records a `GreetingRequest` from the run `start` of a peer. If the table is full, the nodes for which
+    /// Records a `GreetingRequest` from one `run` of a peer. If the table is full, the nodes for which
     /// `is_member` is false are forgotten first.
-    pub(in crate::raft) fn on_startup_check_request(
+    pub(in crate::raft) fn on_greeting_request(
         &mut self,
         from: Incarnation,
-        start: NodeRunId,
+        run: NodeRunId,
         is_member: impl Fn(NodeId) -> bool,
     ) {
         if self.0.len() >= MEMBERS_MAX && !self.0.contains_key(&from.id) {
@@ -157,7 +157,7 @@ impl RememberedPeers {
             *peer = empty_record();
         }
 
-        peer.calls = Some(start);
+        peer.calls = Some(run);
     }
 
     /// Records a new connection, which may come from another process. That process's responses may arrive before its
@@ -225,17 +225,17 @@ impl RememberedPeers {
         known.held = known.held.max(update.held);
     }
 
-    /// Returns what to tell the run `start` of this incarnation, or `None` if there is no record of the incarnation.
+    /// Returns what to tell one `run` of this incarnation, or `None` if there is no record of the incarnation.
     pub(in crate::raft) fn remembered_progress_for_run(
         &self,
         incarnation: Incarnation,
-        start: NodeRunId,
+        run: NodeRunId,
     ) -> Option<RememberedPeerProgress> {
         let peer = self.record(incarnation)?;
 
         // The run is superseded if it has returned after another run took part, or if its boot counter is lower.
-        let has_returned = peer.before == Some(start) && peer.took_part != Some(start);
-        let followed = has_returned || peer.took_part.is_some_and(|latest| latest.count > start.count);
+        let has_returned = peer.before == Some(run) && peer.took_part != Some(run);
+        let followed = has_returned || peer.took_part.is_some_and(|latest| latest.count > run.count);
         Some(RememberedPeerProgress { followed, ..peer.known })
     }
 }
@@ -272,7 +272,7 @@ mod tests {
         let original = NodeRunId { count: 1, mark: 7 };
         let copy = NodeRunId { count: 2, mark: 8 };
         let mut others = RememberedPeers::default();
-        others.on_startup_check_request(incarnation, copy, |_| true);
+        others.on_greeting_request(incarnation, copy, |_| true);
         others.on_connected(incarnation);
         others.on_response(incarnation, Term(3), Index(9));
         assert_eq!(
@@ -334,7 +334,7 @@ mod tests {
         let first = start(7, 0);
         others.on_response(THIRD, Term(5), Index(9));
         assert_eq!(others.remembered_progress_for_run(THIRD, first), None, "the peer sent no call");
-        others.on_startup_check_request(THIRD, first, |_| true);
+        others.on_greeting_request(THIRD, first, |_| true);
         assert_eq!(others.remembered_progress_for_run(THIRD, first), Some(RememberedPeerProgress::default()));
         others.on_response(THIRD, Term(5), Index(9));
         others.on_vote(THIRD, Term(4));
@@ -349,7 +349,7 @@ mod tests {
             ),
             (None, Some(known))
         );
-        others.on_startup_check_request(other, first, |_| true);
+        others.on_greeting_request(other, first, |_| true);
         assert_eq!(
             (
                 others.remembered_progress_for_run(other, first),
@@ -364,7 +364,7 @@ mod tests {
     fn check_superseded(starts: &[(NodeRunId, bool)], superseded: &[NodeRunId], current: &[NodeRunId]) {
         let mut others = RememberedPeers::default();
         for (start, takes_part) in starts {
-            others.on_startup_check_request(THIRD, *start, |_| true);
+            others.on_greeting_request(THIRD, *start, |_| true);
             if *takes_part {
                 others.on_response(THIRD, Term(5), Index(9));
             }
@@ -395,9 +395,7 @@ mod tests {
         let mut others = RememberedPeers::default();
         let first = start(1, 0);
         for id in 1..=MEMBERS_MAX as u64 + 1 {
-            others.on_startup_check_request(Incarnation { id: NodeId(id), ..THIRD }, first, |id| {
-                id > NodeId(2)
-            });
+            others.on_greeting_request(Incarnation { id: NodeId(id), ..THIRD }, first, |id| id > NodeId(2));
         }
         let of =
             |id| others.remembered_progress_for_run(Incarnation { id: NodeId(id), ..THIRD }, first).is_some();

@@ -69,7 +69,7 @@ impl TreeBranch {
                 // Cut off the records that belong after the new page.
                 let later = (!after.is_empty()).then(|| LeafPage::from_records(after));
                 if later.is_some() {
-                    retained.bytes += retained.page_cost(page);
+                    retained.bytes += retained.held_page_bytes(page);
                     *page = LeafPage::from_records(before);
                 }
 

@@ -139,7 +139,7 @@ fn a_series_of_late_rejections_is_not_reported_as_data_loss() {
     assert_eq!(reject(&mut progress, refused[0]), AppendRejectionEffect::BackUp);
     for (now, number) in (1..).zip(&refused[1..]) {
         progress.end_heartbeat_interval();
-        progress.on_heard_from_follower(now, 10);
+        progress.follow_up_if_overdue(now, 10);
         assert!(progress.may_send(Index(5)), "the follower is probed again");
         progress.record_sent_append(Index(5), 0, Index(0));
         assert_eq!(reject(&mut progress, *number), AppendRejectionEffect::Late);
