@@ -9,8 +9,12 @@
 //! flight, so it knows what each of its keys must hold, and checks every read against that expectation. No
 //! linearizability checker is needed, and these operations are not in the run's history file.
 //!
-//! A value is generated from the key's number and a random seed, so a writer only needs to remember one seed for each
-//! key.
+//! A value is generated from the key's number and a random *value seed*, so a writer only needs to remember one seed
+//! for each key. For example, the key `bulk/000010` is loaded as `bulk_value(10, 0)`. After a put with the seed 5,
+//! every read must find `bulk_value(10, 5)`. If a later delete has an unknown outcome, a read may find either that
+//! value or nothing.
+//!
+//! The writers exist in two forms: [`TortureBulkWriters`] between cycles, and [`BulkWriterTasks`] during a cycle.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,6 +33,7 @@ use super::streams;
 use super::ttls::TortureTtlWriter;
 use crate::cli::random::random_stream;
 
+/// The number of writers, each of which owns an equal share of the keys.
 const TORTURE_BULK_WRITER_COUNT: u64 = 4;
 /// The number of consecutive keys whose values compress equally well.
 const KEYS_PER_COMPRESSION_RANGE: u64 = 500;
@@ -217,7 +222,8 @@ impl TortureBulkWriter {
         let Range { start, end } = self.expected.numbers;
         let number = start + self.random.scaled_below(end - start);
 
-        // Half of the reads use `Reads::Own`, so that any member may answer them from its own tables.
+        // Half of the reads ask only for read-your-writes (`Reads::Own`), so that any member may answer them from its
+        // own tables.
         let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.scaled_below(2) as usize]);
         let percentile = self.random.scaled_below(100);
 
@@ -282,12 +288,14 @@ impl TortureBulkWriter {
         let keys = Keys::range(bulk_key(numbers.start)..bulk_key(numbers.end));
         let pairs = clerk.pairs(keys).into_vec().await.map_err(OperationError::Call)?;
 
+        // Walk the expected keys and the returned pairs side by side. A key without a pair counts as absent.
         let mut pairs = pairs.into_iter().peekable();
         for number in numbers {
             let found = pairs.next_if(|pair| pair.key == bulk_key(number));
             self.check(number, found.as_ref().map(|pair| &pair.value[..])).map_err(OperationError::Check)?;
         }
 
+        // A pair that is left over is out of order, repeated, or not a key of this range.
         match pairs.next() {
             Some(pair) => {
                 Err(OperationError::Check(format!("a scan has found {:?} out of its place", pair.key)))

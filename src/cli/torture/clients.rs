@@ -12,6 +12,13 @@
 //!   was lost or applied twice.
 //! - *Registers* are overwritten with padded tokens, and are read. Their larger values make the Raft log grow.
 //! - *Deletable keys* are put, deleted, put only if absent, and read.
+//!
+//! For example, an append key with the value `c2-000007;c5-000003;` has received operation 7 of client 2, and then
+//! operation 3 of client 5. The append keys form *series*: once a key has grown large, the next key of its series takes
+//! over.
+//!
+//! A write that gets no reply in time has an *unknown* outcome. Its client *resolves* the write by sending it again
+//! under the same request id, which the cluster applies at most once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -71,7 +78,7 @@ pub(crate) struct TortureSharedState {
     appended_bytes: [AtomicU64; APPEND_KEY_COUNT as usize],
     /// The number of writes that were acknowledged to the plain clients so far.
     pub(crate) acked: AtomicU64,
-    /// The number of their reads that were answered so far.
+    /// The number of reads of the plain clients that were answered so far.
     pub(crate) reads: AtomicU64,
     /// The number of writes whose outcome stayed unknown even after all faults were undone.
     pub(crate) unresolved: AtomicU64,
@@ -152,8 +159,9 @@ impl TortureSharedState {
         self.large.store(large, Ordering::Relaxed);
     }
 
-    /// Switches slow mode on or off. In slow mode, clients pause between operations. An operator mistake consists
-    /// mostly of waiting, and the clients must not use up [`CYCLE_OPERATIONS_MAX`] during that time.
+    /// Switches slow mode on or off. In slow mode, clients pause between operations. The mode is for *operator
+    /// mistakes*, scripted faults that consist mostly of waiting. The clients must not use up [`CYCLE_OPERATIONS_MAX`]
+    /// during that time.
     pub(crate) fn set_slow_mode(&self, slow: bool) {
         self.slow.store(slow, Ordering::Relaxed);
     }
@@ -206,6 +214,7 @@ impl TortureSharedState {
 pub(crate) struct TortureClient {
     /// The id of this client in the history and in its tokens.
     id: u32,
+    /// The connection to the cluster.
     clerk: Clerk,
     random: SplitMix64,
     shared: Arc<TortureSharedState>,

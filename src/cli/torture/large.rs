@@ -79,7 +79,7 @@ pub(crate) fn excess_memory_use(counters: &BTreeMap<String, u64>) -> Option<(u64
     let metric = |name: &str| counters.get(name).copied().unwrap_or(0);
 
     // Without tables the whole map is in memory. With tables, only the latest changes, the block cache and the TTLs
-    // are.
+    // are. "Tree" is the metric's word for the latest changes.
     let held = match metric("map_tables_now") {
         0 => metric("map_used_bytes_now"),
         _ => metric("map_tree_bytes_now") + metric("map_cache_bytes_now") + metric("map_ttl_bytes_now"),
@@ -99,8 +99,11 @@ const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
     ("node_snapshots_received_whole", "whole_transfers_min", "whole transfers"),
 ];
 
-/// What the nodes and the clients have done with tables. The counts that come from node metrics are lower bounds,
-/// because a killed node loses what it has counted since the latest sample.
+/// What the nodes and the clients have done with tables.
+///
+/// The counts that come from node metrics are lower bounds, because a killed node loses what it has counted since the
+/// latest sample. For example, samples of 3 and 5 from one process and of 6 from its successor add up to 11, however
+/// far the first process got beyond 5.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureTableActivity {
     /// The totals over all nodes, in the order of [`REPORTED_TABLE_COUNTERS`].

@@ -9,7 +9,8 @@
 //! 3. `audit` checks that the replicas are equal and within their resource bounds, and that the clients' *history*, the
 //!    record of their calls and responses, is linearizable.
 //!
-//! The history also goes to a file, the *ledger*, which `raftmap check` can check again later.
+//! The history also goes to a file, the *ledger*, which `raftmap check` can check again later. The option `--history`
+//! names that file.
 //!
 //! This file parses the command line, handles stop signals and prints the report. `run` drives the cycles. Two other
 //! tests live in this folder: `demo` is a short run with only kills, and `sharing` (`--shared`) tests processes that
@@ -315,8 +316,8 @@ async fn run_shared(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
     sharing::run(parameters, directory, style).await
 }
 
-/// Runs the cycles for `load`, and returns `report` with the results filled in. The nodes keep their data in `dir`, and
-/// the ledger is created at `history`.
+/// Runs cycles of faults for a total time of `run_length`, and returns `report` with the results filled in. The nodes
+/// keep their data in `dir`, and the ledger is created at `history`. `disk_quota` is the value of `--disk-quota`.
 ///
 /// The first stop signal makes the run heal, check and end early. A second signal skips the remaining checks.
 async fn run_torture_until_done(

@@ -12,6 +12,18 @@
 //! from a *bag*: a shuffled list of all variants that is refilled only when it is empty. Every variant thus occurs once
 //! before any variant repeats.
 //!
+//! For example, a cycle of 30 s might begin like this. Faults of different kinds may overlap, but those of one kind
+//! never do.
+//!
+//! ```text
+//! 0.4 s to 2.4 s   kill leader
+//! 1.4 s to 5.0 s   partition lossy   (starts halfway through the kill)
+//! 5.6 s to 7.0 s   stop one          (starts after a short calm)
+//! ```
+//!
+//! *Operator mistakes*, scripts that mishandle the nodes, are drawn separately. They have no times, and run before the
+//! other faults of a cycle.
+//!
 //! The plan for `raftmap demo` is different: it has only *periodic kills*, one node at a time at a fixed interval.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +49,8 @@ const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const CYCLE_LENGTH_MIN: Duration = Duration::from_secs(20);
 /// The upper end of the range of cycle lengths. The last cycle of a run may be shorter or longer than the range allows.
 const CYCLE_LENGTH_MAX: Duration = Duration::from_secs(40);
-/// The longest time between locking the data directory and a kill during recovery.
+/// The longest time between a starting node's locking its data directory and a *kill during recovery*, a kill that is
+/// meant to interrupt the start.
 const UPTIME_BEFORE_RECOVERY_KILL_MAX: Duration = Duration::from_millis(25);
 /// The fewest kills during recovery in one fault.
 const RECOVERY_KILLS_MIN: u64 = 3;
@@ -107,6 +120,9 @@ impl PlannedFault {
     }
 
     /// Returns whether this fault, which hits `victims`, cuts the link from the node `from` to the node `to`.
+    ///
+    /// For example, with the order `[a, b, c, d, e]`, `Halves` separates `a b` from `c d e`. `Bridge` separates `b c`
+    /// from `d e`, and `a` still reaches all of them.
     fn cuts_link(&self, from: u64, to: u64, victims: &[u64]) -> bool {
         let from_position = self.position_of(from);
         let to_position = self.position_of(to);
@@ -271,7 +287,8 @@ impl FaultPlan {
                 break;
             }
 
-            // The downtime is sometimes shorter than an election, but usually longer.
+            // The downtime is 10 to 50 % of the interval, up to a limit. That is sometimes shorter than an election,
+            // but usually longer.
             let tenth = schedule.every.min(KILLED_NODE_DOWNTIME_MAX * 2) / 10;
             let duration = self.draw_between(tenth, tenth * 5);
             planned_faults.push(PlannedFault {
@@ -341,6 +358,7 @@ impl FaultPlan {
         // One pause in four is long.
         let is_long_pause = variant.kind() == FaultKind::Stop && self.random.scaled_below(4) == 0;
 
+        // With a cycle of 30 s, for example, a kill lasts from 0.15 to 3 s, and a partition from 1.5 to 6 s.
         let (least, most) = match variant.kind() {
             FaultKind::Kill => (length / 200, length / 10),
             FaultKind::Stop if is_long_pause => (length / 5, length / 3),
@@ -356,9 +374,12 @@ impl FaultPlan {
     /// Draws the conditions that `variant` applies to all links. The same values are drawn for every variant, even for
     /// a variant that uses none of them.
     fn draw_link_conditions(&mut self, variant: FaultVariant) -> LinkFaults {
+        // The shares of datagrams that are lost, delivered twice, and held back so that others overtake them.
         let lost = self.draw_per_mille(20, 300);
         let doubled = self.draw_per_mille(50, 500);
         let held = self.draw_per_mille(50, 500);
+
+        // The fixed delay of each datagram, and the limit of an additional random delay.
         let delay = self.draw_millis(60);
         let jitter = self.draw_millis(30);
 

@@ -10,6 +10,10 @@
 //! A run consists of *cycles*, in each of which faults are injected and undone, and the result is checked. Each *kind*
 //! of fault, such as `kill`, has several *variants*, such as killing the leader. Even a short run must show an effect
 //! of every requested kind, and a long run must show an effect of every variant.
+//!
+//! The keys of the JSON report are an interface that scripts rely on, so some differ from the names in the code. For
+//! example, `says_nothing` is the reason why a run is inconclusive, and `slips` are operator mistakes. A key that ends
+//! in `_min` holds a lower bound.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -29,7 +33,8 @@ use super::totals::TortureTotals;
 pub(crate) const ACKED_OPERATIONS_PER_CYCLE_MIN: u64 = 50;
 /// The fewest cycles that a run must have for each idle cycle.
 const CYCLES_PER_IDLE_CYCLE_MIN: u64 = 10;
-/// The average number of started faults per variant from which every variant must have taken effect.
+/// The number of started faults per variant that makes a run long enough to require an effect of every variant. With 20
+/// variants, for example, that is required from 120 faults on.
 pub(crate) const FAULTS_PER_VARIANT_MIN: u64 = 6;
 
 /// The parameters and the results of a run. The parameters are set before the run, which then fills in the rest.
@@ -48,6 +53,7 @@ pub(crate) struct TortureReport {
     pub(crate) peer_flags: PeerFlags,
     /// The length of the whole run, including setup and checks.
     pub(crate) ran: Duration,
+    /// The counters, findings and problems of the run.
     pub(crate) stats: TortureStats,
     /// What happened to the datagrams on the network. All counts are 0 unless network faults were requested.
     pub(crate) datagrams: DatagramCounts,
@@ -97,7 +103,9 @@ impl TortureReport {
             .or_else(|| self.too_many_inconclusive_checks())
     }
 
-    /// Returns a message if a run with a large map has not used tables, or the filler ("bulk") keys in them.
+    /// Returns a message if a run with `--large` has not tested *tables*, the files in which nodes keep a map that
+    /// outgrows their memory. The nodes must have written a table, and the clients must have used the *bulk*, the keys
+    /// that make the map large.
     fn why_tables_are_untested(&self) -> Option<String> {
         if !self.is_large {
             return None;
@@ -181,6 +189,7 @@ impl TortureReport {
             return mistakes >= OperatorMistake::ALL.len() as u64;
         }
 
+        // `faults_begun` includes the mistakes, which say nothing about the other variants.
         let variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes)
             .into_iter()
             .filter(|variant| variant.kind() != FaultKind::Operator);
@@ -219,6 +228,7 @@ impl TortureReport {
         Value::Object(members.flatten().collect())
     }
 
+    /// Returns the JSON members for the verdict, the parameters and the files of the run.
     fn verdict_and_parameters_json(&self) -> Value {
         let stats = &self.stats;
         json!({
@@ -241,6 +251,7 @@ impl TortureReport {
         })
     }
 
+    /// Returns the JSON members for the faults. Each kind has an object that counts its variants.
     fn faults_json(&self) -> Value {
         let stats = &self.stats;
         let datagrams = &self.datagrams;
@@ -277,6 +288,7 @@ impl TortureReport {
         })
     }
 
+    /// Returns the JSON members for the clients' operations, the recovery times and the peak resource usage.
     fn operations_json(&self) -> Value {
         let stats = &self.stats;
         json!({
@@ -303,6 +315,7 @@ impl TortureReport {
         })
     }
 
+    /// Returns the JSON members for what was checked and what was found.
     fn findings_json(&self) -> Value {
         let stats = &self.stats;
         json!({

@@ -10,9 +10,18 @@
 //! 3. It kills the nodes and verifies their data directories offline.
 //! 4. It checks the *ledger*, the file with the history of all cycles, as `raftmap check` would.
 //!
-//! Four groups of clients take part. The plain clients (`clients`) make the history. The *recipes* (`workloads`) use
-//! transactions, watches and locks. The bulk writers (`bulk`) keep the tables busy. The *auditor* (`audit`) reads every
-//! key after a cycle.
+//! Four groups of clients take part. They reach the cluster through a `Clerk`, the client type of raftmap.
+//!
+//! - The *plain clients* (`clients`) read and write single keys. The record of their calls and responses is the
+//!   *history*, which must be linearizable.
+//! - The *recipes* (`workloads`) use transactions, watches and locks, as an application would.
+//! - The *bulk writers* (`bulk`) keep changing the bulk, so that the nodes keep writing tables.
+//! - The *auditor* (`audit`) reads every key of the history once more after a cycle.
+//!
+//! The *length* of a run or a cycle usually covers only the time in which faults are injected. For example, a run of
+//! 120 s may have cycles of 35, 25, 30 and 30 s, and takes longer than 120 s because healing and checks come on top.
+//!
+//! `raftmap demo` differs in that its only faults are *periodic kills*, one node at a time at a fixed interval.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -60,11 +69,10 @@ const WHOLE_HISTORY_CHECK_OPERATIONS_MAX: u64 = 5_000_000;
 pub(crate) struct TortureParameters {
     /// The directory that holds the nodes' data directories and log files.
     pub(crate) dir: PathBuf,
-    /// How long faults are injected under load.
+    /// The length of the run: the total time for which faults are injected while the clients work.
     pub(crate) load: Duration,
-    /// The interval between kills, if periodic kills are the only faults, as in the demo. In that case the time spent
-    /// on checks counts towards `load`. With `None`, the requested fault kinds are injected, and the checks take extra
-    /// time.
+    /// The interval between kills, if periodic kills are the only faults. The checks then count towards the length of
+    /// the run. With `None`, the requested kinds of faults are injected, and the checks take extra time.
     pub(crate) kill_every: Option<Duration>,
     /// The ledger's path, if the whole ledger is to be checked at the end.
     pub(crate) ledger: Option<PathBuf>,
@@ -84,12 +92,14 @@ pub(crate) struct TortureRun {
     parameters: TortureParameters,
     /// The clock, flags and counters that the run shares with its clients.
     shared: Arc<TortureSharedState>,
-    /// The ledger and its writer thread. They are taken out when the run starts.
+    /// The ledger's handle and its writer thread. `None` once the run has started and has given the handle to its
+    /// clients.
     ledger: Option<(HistoryLedger, HistoryLedgerThread)>,
     /// The requested parameters, and the results so far.
     report: TortureReport,
     /// Receives the name of a signal that asks the run to end early.
     stop: watch::Receiver<Option<&'static str>>,
+    /// The time at which the run was created.
     begun: Instant,
     /// The node processes, or `None` before they are set up.
     nodes: Option<NodeProcesses>,
@@ -104,9 +114,11 @@ struct TortureWorkload {
     clients: Vec<TortureClient>,
     /// The connections that the recipes use for transactions, mirrors and locks.
     recipe_clerks: [Clerk; 2],
+    /// The client that reads all keys after each cycle.
     auditor: AuditClient,
     /// The bulk writers of a run with `--large`. `None` during a cycle, when they have moved into their tasks.
     bulk: Option<TortureBulkWriters>,
+    /// The source of each cycle's faults and length.
     plan: FaultPlan,
 }
 
@@ -226,8 +238,8 @@ impl TortureRun {
             let (planned_faults, length) = workload.plan.draw_next_cycle(left);
             self.run_cycle(&mut workload, cycle, planned_faults, length, left).await?;
 
-            // Usually only the time under faults is deducted. Periodic kills and plans with only operator mistakes go
-            // by the clock instead.
+            // Usually only the cycle's length is deducted. The demo must end on time, and a cycle with only operator
+            // mistakes has a length of 0, so these two go by the clock instead.
             left = if self.parameters.kill_every.is_some() || workload.plan.has_only_mistakes() {
                 self.parameters.load.saturating_sub(begun.elapsed())
             } else {
@@ -242,7 +254,7 @@ impl TortureRun {
             }
             workload.auditor.delete_old_cycles().await?;
         }
-
+        // Close the clients' sessions concurrently.
         let closing: Vec<_> =
             workload.clients.into_iter().map(|client| tokio::spawn(client.close())).collect();
         for closed in closing {
@@ -327,8 +339,10 @@ impl TortureRun {
         }
     }
 
-    /// Plays the operator mistakes, each with its order of nodes, and then injects the planned faults. Ends by healing
-    /// all faults, also if a stop is requested before they are done.
+    /// Injects the faults of one cycle, and heals them, even if a stop is requested before they are done.
+    ///
+    /// The operator `mistakes` come first, one at a time. Each is a script that mishandles the nodes, with a list of
+    /// all node ids from whose front it takes its victims. The `planned_faults` follow, and take `length` together.
     async fn inject_and_heal(
         &mut self,
         cycle: u64,
@@ -336,6 +350,8 @@ impl TortureRun {
         planned_faults: Vec<PlannedFault>,
         length: Duration,
     ) -> Result<(), Problem> {
+        // With `--large`, the `disk` fault includes *crowding*: a simulated program keeps changing the disks' free
+        // space.
         let peer_flags = self.report.peer_flags;
         let crowds_disks = self.report.is_large && self.report.fault_kinds.contains(&FaultKind::Disk);
         let disk_bytes = self.parameters.large_disk_bytes();
@@ -431,11 +447,14 @@ impl TortureRun {
         audit::check_resource_bounds(nodes, auditor.map_bytes_upper_bound(), CLUSTER_SETTLE_TIMEOUT, stats)
             .await?;
 
-        // Record which features the nodes have exercised. A restart resets a node's counters, so keep the highest sum.
+        // Record how much the nodes have used their optimized write paths. A restart resets a node's counters, so keep
+        // the highest sum.
         stats.write_batches = stats.write_batches.max(nodes.counter_sum("node_write_batches").await);
         stats.span_transactions =
             stats.span_transactions.max(nodes.counter_sum("node_span_transactions").await);
         stats.turn_commits = stats.turn_commits.max(nodes.counter_sum("node_turn_commits").await);
+
+        // With `--large`, count the cycles in which a replica in memory has proved equal to a replica in tables.
         if nodes.have_memory_limits() {
             let with_tables = stats.tables.sample_counters(nodes).await;
             let only_some_have_tables = (1..nodes.running_count()).contains(&with_tables);
@@ -516,7 +535,8 @@ fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<LinearizabilityVerd
     let cannot = |error: &dyn std::fmt::Display| format!("the ledger {}: {error}", ledger.display());
     let file = BufReader::new(File::open(ledger).map_err(|error| cannot(&error))?);
 
-    // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
+    // The ledger is split into parts, and each part is checked as one history. Each key belongs to one cycle, so a part
+    // per cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { torture_cycle_of_key(key) };
     let mut verdict = LinearizabilityVerdict::default();
     lines::read_partitioned_history(file, part, KEPT_CYCLES, |history| {

@@ -1,10 +1,14 @@
-//! The settings of the nodes under test, and the bounds on their log, disk and memory that `audit` checks.
+//! The settings of the nodes that `raftmap torture` starts, and the bounds on their resources that the test enforces.
 //!
-//! The nodes get small limits, so that log compaction, snapshots and full disks occur within seconds.
+//! The nodes get small limits, so that log compaction, snapshots and full disks occur within seconds. The first half of
+//! this file has these limits. The second half derives from them how much log, disk and memory a correct node may use,
+//! which `audit` checks after each *cycle* of faults.
 //!
-//! Some settings apply only to a run with `--large`. In such a run the nodes get little memory, and filler data makes
-//! the map outgrow that memory and move to tables on disk. The filler consists of the *bulk*, a fixed set of keys with
-//! large values, and of many empty keys with a TTL.
+//! - A node's *disk* is simulated by a quota on its data directory, the option `--disk-quota`.
+//! - A *segment* is one file of a node's write-ahead log.
+//! - A run with `--large` gives the nodes little memory, so that they must move the map to *tables*, sorted files on
+//!   disk. It fills the map with the *bulk*, a fixed set of keys with large values, and with many empty keys that have
+//!   a TTL.
 
 use std::time::Duration;
 
@@ -48,8 +52,8 @@ pub(crate) const LARGE_MAP_DISK_QUOTA: u64 = 256 << 20;
 /// The smallest disk size of a node with `--large`, in bytes. On such a disk the map is near its quota.
 pub(crate) const LARGE_MAP_DISK_QUOTA_MIN: u64 = 56 << 20;
 
-/// Returns the number of [keys with a TTL](super::ttls) for disks of `disk_quota` bytes: from 1,000 on the smallest
-/// disk to 61,000 on the largest.
+/// Returns the number of [keys with a TTL](super::ttls) for disks of `disk_quota` bytes. The smallest disk gets 1,000
+/// keys, and each further MiB adds 300, which makes 61,000 on the largest disk.
 pub(crate) const fn ttl_key_count(disk_quota: u64) -> u64 {
     1_000 + 300 * (disk_quota.saturating_sub(LARGE_MAP_DISK_QUOTA_MIN) >> 20)
 }
@@ -66,8 +70,9 @@ const LOG_ENTRY_BYTES_MAX: u64 = TORTURE_NODE_VALUE_SIZE_LIMIT + 4_096;
 pub(crate) const OBSERVED_LOG_BYTES_ALLOWED: u64 = 2 * MAX_RAFT_STATE + LOG_ENTRY_BYTES_MAX;
 /// The number of log segments that a node may keep on disk beyond twice `--max-raft-state`.
 ///
-/// Four are needed because only whole segments are deleted, so that a snapshot is due at four segments. The other four
-/// are the active segment, a spare, a spare from before a restart, and a segment that is being created.
+/// A segment has a quarter of `--max-raft-state`, so a snapshot is due after four segments. Four extra segments are
+/// allowed because a snapshot frees only whole segments. The other four are the segment that is being written, a spare
+/// segment, a spare from before a restart, and a segment that is being created.
 const EXTRA_LOG_SEGMENTS_ALLOWED: u64 = 4 + 4;
 /// The most snapshot files on a node's disk: the current file, the previous file, and a file that is being written or
 /// received.
@@ -78,8 +83,10 @@ const EXTRA_SNAPSHOT_BYTES_ALLOWED: u64 = 128 << 10;
 /// The bytes that a snapshot is assumed to need for each pair, in addition to the key and the value.
 pub(crate) const SNAPSHOT_OVERHEAD_PER_PAIR: u64 = 64;
 
-/// Returns the bound on the size of a data directory without the filler file, for a map that never exceeded
-/// `map_bytes`. The directory holds the log, some extra segments and the snapshot files.
+/// Returns the bound on the size of a data directory, for a map that never exceeded `map_bytes`. The directory holds
+/// the log, some extra segments and the snapshot files. The file that makes a disk full must have been removed.
+///
+/// For example, a map of 512 KiB gives 512 KiB of log, 8 segments of 64 KiB and 3 snapshots of 640 KiB: about 2.9 MiB.
 pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
     let segment = segment_bytes(Some(MAX_RAFT_STATE), LOG_ENTRY_BYTES_MAX as u32);
     2 * MAX_RAFT_STATE
@@ -93,8 +100,9 @@ pub(crate) const fn bulk_bytes(disk_quota: u64) -> u64 {
         + ttl_key_count(disk_quota) * SNAPSHOT_OVERHEAD_PER_PAIR
 }
 
-/// The bytes by which `--large` raises the bound on a data directory. Five times the filler data covers tables of up to
-/// twice its size, the output of their merge, and an incoming transfer or quarantined tables.
+/// The bytes by which `--large` raises the bound on a data directory, in multiples of [`bulk_bytes`]. The tables may
+/// take twice that size. The other three multiples cover the output of a merge, and either tables that are arriving
+/// from the leader or damaged tables that the node has set aside.
 pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 = 5 * bulk_bytes(LARGE_MAP_DISK_QUOTA);
 
 /// The bound on a node's peak resident memory. It is several times the usual 40 MB.

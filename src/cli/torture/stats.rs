@@ -11,6 +11,11 @@
 //! The same violation can be found several times: by several checkers, and again when the *ledger*, the file with the
 //! history of all cycles, is checked at the end. The counts of findings therefore take the maximum of these sources
 //! instead of their sum.
+//!
+//! A client's write ends in one of three ways. It is *acknowledged*, or *refused* with the guarantee that it was not
+//! applied, or its outcome stays *unknown*. An unknown outcome is allowed if it can no longer be learned, as after the
+//! client's session has expired. If the healed cluster merely fails to answer, the write is also *unresolved*, and that
+//! fails the run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,14 +55,18 @@ pub(crate) struct TortureStats {
     pub(crate) idle_cycles: u64,
     /// The total time under load.
     pub(crate) load: Duration,
+
     /// The number of faults that were started, whether or not they took effect.
     pub(crate) faults_begun: u64,
     /// How often each variant of a fault took effect. Depending on the variant, this means that all intended nodes were
     /// hit, the leader was hit, the nodes noticed their full disks, datagrams were affected, or a node died during
     /// recovery.
     pub(crate) faults_with_effect: BTreeMap<FaultVariant, u64>,
+    /// The number of node processes that faults have killed.
     pub(crate) processes_killed: u64,
+    /// The number of kills whose victims included the leader.
     pub(crate) leaders_killed: u64,
+    /// The number of times that a node was started again after its first start.
     pub(crate) restarts: u64,
     /// The number of starts that a node correctly refused because its disk was full.
     pub(crate) refused_starts: u64,
@@ -67,12 +76,14 @@ pub(crate) struct TortureStats {
     pub(crate) leader_kills: Vec<LeaderKill>,
     /// The time from each leader kill, with no other fault active, to the next acknowledged write.
     pub(crate) failovers: Vec<Duration>,
+
     /// Whether all replicas were equal at the latest comparison, or `None` before the first comparison.
     pub(crate) replicas_equal: Option<bool>,
     /// The first cluster id that a node reported. No member may ever report another.
     pub(crate) cluster_id: Option<ClusterUuid>,
     /// The time from healing to equal replicas, for each cycle.
     pub(crate) converged: Vec<Duration>,
+
     pub(crate) acknowledged_writes: u64,
     pub(crate) answered_reads: u64,
     pub(crate) unanswered_reads: u64,
@@ -82,8 +93,9 @@ pub(crate) struct TortureStats {
     pub(crate) refused: u64,
     /// The number of writes whose client gave up asking for the outcome after healing. Any such write fails the run.
     pub(crate) unresolved: u64,
-    /// The number of write batches that the nodes received. This is a lower bound, because a restart resets a node's
-    /// counter.
+
+    /// The number of *write batches*, requests with several concurrent writes of one client, that the nodes received.
+    /// This is a lower bound, because a restart resets a node's counter.
     pub(crate) write_batches: u64,
     /// A lower bound on the transactions that the nodes applied from *spans*, log entries that hold several writes.
     pub(crate) span_transactions: u64,
@@ -92,8 +104,10 @@ pub(crate) struct TortureStats {
     pub(crate) turn_commits: u64,
     /// The work on tables. All counts are 0 without `--large`.
     pub(crate) tables: TortureTableActivity,
-    /// How many transactions, views, watch events, locks and expiries were checked, by name.
+    /// How many transactions, views, watch events, locks and expiries of the application workloads ("recipes") were
+    /// checked, by their name in the report.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
+
     /// The number of linearizability checks, summed over the histories of all cycles.
     pub(crate) checks: LinearizabilityCheckCounts,
     /// The number of findings, by the name of their kind.
@@ -108,12 +122,14 @@ pub(crate) struct TortureStats {
     pub(crate) audited: u64,
     /// The number of data directories that passed the offline verification at the end.
     pub(crate) verified: u64,
+
     /// The peak size of a node's log after its latest snapshot.
     pub(crate) log: PeakUsage,
     /// The peak size of a node's data directory.
     pub(crate) disk: PeakUsage,
     /// The peak resident memory of a node.
     pub(crate) memory: PeakUsage,
+
     /// The messages of the first findings.
     pub(crate) finding_messages: Vec<String>,
     /// The messages of the first problems.

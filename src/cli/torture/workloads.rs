@@ -1,8 +1,9 @@
 //! Clients that use the map as applications do, under the same faults as the plain clients that only put and get. The
 //! report calls these workloads *recipes*.
 //!
-//! For each cycle of faults, [`CoordinationWorkloads::work`] runs all of these concurrently, on keys under a prefix of
-//! that cycle:
+//! A run consists of *cycles*: faults are injected and then *healed* (undone), and the clients are told to stop. For
+//! each cycle, [`CoordinationWorkloads::work`] runs all of these workloads concurrently, on keys under a prefix of that
+//! cycle:
 //!
 //! | workload | what must hold |
 //! |---|---|
@@ -17,6 +18,14 @@
 //! The first three workloads record what they see in [`WorkloadObservations`], which are checked after the cycle. The
 //! others check their own results at once. A failed call is normal under faults, and is usually followed by another
 //! attempt.
+//!
+//! The workloads use these parts of the raftmap API:
+//!
+//! - A `Clerk` is a client of the cluster.
+//! - The *version* of a write is its index in the Raft log. A read reports the *index* whose state it shows.
+//! - A *lease* is a TTL that its client keeps renewing. Locks and permits are held under a lease, so that they are
+//!   released if their client is cut off.
+//! - The *token* of a lock or a permit is a fencing token, a number that is higher for each new holder.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -32,6 +41,7 @@ use super::invariants::{
 use super::stats::Problem;
 use crate::cli::random::random_stream;
 
+/// The keys of the bank accounts, below the cycle's prefix.
 const BANK_ACCOUNT_KEYS: [&str; BANK_ACCOUNT_COUNT] = ["account/0", "account/1", "account/2", "account/3"];
 /// The usual pause between two steps of a workload. The other pauses are multiples of this one.
 const WORKLOAD_STEP_PAUSE: Duration = Duration::from_millis(25);
@@ -54,6 +64,7 @@ pub(super) struct CoordinationWorkloads {
     shared: Arc<TortureSharedState>,
     /// The time that the workloads get to finish after the clients are told to stop.
     heal_timeout: Duration,
+    /// What the workloads have seen so far in this cycle.
     observations: Mutex<WorkloadObservations>,
 }
 
@@ -77,6 +88,7 @@ impl CoordinationWorkloads {
     pub(super) async fn work(self, seed: u64) -> Result<WorkloadObservations, Problem> {
         let [one, other] = &self.clerks;
         let workloads = async {
+            // A workload that is about contention runs several times, on both clients.
             let [first, second] =
                 [0, 1].map(|at| self.run_transfers(&self.clerks[at], random_stream(seed, at as u64)));
             tokio::try_join!(
@@ -96,12 +108,15 @@ impl CoordinationWorkloads {
                 self.run_watch(other)
             )?;
 
-            // A final read shows whether any transfer was lost.
+            // A final read shows whether any transfer was lost. Retry until it succeeds, and then delete the cycle's
+            // keys.
             while !self.read_balances(one, Reads::Newest).await {}
             self.commit(one, Transaction::new().clear(Keys::prefix(""))).await?;
             Ok::<_, Problem>(())
         };
 
+        // Most workloads retry without a limit, so one timeout covers them all. It starts when the clients are told to
+        // stop.
         let late = async {
             while self.pause_and_is_running().await {}
             sleep(self.heal_timeout).await;
@@ -143,7 +158,8 @@ impl CoordinationWorkloads {
 
     /// Reads all accounts at the consistency level `reads`, and records the result. Returns whether the read succeeded.
     async fn read_balances(&self, clerk: &Clerk, reads: Reads) -> bool {
-        // The read must include all that this client has seen, and every transfer acknowledged before `as_of`.
+        // Note how recent the result must be. It must reach `at_least`, the highest index that this client has seen. It
+        // must also include every transfer that was acknowledged before the time `as_of`, where 0 demands nothing.
         let now = self.shared.elapsed_ns();
         let at_least = clerk.seen();
         let (by, as_of) = match reads {
@@ -234,6 +250,7 @@ impl CoordinationWorkloads {
 
         while self.pause_and_is_running().await {
             let Ok(lock) = lease.lock("lock").await else { continue };
+            // Pause between the read and the write, so that a second holder of the lock would interfere.
             let Ok(found) = clerk.get("counter").await else { continue };
             sleep(WORKLOAD_STEP_PAUSE * 2).await;
 
@@ -284,8 +301,8 @@ impl CoordinationWorkloads {
         while self.pause_and_is_running().await {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
 
-            // Each contender has a key in the semaphore's queue, and a permit's token is the version of its key. If two
-            // keys are ahead of this permit, it is a third.
+            // Each contender has a key in the semaphore's queue, and a permit's token is the version of its key. For
+            // example, if the queue has the versions 4, 7 and 9, only the tokens 4 and 7 may hold a permit.
             let Ok(queue) = clerk.scan(Scan::prefix("permits/")).await else { continue };
             if queue.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
                 return Err(format!(
@@ -351,11 +368,14 @@ impl CoordinationWorkloads {
         let mut result = clerk.commit(transaction).await;
         loop {
             result = match result {
+                // The transaction was applied.
                 Ok(Transacted::Done { version, .. }) => return Ok(Some(version)),
+                // The reply is missing, so ask for the outcome again.
                 Err(Error::Unknown(pending)) => pending.transacted(WORKLOAD_DEADLINE_AND_TTL).await,
                 Err(error @ (Error::SessionExpired | Error::Undone(_))) => {
                     return Err(format!("a transaction: {error}"));
                 }
+                // A condition was not met, or the error guarantees that the transaction was not applied.
                 Ok(Transacted::Unmet { .. }) | Err(_) => return Ok(None),
             };
         }

@@ -8,6 +8,9 @@
 //! Each cycle has its own keys, which no later cycle writes. A cycle's history can therefore be checked on its own and
 //! then dropped. The keys are read again after each of the next two cycles, to detect later corruption, and are then
 //! deleted. The memory of the test and the size of the map thus stay bounded however long the run is.
+//!
+//! For example, the audit after cycle 5 checks the history of cycle 5, and reads the keys of cycles 3 and 4 again. The
+//! keys of cycle 3 are then deleted before cycle 6 begins.
 
 pub(super) mod bounds;
 mod settle;
@@ -45,7 +48,9 @@ pub(crate) struct AuditClient {
     id: u32,
     /// The number of this client's latest operation.
     number: u32,
+    /// The connection to the cluster.
     clerk: Clerk,
+    /// The run's clock, and the counter of this client's operations.
     shared: Arc<TortureSharedState>,
     ledger: HistoryLedger,
     /// The outcome of each key's final read, for each cycle whose keys still exist. The oldest cycle comes first.
@@ -89,6 +94,7 @@ impl AuditClient {
             reads_of_cycle.insert(name, operation.outcome);
         }
 
+        // Recheck the earlier cycles first, and then add this cycle to them.
         self.recheck_earlier_cycles(stats).await?;
         self.final_reads.push_back(reads_of_cycle);
         self.map_bytes = self.map_bytes.max(self.final_reads.iter().flatten().map(pair_bytes).sum());

@@ -66,7 +66,7 @@ pub(crate) struct NodeProcesses {
     extra_args: Vec<String>,
     /// The `--memory` of each node. Only a run with `--large` limits the memory.
     memory_limits: Option<MemoryLimits>,
-    /// The nodes, by id.
+    /// The nodes by id, whether or not they are running or belong to the Raft configuration.
     members: BTreeMap<u64, NodeProcess>,
     /// A TCP listener on the number of each UDP port that a node has used. The listeners keep other runs from choosing
     /// these ports while a node is down.
@@ -82,7 +82,8 @@ struct NodeProcess {
     peer_flags: PeerFlags,
     /// The process, or `None` if it was never started, was killed, or was seen to exit.
     child: Option<Child>,
-    /// The size of the node's log file before its latest start.
+    /// The size of the node's log file before its latest start. Only the lines after this position come from the
+    /// current process.
     log_bytes_before: u64,
 }
 
@@ -107,6 +108,7 @@ impl NodeProcesses {
             reserved.push(held);
         }
 
+        // At first, every node knows every other node by the address on which that node listens.
         let member = |address: &SocketAddr| NodeProcess {
             address: *address,
             peers: addresses.clone(),
@@ -229,6 +231,8 @@ impl NodeProcesses {
 
         let memory_limit = self.memory_limits.as_ref().and_then(|limits| limits.memory(id));
         let memory_argument = memory_limit.map(|bytes| format!("--memory={bytes}B"));
+
+        // Each node is this same executable, run as `raftmap serve`.
         let mut command = Command::new(std::env::current_exe()?);
         // The user's environment may describe a real node, whose identity and cluster this node must not take.
         for variable in crate::cli::commands::serve::serve_environment_variables() {

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 
 use crate::cli::torture::report::TortureReport;
 
-/// The results of a run, as the demo judges and presents them.
+/// The results of a run, as the demo judges and presents them. The wrapped report has the run's parameters, and its
+/// counters in `stats`.
 pub(super) struct DemoSummary(pub(super) TortureReport);
 
 impl DemoSummary {
@@ -131,6 +132,7 @@ impl DemoSummary {
             ("stale read", "stale reads"),
             ("torn read", "torn reads"),
         ];
+        // Either all kinds have a count, or none has because nothing was checked.
         let found = |(name, label)| self.findings_of_kind(name).map(|count| format!("{count} {label}"));
         match kinds.into_iter().map(found).collect::<Option<Vec<_>>>() {
             Some(found) => writeln!(text, "checked     {}", found.join(", "))?,

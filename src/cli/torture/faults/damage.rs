@@ -9,8 +9,12 @@
 //! 3. `check_repaired` polls until the damaged file is gone and the node has caught up. No other member loses data
 //!    until then.
 //!
-//! The damage is *found* once the node has named the table in its log file. Only then does the fault count as having
-//! taken effect, because a node may also replace the table in its normal work without ever reading the flipped bytes.
+//! The methods here extend the fault injector of the parent module. Its field `damage` holds the fault in progress. Its
+//! set `active` contains `FaultKind::Damage` for as long as the fault lasts, which postpones other faults on disks.
+//!
+//! The damage is *found* once the node has named the table in its log file (its standard error). Only then does the
+//! fault count as having taken effect, because a node may also replace the table in its normal work without ever
+//! reading the flipped bytes.
 
 use std::fs::{self, File};
 use std::io;

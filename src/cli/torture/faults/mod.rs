@@ -1,4 +1,8 @@
-//! Injects the planned faults of one cycle into the real processes and links, and *heals* (undoes) them.
+//! Injects the planned faults of one *cycle*, a period of some tens of seconds, into the real processes and links. Then
+//! *heals* (undoes) them.
+//!
+//! A fault has a *kind*, such as `kill`, and a *variant*, such as killing the leader. The nodes that it hits are its
+//! *victims*. The kind `stop` pauses processes with SIGSTOP, and has nothing to do with a request to stop the run.
 //!
 //! [`FaultInjector`] is a small event loop over a queue of timed [`FaultStep`]s. At first the queue holds a `Begin`
 //! step for each planned fault, and every step may schedule further steps. For example, killing the leader goes like
@@ -73,6 +77,7 @@ pub(crate) struct FaultInjector<'a> {
     pub(crate) network: &'a mut FaultyNetwork,
     /// The run's clock, and the flags that steer the clients.
     pub(crate) shared: &'a TortureSharedState,
+    /// The run's counters, which receive the faults that have begun and the faults that count.
     pub(crate) stats: &'a mut TortureStats,
     /// The start of the cycle. The times of planned faults are relative to this instant.
     begun: Instant,
@@ -97,12 +102,13 @@ pub(crate) struct FaultInjector<'a> {
     rebuild: Option<MemberRebuild>,
     /// The table that is damaged and not yet replaced.
     damage: Option<UnrepairedDamage>,
-    /// The kinds of the active faults. Only one fault of a kind is active at a time, because healing one fault would
-    /// also heal the other.
+    /// The kinds of the active faults. `inject` adds a fault's kind, and the step that ends the fault removes it. Only
+    /// one fault of a kind is active at a time, because healing one fault would also heal the other.
     active: BTreeSet<FaultKind>,
 }
 
-/// A disk fault that does not count yet, because not all of its victims have noticed their full disk.
+/// A disk fault that does not count yet, because not all of its victims have *noticed* their full disk. A node has
+/// noticed once its status reports the full disk, or once it has refused to start.
 struct UnnoticedDiskFault {
     variant: FaultVariant,
     /// The victims that have yet to notice.
@@ -188,8 +194,9 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Executes `planned_faults` and their follow-up steps until `length` has passed or a stop is requested. Faults may
-    /// still be active afterwards, so the caller must then call [`heal`](Self::heal).
+    /// Executes `planned_faults` and their follow-up steps until `length` has passed, or until `stop` receives the name
+    /// of a signal that ends the run. Faults may still be active afterwards, so the caller must then call
+    /// [`heal`](Self::heal).
     ///
     /// A step in progress is never cancelled, because a signal in flight could then arrive after healing.
     ///
@@ -324,7 +331,7 @@ impl<'a> FaultInjector<'a> {
         }
 
         let leader = self.leader().await;
-        // A killed node loses its table counters, so read them first.
+        // With `--large`, the nodes count their work on tables. A killed node loses these counts, so read them first.
         if self.nodes.have_memory_limits() && self.active.is_empty() {
             self.stats.tables.sample_counters(self.nodes).await;
         }
@@ -427,6 +434,7 @@ impl<'a> FaultInjector<'a> {
         is_only_fault: bool,
         end: Instant,
     ) -> Result<(), Problem> {
+        // The fault counts only if every victim was running.
         let victims = fault.victims(leader);
         let before = self.shared.elapsed_ns();
         let killed = self.kill(&victims).await?;
@@ -441,7 +449,7 @@ impl<'a> FaultInjector<'a> {
         if is_only_fault && hits_leader && victims.len() == 1 {
             self.stats.leader_kills.push(LeaderKill { before, after, until: u64::MAX });
         }
-
+        // A periodic kill ends only when its victim has caught up. Any other kill ends with the restart.
         match (fault.is_periodic_kill, victims.first()) {
             (true, Some(node)) => self.schedule_restart(*node, hits_leader, fault.duration),
             _ => self.schedule(end, FaultStep::Start(victims)),
@@ -670,10 +678,11 @@ impl<'a> FaultInjector<'a> {
         sent.map_err(|error| format!("cannot pause or resume node {id}: {error}"))
     }
 
-    /// Fills a node's disk. The disk is simulated by a quota on the data directory, so a sparse *filler file* of the
-    /// quota's size is enough.
+    /// Fills a node's disk. The disk is simulated by a quota on the data directory, so a sparse *filler file* of at
+    /// least the quota's size is enough.
     fn fill_disk(&mut self, id: u64) -> Result<(), Problem> {
         let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);
+        // Only a run with `--large` has memory limits, and its nodes have larger disks.
         let quota = if self.nodes.have_memory_limits() { LARGE_MAP_DISK_QUOTA } else { DISK_QUOTA };
         let created = File::create(&path).and_then(|file| file.set_len(quota));
         created.map_err(|error| format!("cannot create {}: {error}", path.display()))?;

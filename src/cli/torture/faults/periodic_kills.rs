@@ -1,7 +1,12 @@
 //! The aftermath of a *periodic kill*, the only fault of `raftmap demo`.
 //!
-//! The demo kills one node at a fixed interval. After each kill, the fault injector polls the cluster through this
-//! module, which prints the new leader, restarts the victim when it is due, and waits until the victim has caught up.
+//! The demo kills one node at a fixed interval. After each kill, the fault injector of the parent module polls the
+//! cluster by calling `bring_back` again and again. Over these calls:
+//!
+//! 1. If the victim was the leader, the new leader is printed as soon as there is one.
+//! 2. When its downtime is over, the victim is restarted.
+//! 3. When the victim has caught up, `FaultKind::Kill` leaves the injector's set of `active` faults.
+//!
 //! Only then may the next kill begin, so at most one node is down or behind at any time.
 
 use std::time::Duration;
@@ -54,6 +59,7 @@ impl FaultInjector<'_> {
             killed.started = Some(Instant::now());
         }
 
+        // The longer the wait, the busier the machine probably is, so the nodes get more time to respond.
         let waited = killed.started.map_or(Duration::ZERO, |started| started.elapsed());
         let statuses = self.nodes.statuses_with_growing_timeout(waited).await;
         let leader = find_leader(statuses.values());
@@ -67,6 +73,7 @@ impl FaultInjector<'_> {
         }
 
         if let Some(started) = killed.started {
+            // The first commit index stays the goal, because the leader's index keeps rising under load.
             killed.catch_up_index = killed.catch_up_index.or(leader.map(|leader| leader.committed.0));
             let applied = statuses.get(&node).map(|status| status.applied.0);
             let has_caught_up = killed.catch_up_index.is_some() && applied >= killed.catch_up_index;

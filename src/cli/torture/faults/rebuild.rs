@@ -4,8 +4,10 @@
 //! member also gets a new address.
 //!
 //! Every data directory has a random *disk id*, which the membership lists next to the node id. The fault ends, and
-//! counts as having taken effect, once the member is a voter again with a new disk id. No other member loses data until
-//! then.
+//! counts as having taken effect, once the member is a voter again with a new disk id.
+//!
+//! The methods here extend the fault injector of the parent module. Its field `rebuild` holds the fault in progress.
+//! Its set `active` contains the fault's kind until the fault ends, which keeps any other member from losing its data.
 
 use std::fs;
 use std::io;

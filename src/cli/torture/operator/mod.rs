@@ -1,13 +1,17 @@
 //! Operator mistakes: short scripts that mishandle the real processes and their files while the clients keep working.
 //!
-//! The cluster must survive each mistake without losing a write and without splitting in two. This file has the
-//! scripts, and `runner` has their building blocks and undoes the mistake afterwards. The clients' history is checked
-//! later, with the rest of the cycle.
+//! The cluster must survive each mistake without losing a write and without splitting in two. The clients' history is
+//! checked later, so a script checks only how the nodes react.
 //!
-//! A mistake starts and ends with a healthy cluster, and overlaps no other fault. The reason is that raftmap does not
-//! promise to keep every write if the mistake happens during a partition, or with `--peers` on a majority of empty data
-//! directories. Each script waits for evidence that its mistake took effect, so a mistake either counts or fails the
-//! run.
+//! The scripts are methods of [`OperatorMistakeRunner`], which `runner` defines along with their building blocks. In a
+//! script, `self.nodes` are the processes of the real members, `self.stats.cluster_id` is the id of their cluster, and
+//! `self.timeout` limits each wait. After a script, the runner gives unmounted volumes back and resets the peer flags.
+//!
+//! Each script waits for evidence that its mistake took effect, so a mistake either counts or fails the run.
+//!
+//! The scripts stay within what raftmap promises. A mistake during a partition may lose writes, so each mistake starts
+//! and ends with a healthy cluster, and overlaps no other fault. Starting a majority of empty data directories with
+//! `--peers` may lose writes too, so no script does that.
 //!
 //! The scripts use these terms:
 //!
@@ -31,10 +35,11 @@ use super::stats::Problem;
 
 mod runner;
 
-/// How long a mistake stays in place after taking effect. A rejected node dials several times in this period.
+/// How long a mistake stays in place after taking effect. A rejected node tries to connect several times in this
+/// period.
 const MISTAKE_HOLD_TIME: Duration = Duration::from_secs(2);
-/// The time for mistakes that must outlast a node's 5 s wait. A node waits that long before a majority bootstraps, and
-/// before it stops because its peers belong to another cluster.
+/// How long a mistake stays in place if it must outlast a node's 5 s wait. A node waits that long before a majority
+/// bootstraps, and before it stops because its peers belong to another cluster.
 const MISTAKE_HOLD_TIME_LONG: Duration = Duration::from_secs(6);
 /// The marker key that is written to the run's own cluster, before that cluster is copied and after it has moved.
 const OWN_CLUSTER_MARKER_KEY: &str = "operator/own";
@@ -110,6 +115,7 @@ impl OperatorMistakeRunner<'_> {
             }
         }
 
+        // A node logs "runs twice" when it learns that its data directory is in use elsewhere.
         self.start_extra_nodes(&mut copies, original).await?;
         self.check_members_unaffected(MISTAKE_HOLD_TIME).await?;
         self.wait_until("the copy is refused", async |_| {
@@ -147,6 +153,7 @@ impl OperatorMistakeRunner<'_> {
         self.nodes.set_peer_flags(member, PeerFlags::Alone);
         self.start_foreign_nodes(member)?;
 
+        // A fenced node leaves a marker file in its data directory.
         let is_fenced = |runner: &Self, id: &u64| runner.nodes.directory(*id).join("FENCED").exists();
         self.wait_until("the stray node is fenced", async |runner| {
             member.iter().all(|id| is_fenced(runner, id))
@@ -177,6 +184,7 @@ impl OperatorMistakeRunner<'_> {
         }
         let before = self.data_directory_summaries(minority)?;
 
+        // Start them. They must be refused, while the remaining majority keeps serving.
         self.start_foreign_nodes(minority)?;
         let is_refused = |runner: &Self, id: &u64| runner.nodes.has_logged(*id, "another cluster");
         self.wait_until("the other cluster's nodes are refused", async |runner| {
@@ -186,6 +194,7 @@ impl OperatorMistakeRunner<'_> {
         self.wait_while_rerunning_init(MISTAKE_HOLD_TIME_LONG).await?;
         self.wait_for_acknowledged_write().await?;
 
+        // The real cluster must not have changed the foreign volumes.
         self.kill(minority).await?;
         let after = self.data_directory_summaries(minority)?;
         if after != before {
@@ -216,7 +225,8 @@ impl OperatorMistakeRunner<'_> {
             self.nodes.second_cluster(self.nodes.root()).map_err(error_context("find addresses"))?;
         self.kill(all).await?;
 
-        // Swap the nodes back even if a step fails.
+        // Let the moved nodes stand in for the members, so that the building blocks act on them. Swap back even if a
+        // step fails.
         std::mem::swap(self.nodes, &mut moved);
         let written = async {
             self.restart(all).await?;
@@ -238,7 +248,7 @@ impl OperatorMistakeRunner<'_> {
         let copies = self.clone_members(all).await?;
         let sources: Vec<PathBuf> = all.iter().map(|id| copies.directory(*id)).collect();
 
-        // Restore a cluster of one node from the copies.
+        // Restore a cluster of one node from the copies. It must get a cluster id of its own.
         let mut trial = copies
             .second_cluster(&copies.root().join("restored"))
             .map_err(error_context("find addresses"))?;
@@ -256,6 +266,7 @@ impl OperatorMistakeRunner<'_> {
             return Err("the restored cluster has the id of its source".into());
         }
 
+        // The restored cluster must have the data, and must accept a write.
         trial.set_peer_flags(&[id], PeerFlags::Alone);
         self.start_extra_nodes(&mut trial, &[id]).await?;
         let clerk =
@@ -271,6 +282,8 @@ impl OperatorMistakeRunner<'_> {
     /// the cluster tolerates another failure.
     async fn replace_disks_in_turn(&mut self, majority: &[u64]) -> Result<(), Problem> {
         for id in majority {
+            // `tolerates` is the number of further voters that may fail, or `None` if the answer is not from the
+            // leader.
             let may_fail = async |runner: &mut Self| {
                 runner.members().await.is_some_and(|members| members.tolerates > Some(0))
             };

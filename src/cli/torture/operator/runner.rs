@@ -1,12 +1,18 @@
-//! Runs one operator mistake, and provides the building blocks for the scripts in the parent module.
+//! Runs one *operator mistake*, a script that mishandles the nodes of a live cluster, and provides the building blocks
+//! for the scripts in the parent module.
 //!
 //! [`OperatorMistakeRunner::inject_and_revert`] waits for a healthy cluster, runs the script, undoes its changes, and
-//! waits until the cluster is healthy again. Whether the script succeeds or not, each member gets its own data
-//! directory and command line back.
+//! waits until the cluster is healthy again. Whether the script succeeds or not, each unmounted member gets its data
+//! directory back, and all members get their usual peer flags back.
 //!
-//! The building blocks move data directories, run extra nodes at other addresses, and wait for conditions. A member's
-//! data directory is also called its *volume*, and *unmounting* the volume moves it to a scratch directory. Every wait
-//! also checks that no member has exited, and that every member still reports the cluster id from the run's bootstrap.
+//! - The *members* are the nodes of the run's own cluster.
+//! - A member's *volume* is its data directory. *Unmounting* the volume moves it to a scratch directory.
+//! - A *foreign node* runs at the address of an unmounted member, but belongs to another cluster.
+//! - *Extra nodes* run beside the members at other addresses, for example on copies of the volumes.
+//! - The *peer flags* are `--peers`, `--join` or neither. They decide whether an empty node bootstraps a cluster.
+//!
+//! Every wait also checks that no member has exited, and that every member still reports the *cluster id*, the random
+//! id that the run's bootstrap has drawn.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -35,7 +41,9 @@ const WAIT_AFTER_SIGSTOP: Duration = Duration::from_millis(50);
 
 /// The cluster during one mistake, and what must be undone afterwards.
 pub(crate) struct OperatorMistakeRunner<'a> {
+    /// The processes of the members.
     pub(super) nodes: &'a mut NodeProcesses,
+    /// The run's counters, and the cluster id that all members must report.
     pub(super) stats: &'a mut TortureStats,
     /// What the members' command lines say about their peers outside of mistakes.
     pub(super) peer_flags: PeerFlags,
@@ -308,6 +316,7 @@ impl OperatorMistakeRunner<'_> {
 
     /// Returns whether `members` lists every node as a voter that responds from its own address.
     fn is_whole(&self, members: &Members) -> bool {
+        // `disk` is the id of the member's data directory, if the membership names one.
         let count = self.nodes.ids().len();
         let voters =
             members.members.iter().filter(|member| member.role == MemberRole::Voter && member.disk.is_some());

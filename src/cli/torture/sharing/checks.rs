@@ -11,6 +11,9 @@
 //! transaction shows as a sum that differs from the workers' counters. The workers also compete for a lock, and no two
 //! *holds* of the lock may overlap in time.
 //!
+//! For example, if a cycle starts with the sum 100, and two workers count to 7 and 5, the sum must end at 112. Each of
+//! the sums from 101 to 112 may have been returned by only one transaction.
+//!
 //! The workers report each [`Observation`] as a line of JSON. [`Checks`] checks most observations as they arrive, and
 //! the rest at the end of the cycle.
 

@@ -16,6 +16,10 @@
 //!
 //! Right after some hosts end, the test also tries an *unshared open*, an ordinary open that wants the map for itself.
 //! That open must be refused while guests remain.
+//!
+//! A worker is identified in three ways. Its *number* is unique in the run, and names its counter and its reports. Its
+//! *pid* is for signals. Its *position*, usually called `at`, is its index in `SharingRun::workers`, and changes when
+//! an earlier worker is removed.
 
 mod checks;
 mod commands;
@@ -122,6 +126,7 @@ struct SharingRun {
     dir: PathBuf,
     /// The number of workers to keep running, not counting forked children.
     processes: usize,
+    /// The source of the victims and the times of faults.
     random: SplitMix64,
     /// The live processes that use the map. At most one of them is a forked child.
     workers: Vec<Worker>,
@@ -138,9 +143,11 @@ struct SharingRun {
     first_worker: u64,
     /// The number that the next worker or forked child gets.
     next_worker: u64,
+    /// What the workers and the commands have reported, and the problems found so far.
     checks: SharedChecks,
     /// How often each fault was injected.
     faults: BTreeMap<Fault, u64>,
+    /// How often an unshared open was tried and correctly refused.
     unshared_opens_refused: u64,
     /// The number of completed cycles.
     cycles: u64,
@@ -168,6 +175,7 @@ pub(super) async fn run(
 
     let mut run = SharingRun::new(directory.path().join("map"), processes, seed);
 
+    // Run until the time is up or a stop signal arrives. The task ends with the signal.
     let stop = tokio::spawn(signals::stop_signal_future().map_err(CliFailure::not_done)?);
     let end = Instant::now() + length;
     let is_over = || Instant::now() >= end || stop.is_finished();
@@ -250,7 +258,7 @@ impl SharingRun {
         self.checks().count(Event::StartBesideExport);
         commands.finish_export(export).await?;
 
-        // `KillTwoHosts` leaves no worker to take over if there are only two.
+        // With more than two workers, a guest is always left to take over. With two, `KillTwoHosts` kills both.
         let hosting = if self.processes > 2 { Hosting::Always } else { Hosting::Sometimes };
 
         // A command that is under way when the faults end is allowed to finish, so that its result is known.
@@ -335,6 +343,7 @@ impl SharingRun {
 
         for at in 0..self.workers.len() {
             let number = self.workers[at].number;
+            // Every worker has an entry in `counters`, from the time that it gets its number.
             let wanted = before.get(&number).map(|counter| counter + 2);
             while self.checks().counters.get(&number).copied() < wanted {
                 self.workers[at].check_is_running()?;

@@ -1,5 +1,9 @@
 //! A *worker*: one of the processes that share a map in `raftmap torture --shared`.
 //!
+//! Of all processes that open a shared map, one is the *host* and runs the map, and the others send it their calls. If
+//! the host ends, another process *takes over*. A worker makes the same calls in either role, and none of its calls may
+//! fail because of a takeover.
+//!
 //! The supervising process, here called *the run*, starts each worker with the hidden option `--worker`. The worker
 //! opens the map and does two things concurrently. It adds 1 to its own counter and to a shared sum in one transaction,
 //! and it takes and releases a lock. It prints what it sees on its standard output, for the run to check. A failed call
@@ -112,7 +116,7 @@ struct Forker {
     dir: PathBuf,
     /// The number of the worker.
     worker: u64,
-    /// The descriptors that the worker had before it opened the map.
+    /// The file descriptors that the worker had before it opened the map. A forked child may keep only these.
     own_descriptors: BTreeSet<PathBuf>,
 }
 
@@ -173,11 +177,13 @@ impl Forker {
     fn kept_files(&self) -> Vec<String> {
         let name = |link: &PathBuf| std::fs::read_link(link).unwrap_or_else(|_| link.clone());
         let descriptors = open_descriptors();
-        // Ignore the kernel's settings. The allocator of a new thread reads them, and a fork may happen while such a
-        // file is open.
+        // Find the descriptors that are new. Ignore files with kernel settings: the allocator of a new thread reads
+        // them, and a fork may happen while such a file is open.
         let new = descriptors.difference(&self.own_descriptors).map(name);
         let new = new.filter(|name| !name.starts_with("/sys") && !name.starts_with("/proc/sys"));
 
+        // Find the memory-mapped files. In each line of the kernel's list, the path runs from the first slash to the
+        // end.
         let dir = self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone());
         let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
         let mapped = maps.lines().filter_map(|line| line.get(line.find('/')?..)).map(PathBuf::from);
@@ -202,6 +208,7 @@ fn open_descriptors() -> BTreeSet<PathBuf> {
 async fn count(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
     let own_key = counter_key(worker);
     loop {
+        // The result of a transaction includes the number that its last `add` has left, here the sum.
         let added = map.commit(Transaction::new().add(&own_key, 1).add(SUM_KEY, 1)).await?;
         let Transacted::Done { number: sum, .. } = added else {
             return Err(CliFailure::not_done(format!(
