@@ -116,9 +116,8 @@ impl TortureSharedState {
 
     /// Shows the progress and the throughput in the status line, for as long as the future is polled. Never returns.
     ///
-    /// `load` is the planned length of the run, and `elapsed_before` is the part of that length that had passed before
-    /// this call.
-    pub(crate) async fn show_throughput<T>(&self, elapsed_before: Duration, load: Duration) -> T {
+    /// `run_length` is the planned length of the run, of which `elapsed_before` had passed before this call.
+    pub(crate) async fn show_throughput<T>(&self, elapsed_before: Duration, run_length: Duration) -> T {
         let begun = Instant::now();
         let mut refreshed_at = Instant::now();
         let mut operations_before = self.acked.load(Ordering::Relaxed) + self.reads.load(Ordering::Relaxed);
@@ -135,7 +134,7 @@ impl TortureSharedState {
             refreshed_at = Instant::now();
 
             let at = (elapsed_before + begun.elapsed()).as_secs();
-            let of = load.as_secs();
+            let of = run_length.as_secs();
             self.status_line
                 .show(&format!("{at:3}/{of} s  {acked} writes acknowledged, {reads} reads, {rate:.0}/s"));
         }
@@ -229,7 +228,7 @@ pub(crate) struct ClientCycleResult {
     pub(crate) client: TortureClient,
     pub(crate) history: OperationHistory,
     /// An error if an operation could not be recorded in the ledger.
-    pub(crate) written: Result<(), LedgerError>,
+    pub(crate) ledger_result: Result<(), LedgerError>,
 }
 
 /// An operation that a client has drawn and not yet sent.
@@ -289,13 +288,13 @@ impl TortureClient {
     /// for up to `timeout` to learn the outcome of its last write.
     pub(crate) async fn work(mut self, cycle: u64, timeout: Duration) -> ClientCycleResult {
         let mut history = OperationHistory::default();
-        let mut written = Ok(());
-        while !self.shared.is_stopped() && history.len() < CYCLE_OPERATIONS_MAX && written.is_ok() {
+        let mut ledger_result = Ok(());
+        while !self.shared.is_stopped() && history.len() < CYCLE_OPERATIONS_MAX && ledger_result.is_ok() {
             if self.shared.is_slow() {
                 tokio::time::sleep(THROTTLED_TORTURE_CLIENT_PAUSE).await;
             }
 
-            written = match self.choose_operation(cycle) {
+            ledger_result = match self.choose_operation(cycle) {
                 ChosenOperation::Get { key } => self.read(&mut history, key).await,
                 ChosenOperation::Write { key, command, call } => {
                     self.write(&mut history, key, command, call, timeout).await
@@ -303,7 +302,7 @@ impl TortureClient {
             };
         }
 
-        ClientCycleResult { client: self, history, written }
+        ClientCycleResult { client: self, history, ledger_result }
     }
 
     /// Closes the client's session if that is possible within a short time.
@@ -457,10 +456,9 @@ pub(crate) fn torture_cycle_of_key(key: &[u8]) -> u64 {
     key.and_then(|key| key.split_once('/')?.0.parse().ok()).unwrap_or(0)
 }
 
-/// Returns the current key in the series of append keys with the number `log`, after `bytes` were appended to the
-/// series.
-fn append_key_at(cycle: u64, log: u64, bytes: u64) -> String {
-    format!("{}log-{log}/{:05}", cycle_key_prefix(cycle), bytes / APPEND_KEY_ROLLOVER_BYTES)
+/// Returns the current key of a `series` of append keys, after `bytes` were appended to the series.
+fn append_key_at(cycle: u64, series: u64, bytes: u64) -> String {
+    format!("{}log-{series}/{:05}", cycle_key_prefix(cycle), bytes / APPEND_KEY_ROLLOVER_BYTES)
 }
 
 fn register_workload_key(cycle: u64, number: u64) -> String {

@@ -89,15 +89,46 @@ pub(crate) fn excess_memory_use(counters: &BTreeMap<String, u64>) -> Option<(u64
     (held > bound).then_some((held, bound))
 }
 
-/// The node metrics that appear in the report. Each has the metric's name, its key in the JSON report, and its label in
-/// the text report.
-const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
-    ("map_tables_written", "written_min", "written"),
-    ("map_table_merges", "merges_min", "merges"),
-    ("map_cold_reads", "cold_reads_min", "cold reads"),
-    ("node_snapshots_received_changes", "transfers_of_changes_min", "transfers of changes"),
-    ("node_snapshots_received_whole", "whole_transfers_min", "whole transfers"),
+/// A metric of the nodes that appears in the report.
+struct ReportedCounter {
+    /// The name under which a node reports the metric.
+    metric: &'static str,
+    /// The key in the JSON report.
+    json_key: &'static str,
+    /// The label in the text report.
+    label: &'static str,
+}
+
+/// The metrics about tables that appear in the report. The number of written tables must stay first.
+///
+/// A *cold read* is a read that had to go to the disk. A *transfer* is a snapshot that a lagging node has received,
+/// with either the changes that the node lacks or the whole map.
+const REPORTED_TABLE_COUNTERS: [ReportedCounter; 5] = [
+    ReportedCounter { metric: "map_tables_written", json_key: "written_min", label: "written" },
+    ReportedCounter { metric: "map_table_merges", json_key: "merges_min", label: "merges" },
+    ReportedCounter { metric: "map_cold_reads", json_key: "cold_reads_min", label: "cold reads" },
+    ReportedCounter {
+        metric: "node_snapshots_received_changes",
+        json_key: "transfers_of_changes_min",
+        label: "transfers of changes",
+    },
+    ReportedCounter {
+        metric: "node_snapshots_received_whole",
+        json_key: "whole_transfers_min",
+        label: "whole transfers",
+    },
 ];
+
+/// A value for each of the [`REPORTED_TABLE_COUNTERS`], in the same order.
+pub(super) type TableCounts = [u64; REPORTED_TABLE_COUNTERS.len()];
+
+/// The metrics of one node at one time.
+#[derive(Clone, Debug)]
+struct Sample {
+    /// The node's process id, which changes with each restart.
+    process: Option<u32>,
+    counts: TableCounts,
+}
 
 /// What the nodes and the clients have done with tables.
 ///
@@ -106,10 +137,10 @@ const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
 /// far the first process got beyond 5.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureTableActivity {
-    /// The totals over all nodes, in the order of [`REPORTED_TABLE_COUNTERS`].
-    counts: [u64; REPORTED_TABLE_COUNTERS.len()],
-    /// Each node's process id and counts at the latest sample, by node id.
-    latest: BTreeMap<u64, (Option<u32>, [u64; REPORTED_TABLE_COUNTERS.len()])>,
+    /// The totals over all nodes.
+    counts: TableCounts,
+    /// The latest sample of each node, by node id.
+    latest: BTreeMap<u64, Sample>,
     /// The number of cycles that ended with equal replicas while some members had tables and others had none.
     pub(crate) mixed_cycles: u64,
     /// The number of bulk keys that were read and checked.
@@ -134,7 +165,8 @@ impl TortureTableActivity {
     pub(crate) async fn sample_counters(&mut self, nodes: &NodeProcesses) -> usize {
         let all = nodes.counters().await;
         for (id, counters) in &all {
-            let counts = REPORTED_TABLE_COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
+            let counts =
+                REPORTED_TABLE_COUNTERS.map(|counter| counters.get(counter.metric).copied().unwrap_or(0));
             self.add_counter_increases(*id, nodes.pid(*id), counts);
         }
 
@@ -145,15 +177,10 @@ impl TortureTableActivity {
 
     /// Records a sample of node `id`, and adds the increase since the node's previous sample to the totals. If the
     /// `process` id has changed, the node has restarted and counts from 0 again.
-    pub(super) fn add_counter_increases(
-        &mut self,
-        id: u64,
-        process: Option<u32>,
-        counts: [u64; REPORTED_TABLE_COUNTERS.len()],
-    ) {
-        let previous_sample = self.latest.insert(id, (process, counts));
+    pub(super) fn add_counter_increases(&mut self, id: u64, process: Option<u32>, counts: TableCounts) {
+        let previous_sample = self.latest.insert(id, Sample { process, counts });
         let before = match previous_sample {
-            Some((previous_process, previous_counts)) if previous_process == process => previous_counts,
+            Some(previous) if previous.process == process => previous.counts,
             Some(_) | None => [0; REPORTED_TABLE_COUNTERS.len()],
         };
 
@@ -179,8 +206,8 @@ impl TortureTableActivity {
             "damage_repaired": self.damage_repaired,
         });
 
-        for ((_, name, _), count) in REPORTED_TABLE_COUNTERS.iter().zip(self.counts) {
-            all[name] = count.into();
+        for (counter, count) in REPORTED_TABLE_COUNTERS.iter().zip(self.counts) {
+            all[counter.json_key] = count.into();
         }
         all
     }
@@ -191,7 +218,7 @@ impl fmt::Display for TortureTableActivity {
         let counts = REPORTED_TABLE_COUNTERS
             .iter()
             .zip(self.counts)
-            .map(|((.., label), count)| format!("{count} {label}"));
+            .map(|(counter, count)| format!("{count} {}", counter.label));
         writeln!(f, "tables      at least {}", counts.collect::<Vec<_>>().join(", "))?;
 
         let Self { mixed_cycles, bulk_reads, bulk_writes, damaged, damage_found, damage_repaired, .. } = self;

@@ -322,7 +322,7 @@ async fn run_shared(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
 /// The first stop signal makes the run heal, check and end early. A second signal skips the remaining checks.
 async fn run_torture_until_done(
     mut report: TortureReport,
-    load: Duration,
+    run_length: Duration,
     disk_quota: Option<u64>,
     dir: &Path,
     history: &Path,
@@ -336,8 +336,8 @@ async fn run_torture_until_done(
     };
 
     let dir = dir.to_owned();
-    let history = Some(history.to_owned());
-    let parameters = TortureParameters { dir, load, kill_every: None, ledger: history, disk_quota };
+    let ledger_path = Some(history.to_owned());
+    let parameters = TortureParameters { dir, run_length, kill_every: None, ledger_path, disk_quota };
 
     let (stop, stopped) = watch::channel(None);
     let signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;

@@ -166,7 +166,7 @@ pub(crate) struct FaultPlan {
     /// The variants that remain to be drawn before any variant repeats. The next variant is at the end.
     bag: Vec<FaultVariant>,
     /// The timing of the kills, if the plan has only periodic kills.
-    schedule: Option<PeriodicKillTiming>,
+    kill_schedule: Option<PeriodicKillTiming>,
     /// The source of operator mistakes, if the user has requested them.
     mistakes: Option<OperatorMistakePicker>,
 }
@@ -213,7 +213,7 @@ impl FaultPlan {
         let mistakes = kinds.contains(&FaultKind::Operator).then_some(picker);
 
         let random = random_stream(seed, streams::FAULT_PLAN);
-        let mut plan = Self { random, nodes, variants, bag: Vec::new(), schedule: None, mistakes };
+        let mut plan = Self { random, nodes, variants, bag: Vec::new(), kill_schedule: None, mistakes };
         plan.refill_bag();
         plan.start_with_each_kind();
         plan
@@ -235,7 +235,7 @@ impl FaultPlan {
     pub(crate) fn periodic_kills(seed: u64, nodes: Vec<u64>, every: Duration) -> Self {
         let every = every.max(KILL_INTERVAL_MIN);
         Self {
-            schedule: Some(PeriodicKillTiming { every, next: every }),
+            kill_schedule: Some(PeriodicKillTiming { every, next: every }),
             ..Self::new(seed, nodes, &BTreeSet::new())
         }
     }
@@ -265,7 +265,7 @@ impl FaultPlan {
         // If the rest of the run would be too short for a cycle of its own, this cycle takes all the time that is left.
         let length = if left < length + CYCLE_LENGTH_MIN / 2 { left } else { length };
 
-        let planned_faults = match self.schedule.take() {
+        let planned_faults = match self.kill_schedule.take() {
             Some(schedule) => self.draw_periodic_kills(schedule, length),
             None => self.draw_mixed_faults(length),
         };
@@ -300,7 +300,7 @@ impl FaultPlan {
 
         // The next cycle counts time from its own start.
         schedule.next -= length;
-        self.schedule = Some(schedule);
+        self.kill_schedule = Some(schedule);
         planned_faults
     }
 
@@ -385,15 +385,15 @@ impl FaultPlan {
 
         // A slow link has from almost no delay to more than an election timeout. Each order of magnitude is equally
         // likely as the limit.
-        let most = [10, 100, 1_000][self.random.scaled_below(3) as usize];
-        let slow = self.draw_millis(most);
+        let slow_millis_max = [10, 100, 1_000][self.random.scaled_below(3) as usize];
+        let slow = self.draw_millis(slow_millis_max);
 
-        let calm = LinkFaults::default();
+        let unaffected = LinkFaults::default();
         match variant {
-            FaultVariant::Slow => LinkFaults { delay: slow, ..calm },
-            FaultVariant::Lossy => LinkFaults { lost_per_mille: lost, ..calm },
-            FaultVariant::Duplicating => LinkFaults { doubled_per_mille: doubled, ..calm },
-            FaultVariant::Reordering => LinkFaults { held_per_mille: held, jitter, ..calm },
+            FaultVariant::Slow => LinkFaults { delay: slow, ..unaffected },
+            FaultVariant::Lossy => LinkFaults { lost_per_mille: lost, ..unaffected },
+            FaultVariant::Duplicating => LinkFaults { doubled_per_mille: doubled, ..unaffected },
+            FaultVariant::Reordering => LinkFaults { held_per_mille: held, jitter, ..unaffected },
             // A storm combines all conditions, each in a milder form.
             FaultVariant::Storm => LinkFaults {
                 delay: delay / 4,
@@ -401,9 +401,9 @@ impl FaultPlan {
                 lost_per_mille: lost / 3,
                 doubled_per_mille: doubled / 3,
                 held_per_mille: held / 3,
-                ..calm
+                ..unaffected
             },
-            _ => calm,
+            _ => unaffected,
         }
     }
 

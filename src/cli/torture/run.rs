@@ -65,17 +65,20 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// each operation takes a few hundred bytes of memory.
 const WHOLE_HISTORY_CHECK_OPERATIONS_MAX: u64 = 5_000_000;
 
+/// The task that runs the recipes of one cycle, and returns what they have observed.
+type RecipeTask = JoinHandle<Result<WorkloadObservations, Problem>>;
+
 /// The parameters of a run that do not appear in its report.
 pub(crate) struct TortureParameters {
     /// The directory that holds the nodes' data directories and log files.
     pub(crate) dir: PathBuf,
     /// The length of the run: the total time for which faults are injected while the clients work.
-    pub(crate) load: Duration,
+    pub(crate) run_length: Duration,
     /// The interval between kills, if periodic kills are the only faults. The checks then count towards the length of
     /// the run. With `None`, the requested kinds of faults are injected, and the checks take extra time.
     pub(crate) kill_every: Option<Duration>,
     /// The ledger's path, if the whole ledger is to be checked at the end.
-    pub(crate) ledger: Option<PathBuf>,
+    pub(crate) ledger_path: Option<PathBuf>,
     /// The size of each node's disk in bytes, for a run with `--large`. `None` selects the default size.
     pub(crate) disk_quota: Option<u64>,
 }
@@ -120,6 +123,14 @@ struct TortureWorkload {
     bulk: Option<TortureBulkWriters>,
     /// The source of each cycle's faults and length.
     plan: FaultPlan,
+}
+
+/// The result of the checks on the healed cluster after a cycle.
+struct CycleAudit {
+    /// Whether the cluster has reached one leader and equal replicas in time.
+    is_settled: bool,
+    /// The verdict of the linearizability checkers on the cycle's history.
+    verdict: LinearizabilityVerdict,
 }
 
 impl TortureRun {
@@ -233,7 +244,7 @@ impl TortureRun {
     /// Runs cycles until the time is up, a cycle fails, or a stop is requested.
     async fn run_cycles(&mut self, mut workload: TortureWorkload) -> Result<(), Problem> {
         let begun = Instant::now();
-        let mut left = self.parameters.load;
+        let mut left = self.parameters.run_length;
         for cycle in 1.. {
             let (planned_faults, length) = workload.plan.draw_next_cycle(left);
             self.run_cycle(&mut workload, cycle, planned_faults, length, left).await?;
@@ -241,7 +252,7 @@ impl TortureRun {
             // Usually only the cycle's length is deducted. The demo must end on time, and a cycle with only operator
             // mistakes has a length of 0, so these two go by the clock instead.
             left = if self.parameters.kill_every.is_some() || workload.plan.has_only_mistakes() {
-                self.parameters.load.saturating_sub(begun.elapsed())
+                self.parameters.run_length.saturating_sub(begun.elapsed())
             } else {
                 left.saturating_sub(length)
             };
@@ -276,59 +287,33 @@ impl TortureRun {
         length: Duration,
         left: Duration,
     ) -> Result<(), Problem> {
-        let status_line = self.shared.status_line;
-        let shared = self.shared.clone();
-        let load = self.parameters.load;
-
-        // Start the clients. A run with periodic kills has no recipes.
+        // Start the clients.
         let client_tasks = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
-        let bulk = workload.bulk.take().map(TortureBulkWriters::spawn_all);
+        let bulk_tasks = workload.bulk.take().map(TortureBulkWriters::spawn_all);
         let begun = Instant::now();
-        let has_periodic_kills = self.parameters.kill_every.is_some();
-        let recipes = CoordinationWorkloads::new(
-            &workload.recipe_clerks,
-            cycle,
-            shared.clone(),
-            CLUSTER_SETTLE_TIMEOUT,
-        );
-        let recipes = if has_periodic_kills {
-            None
-        } else {
-            Some(tokio::spawn(recipes.work(self.report.seed ^ cycle)))
-        };
+        let recipe_task = self.spawn_recipes(&workload.recipe_clerks, cycle);
 
-        // Inject and heal the faults. The other two futures run alongside, and never complete.
-        let stopping = async {
-            tokio::time::sleep(length).await;
-            // With periodic kills the clients can stop on time. Other runs need writes during healing, or a node would
-            // never notice a full disk.
-            if has_periodic_kills {
-                shared.stop_clients();
-            }
-            std::future::pending().await
-        };
-        let healed = tokio::select! {
-            healed = self.inject_and_heal(cycle, workload.plan.next_mistakes(), planned_faults, length) => healed,
-            never = shared.show_throughput(load.saturating_sub(left), load) => never,
-            never = stopping => never,
-        };
+        // Inject and heal the faults.
+        let mistakes = workload.plan.next_mistakes();
+        let healed = self.inject_with_progress(cycle, mistakes, planned_faults, length, left).await;
 
         // Stop the clients, and check what they have seen.
-        shared.stop_clients();
+        self.shared.stop_clients();
         let healed_at = Instant::now();
-        status_line.show("healed; resolving unknown outcomes and checking");
+        self.shared.status_line.show("healed; resolving unknown outcomes and checking");
         self.report.stats.load += begun.elapsed().min(length);
         let is_healed = self.report.stats.record_result(healed);
         let history = workload.join_clients(client_tasks).await?;
 
-        let recipes_result = self.check_observations(recipes).await;
+        let recipes_result = self.check_observations(recipe_task).await;
         let recipes_passed = self.report.stats.record_result(recipes_result);
-        let bulk_result = self.check_bulk_writers(bulk, workload).await;
+        let bulk_result = self.check_bulk_writers(bulk_tasks, workload).await;
         let bulk_passed = self.report.stats.record_result(bulk_result);
 
         // Check the cluster and the history.
         let acknowledged = self.count_cycle_operations(&history);
-        let (is_settled, verdict) = self.audit_cycle(&mut workload.auditor, history, healed_at).await?;
+        let CycleAudit { is_settled, verdict } =
+            self.audit_cycle(&mut workload.auditor, history, healed_at).await?;
         self.shared
             .print_event(&format!("cycle {cycle}: {acknowledged} operations, {}", verdict_text(&verdict)));
 
@@ -336,6 +321,48 @@ impl TortureRun {
             Ok(())
         } else {
             Err(format!("cycle {cycle} failed its checks"))
+        }
+    }
+
+    /// Starts the task of the recipes for `cycle`. Returns `None` in a run with periodic kills, which has no recipes.
+    fn spawn_recipes(&self, clerks: &[Clerk; 2], cycle: u64) -> Option<RecipeTask> {
+        if self.parameters.kill_every.is_some() {
+            return None;
+        }
+
+        let recipes = CoordinationWorkloads::new(clerks, cycle, self.shared.clone(), CLUSTER_SETTLE_TIMEOUT);
+        Some(tokio::spawn(recipes.work(self.report.seed ^ cycle)))
+    }
+
+    /// Runs [`Self::inject_and_heal`], and shows the run's progress meanwhile. `left` is the time that remained of the
+    /// run before this cycle.
+    async fn inject_with_progress(
+        &mut self,
+        cycle: u64,
+        mistakes: Vec<(OperatorMistake, Vec<u64>)>,
+        planned_faults: Vec<PlannedFault>,
+        length: Duration,
+        left: Duration,
+    ) -> Result<(), Problem> {
+        let shared = self.shared.clone();
+        let run_length = self.parameters.run_length;
+        let has_periodic_kills = self.parameters.kill_every.is_some();
+
+        // With periodic kills the clients can stop on time. Other runs need writes during healing, or a node would
+        // never notice a full disk.
+        let stop_clients_on_time = async {
+            tokio::time::sleep(length).await;
+            if has_periodic_kills {
+                shared.stop_clients();
+            }
+            std::future::pending().await
+        };
+
+        // Only the first future completes. The other two run alongside it.
+        tokio::select! {
+            healed = self.inject_and_heal(cycle, mistakes, planned_faults, length) => healed,
+            never = shared.show_throughput(run_length.saturating_sub(left), run_length) => never,
+            never = stop_clients_on_time => never,
         }
     }
 
@@ -385,10 +412,7 @@ impl TortureRun {
     }
 
     /// Waits for the task of the recipes, if the run has one, and checks what the recipes have observed.
-    async fn check_observations(
-        &mut self,
-        recipes: Option<JoinHandle<Result<WorkloadObservations, Problem>>>,
-    ) -> Result<(), Problem> {
+    async fn check_observations(&mut self, recipes: Option<RecipeTask>) -> Result<(), Problem> {
         let Some(recipes) = recipes else { return Ok(()) };
         let observations = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
 
@@ -426,19 +450,17 @@ impl TortureRun {
 
     /// Checks the healed cluster, the cycle's history and the nodes' resource bounds. `healed_at` is the time at which
     /// healing ended.
-    ///
-    /// Returns whether the cluster settled on one leader and equal replicas, and the verdict on the history.
     async fn audit_cycle(
         &mut self,
         auditor: &mut AuditClient,
         history: OperationHistory,
         healed_at: Instant,
-    ) -> Result<(bool, LinearizabilityVerdict), Problem> {
+    ) -> Result<CycleAudit, Problem> {
         let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
 
         let settled = audit::wait_until_cluster_converges(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
-        let settled = stats.record_result(settled);
-        if settled {
+        let is_settled = stats.record_result(settled);
+        if is_settled {
             stats.converged.push(healed_at.elapsed());
         }
 
@@ -458,19 +480,19 @@ impl TortureRun {
         if nodes.have_memory_limits() {
             let with_tables = stats.tables.sample_counters(nodes).await;
             let only_some_have_tables = (1..nodes.running_count()).contains(&with_tables);
-            if settled && only_some_have_tables {
+            if is_settled && only_some_have_tables {
                 stats.tables.mixed_cycles += 1;
             }
         }
 
         stats.cycles += 1;
-        Ok((settled, verdict))
+        Ok(CycleAudit { is_settled, verdict })
     }
 
     /// Checks the whole run again from the ledger file. This finds inconsistencies across cycles, and operations that
     /// are missing from the file.
     async fn recheck_ledger(&mut self) {
-        let Some(path) = self.parameters.ledger.clone() else { return };
+        let Some(path) = self.parameters.ledger_path.clone() else { return };
         let stats = &mut self.report.stats;
         let at_once = stats.operations() <= WHOLE_HISTORY_CHECK_OPERATIONS_MAX;
 
@@ -574,15 +596,15 @@ impl TortureWorkload {
     /// Waits for the plain clients, which must have been told to stop, and returns their merged history.
     async fn join_clients(
         &mut self,
-        working: Vec<JoinHandle<ClientCycleResult>>,
+        tasks: Vec<JoinHandle<ClientCycleResult>>,
     ) -> Result<OperationHistory, Problem> {
         let mut history = OperationHistory::default();
-        for work in working {
-            let ClientCycleResult { client, history: done, written } =
-                work.await.map_err(|error| format!("a client ended early: {error}"))?;
+        for task in tasks {
+            let ClientCycleResult { client, history: client_history, ledger_result } =
+                task.await.map_err(|error| format!("a client ended early: {error}"))?;
             self.clients.push(client);
-            history.extend(done);
-            written.map_err(audit::ledger_problem)?;
+            history.extend(client_history);
+            ledger_result.map_err(audit::ledger_problem)?;
         }
         Ok(history)
     }

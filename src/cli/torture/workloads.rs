@@ -63,7 +63,7 @@ pub(super) struct CoordinationWorkloads {
     /// The run's clock, and the flags that stop the clients or slow them down.
     shared: Arc<TortureSharedState>,
     /// The time that the workloads get to finish after the clients are told to stop.
-    heal_timeout: Duration,
+    finish_timeout: Duration,
     /// What the workloads have seen so far in this cycle.
     observations: Mutex<WorkloadObservations>,
 }
@@ -74,57 +74,55 @@ impl CoordinationWorkloads {
         clerks: &[Clerk; 2],
         cycle: u64,
         shared: Arc<TortureSharedState>,
-        heal_timeout: Duration,
+        finish_timeout: Duration,
     ) -> Self {
         let clerks = clerks
             .each_ref()
             .map(|clerk| clerk.within(format!("recipes/{cycle}/")).with_deadline(WORKLOAD_DEADLINE_AND_TTL));
-        Self { clerks, shared, heal_timeout, observations: Mutex::default() }
+        Self { clerks, shared, finish_timeout, observations: Mutex::default() }
     }
 
     /// Runs all workloads until the clients are told to stop and every workload has finished its last step. Then
     /// deletes the cycle's keys and returns the observations. Fails if a workload finds a violation, or does not finish
     /// in time.
     pub(super) async fn work(self, seed: u64) -> Result<WorkloadObservations, Problem> {
-        let [one, other] = &self.clerks;
+        let [clerk_a, clerk_b] = &self.clerks;
         let workloads = async {
             // A workload that is about contention runs several times, on both clients.
-            let [first, second] =
-                [0, 1].map(|at| self.run_transfers(&self.clerks[at], random_stream(seed, at as u64)));
             tokio::try_join!(
-                first,
-                second,
-                self.count_under_lock(one),
-                self.count_under_lock(other),
-                self.check_key_expiry(one),
-                self.contend_for_permits(one),
-                self.contend_for_permits(one),
-                self.contend_for_permits(other),
-                self.check_deleted_registration_returns(other),
-                self.increment_hot_key(one),
-                self.increment_hot_key(one),
-                self.increment_hot_key(other),
-                self.run_mirror(one),
-                self.run_watch(other)
+                self.run_transfers(clerk_a, random_stream(seed, 0)),
+                self.run_transfers(clerk_b, random_stream(seed, 1)),
+                self.count_under_lock(clerk_a),
+                self.count_under_lock(clerk_b),
+                self.check_key_expiry(clerk_a),
+                self.contend_for_permits(clerk_a),
+                self.contend_for_permits(clerk_a),
+                self.contend_for_permits(clerk_b),
+                self.check_deleted_registration_returns(clerk_b),
+                self.increment_hot_key(clerk_a),
+                self.increment_hot_key(clerk_a),
+                self.increment_hot_key(clerk_b),
+                self.run_mirror(clerk_a),
+                self.run_watch(clerk_b)
             )?;
 
             // A final read shows whether any transfer was lost. Retry until it succeeds, and then delete the cycle's
             // keys.
-            while !self.read_balances(one, Reads::Newest).await {}
-            self.commit(one, Transaction::new().clear(Keys::prefix(""))).await?;
+            while !self.read_balances(clerk_a, Reads::Newest).await {}
+            self.commit(clerk_a, Transaction::new().clear(Keys::prefix(""))).await?;
             Ok::<_, Problem>(())
         };
 
         // Most workloads retry without a limit, so one timeout covers them all. It starts when the clients are told to
         // stop.
-        let late = async {
+        let time_limit = async {
             while self.pause_and_is_running().await {}
-            sleep(self.heal_timeout).await;
+            sleep(self.finish_timeout).await;
         };
 
         tokio::select! {
             ended = workloads => ended?,
-            () = late => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
+            () = time_limit => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
         }
         Ok(std::mem::take(&mut *self.observations()))
     }
@@ -139,7 +137,7 @@ impl CoordinationWorkloads {
             let transfer = BANK_ACCOUNT_KEYS
                 .iter()
                 .zip(moved)
-                .fold(Transaction::new(), |all, (key, by)| all.add(key, by));
+                .fold(Transaction::new(), |transaction, (key, amount)| transaction.add(key, amount));
 
             let called = self.shared.elapsed_ns();
             if let Some(version) = self.commit(clerk, transfer).await? {
@@ -173,7 +171,8 @@ impl CoordinationWorkloads {
             return false;
         };
 
-        let balances = std::array::from_fn(|at| parse_number(found.get(at).and_then(Option::as_ref)));
+        let balances =
+            std::array::from_fn(|account| parse_number(found.get(account).and_then(Option::as_ref)));
         self.observations().views.push(ObservedBalances { by, index, balances, as_of, at_least });
         true
     }
@@ -224,8 +223,8 @@ impl CoordinationWorkloads {
                 Event::Gap { until, .. } => until,
                 Event::Changes { index, changes } => {
                     // Every transfer changes all accounts, so one event shows all balances.
-                    let balances = std::array::from_fn(|at| {
-                        parse_number(changes.get(at).and_then(|change| change.now.as_ref()))
+                    let balances = std::array::from_fn(|account| {
+                        parse_number(changes.get(account).and_then(|change| change.now.as_ref()))
                     });
                     self.observations().views.push(ObservedBalances {
                         by: "a watch",
@@ -276,9 +275,9 @@ impl CoordinationWorkloads {
     async fn increment_hot_key(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             for _ in 0..HOT_KEY_BURST {
-                let increment = |t: Attempt| async move {
-                    let sum = parse_number(t.get("hot").await?.as_ref()) + 1;
-                    t.put("hot", sum.to_string());
+                let increment = |attempt: Attempt| async move {
+                    let sum = parse_number(attempt.get("hot").await?.as_ref()) + 1;
+                    attempt.put("hot", sum.to_string());
                     Ok::<_, Error>(sum)
                 };
                 let Ok(sum) = clerk.transact(increment).await else { break };

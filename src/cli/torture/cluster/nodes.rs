@@ -272,7 +272,7 @@ impl NodeProcesses {
 
     /// Returns whether a node has finished its recovery since its latest start. A node logs that it listens only after
     /// it has opened its write-ahead log.
-    pub(crate) fn has_logged_wal_opened(&self, id: u64) -> bool {
+    pub(crate) fn has_started_listening(&self, id: u64) -> bool {
         self.has_logged(id, SERVE_LISTENING_MESSAGE)
     }
 
@@ -484,12 +484,12 @@ mod tests {
     fn log_lines_from_before_a_restart_do_not_count_as_recovery() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut nodes = NodeProcesses::new(dir.path(), 3).expect("ports");
-        assert!(!nodes.has_logged_wal_opened(1), "it never ran");
+        assert!(!nodes.has_started_listening(1), "it never ran");
         let message = "raftmap: node 1 listens on 127.0.0.1:1\n";
         fs::write(nodes.stderr_log_path(1), message).expect("written");
-        assert!(nodes.has_logged_wal_opened(1));
+        assert!(nodes.has_started_listening(1));
         nodes.members.get_mut(&1).expect("a member").log_bytes_before = message.len() as u64;
-        assert!(!nodes.has_logged_wal_opened(1));
+        assert!(!nodes.has_started_listening(1));
     }
 
     #[test]

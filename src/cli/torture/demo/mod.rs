@@ -72,8 +72,8 @@ pub(crate) struct DemoArgs {
 impl DemoArgs {
     /// Checks that the run is long enough for at least one kill.
     fn validate(&self) -> Result<(), CliFailure> {
-        let load = Duration::from_secs(self.seconds);
-        if self.kill_every >= load {
+        let run_length = Duration::from_secs(self.seconds);
+        if self.kill_every >= run_length {
             return Err(CliFailure::usage(format!(
                 "--kill-every {:?} leaves no time for a kill within --seconds {}: choose a shorter interval",
                 self.kill_every, self.seconds
@@ -98,15 +98,15 @@ pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult 
         fault_kinds: [FaultKind::Kill].into(),
         ..TortureReport::default()
     };
-    let load = Duration::from_secs(args.seconds);
+    let run_length = Duration::from_secs(args.seconds);
     let dir = directory.path().to_owned();
     let kill_every = Some(args.kill_every);
-    let parameters = TortureParameters { dir, load, kill_every, ledger: None, disk_quota: None };
+    let parameters = TortureParameters { dir, run_length, kill_every, ledger_path: None, disk_quota: None };
 
     // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);
     let mut torture = TortureRun::new(report, parameters, ledger, stop);
-    let limit = load + DEMO_OVERTIME_MAX;
+    let limit = run_length + DEMO_OVERTIME_MAX;
     let cut_off = tokio::select! {
         done = tokio::time::timeout(limit, torture.run()) => done.is_err().then(|| format!("cut off after {limit:?}")),
         signal = stop_signal => Some(format!("stopped by {signal}")),

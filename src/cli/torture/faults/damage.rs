@@ -27,7 +27,7 @@ use raftmap::storage::random::SplitMix64;
 use raftmap::storage::table::{TableName, tables_covering_index};
 use tokio::time::{Instant, sleep};
 
-use super::{FaultInjector, FaultStep};
+use super::{FaultInjector, FaultStep, has_reached};
 use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
 use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
@@ -177,20 +177,20 @@ impl FaultInjector<'_> {
         leader: Option<u64>,
     ) -> Result<(), Problem> {
         let variant = fault.variant;
-        let is_stopped = fault.variant == FaultVariant::DamageStopped;
+        let kills_node = fault.variant == FaultVariant::DamageStopped;
         let Some(node) = self.victim_with_tables(fault, leader) else {
             self.active.remove(&FaultKind::Damage);
             return Ok(());
         };
 
-        if is_stopped {
+        if kills_node {
             self.kill(&[node]).await?;
         }
 
         // The fault's start time was drawn from the run's seed, so it can serve as a seed in turn.
         let mut random = SplitMix64(fault.at.as_micros() as u64);
         let log_bytes_before = self.nodes.stderr_log_bytes(node);
-        let flipped = DamagedTable::damage_random_table(&self.nodes.directory(node), is_stopped, &mut random);
+        let flipped = DamagedTable::damage_random_table(&self.nodes.directory(node), kills_node, &mut random);
 
         // This starts the node only if it is down.
         self.start(&[node])?;
@@ -256,7 +256,7 @@ impl FaultInjector<'_> {
 
         // The membership lists each member with the random id of its data directory, which a repair may change.
         let disk = raftmap::storage::disk_of(&OsFs, &self.nodes.directory(damage.node));
-        if damage.catch_up_index.is_none() || applied < damage.catch_up_index {
+        if !has_reached(applied, damage.catch_up_index) {
             return false;
         }
         let Some(members) = self.members().await else { return false };

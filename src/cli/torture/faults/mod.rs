@@ -294,8 +294,8 @@ impl<'a> FaultInjector<'a> {
                 Ok(())
             }
             FaultStep::FreeDisks(nodes) => {
-                // A partitioned or paused node does not notice a full disk. Keep the disks full until all victims have
-                // noticed.
+                // A partitioned or paused node does not notice a full disk. Ask the nodes once, and keep the disks full
+                // until all victims have noticed.
                 if !self.all_report_full_disk(1).await {
                     self.schedule(Instant::now() + FULL_DISK_POLL_INTERVAL, FaultStep::FreeDisks(nodes));
                     return Ok(());
@@ -392,7 +392,7 @@ impl<'a> FaultInjector<'a> {
                 self.begin_kills_in_recovery(fault).await
             }
             FaultKind::Kill => self.begin_kill(fault, leader, is_only_fault, end).await,
-            FaultKind::Stop => self.begin_sigstop(&fault, leader, end),
+            FaultKind::Stop => self.begin_pause(&fault, leader, end),
             FaultKind::Partition => {
                 self.begin_network_fault(&fault, leader, end);
                 Ok(())
@@ -408,11 +408,11 @@ impl<'a> FaultInjector<'a> {
     /// equally, or they would pile up and run back to back.
     fn postpone(&mut self, fault: PlannedFault) {
         if fault.is_periodic_kill {
-            let later = |((at, number), step)| match step {
-                FaultStep::Begin(_) => ((at + FAULT_POSTPONE_DELAY, number), step),
-                _ => ((at, number), step),
-            };
-            self.steps = std::mem::take(&mut self.steps).into_iter().map(later).collect();
+            for ((at, number), step) in std::mem::take(&mut self.steps) {
+                let is_later_kill = matches!(step, FaultStep::Begin(_));
+                let at = if is_later_kill { at + FAULT_POSTPONE_DELAY } else { at };
+                self.steps.insert((at, number), step);
+            }
         }
 
         self.schedule(Instant::now() + FAULT_POSTPONE_DELAY, FaultStep::Begin(fault));
@@ -458,19 +458,19 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Pauses the fault's victims, and schedules their resumption for `end`.
-    fn begin_sigstop(
+    fn begin_pause(
         &mut self,
         fault: &PlannedFault,
         leader: Option<u64>,
         end: Instant,
     ) -> Result<(), Problem> {
         let victims = fault.victims(leader);
-        let mut stopped = 0;
+        let mut paused = 0;
         for id in &victims {
-            stopped += usize::from(self.signal(*id, Signal::STOP)?);
+            paused += usize::from(self.signal(*id, Signal::STOP)?);
         }
 
-        if stopped == victims.len() {
+        if paused == victims.len() {
             self.count_hit(fault.variant, leader);
             self.paused_since = Some(Instant::now());
         }
@@ -644,7 +644,7 @@ impl<'a> FaultInjector<'a> {
         let node = recovering.node;
         if self.nodes.is_running(node) {
             self.kill(&[node]).await?;
-            if !self.nodes.has_logged_wal_opened(node) && !recovering.cut_short {
+            if !self.nodes.has_started_listening(node) && !recovering.cut_short {
                 recovering.cut_short = true;
                 self.count_fault(FaultVariant::KillInRecovery);
             }
@@ -710,6 +710,15 @@ impl<'a> FaultInjector<'a> {
             self.full_disks.remove(&id);
         }
         Ok(())
+    }
+}
+
+/// Returns whether a node that has `applied` the log up to this index has reached `catch_up_index`. Returns `false` if
+/// either index is unknown, because the node or the leader has not responded.
+fn has_reached(applied: Option<u64>, catch_up_index: Option<u64>) -> bool {
+    match (applied, catch_up_index) {
+        (Some(applied), Some(catch_up_index)) => applied >= catch_up_index,
+        _ => false,
     }
 }
 

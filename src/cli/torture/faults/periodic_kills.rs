@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{FaultInjector, FaultStep, NODE_POLL_INTERVAL};
+use super::{FaultInjector, FaultStep, NODE_POLL_INTERVAL, has_reached};
 use crate::cli::torture::catalogue::FaultKind;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
@@ -24,27 +24,33 @@ use raftmap::status::find_leader;
 pub(super) struct KilledNode {
     node: u64,
     /// The time of the kill.
-    at: Instant,
+    killed_at: Instant,
     /// How long the node stays down.
-    down: Duration,
+    downtime: Duration,
     /// Whether the node was the leader, and no new leader has been seen yet.
     leaderless: bool,
     /// The time of the restart, or `None` while the node is down.
-    started: Option<Instant>,
+    restarted_at: Option<Instant>,
     /// The index that the node must apply to count as caught up: the first commit index that a leader reported after
     /// the restart.
     catch_up_index: Option<u64>,
 }
 
 impl FaultInjector<'_> {
-    /// Prints that `node` was killed, and starts the polling that restarts it after `down`. `was_leader` says whether
-    /// the node was the leader.
-    pub(super) fn schedule_restart(&mut self, node: u64, was_leader: bool, down: Duration) {
+    /// Prints that `node` was killed, and starts the polling that restarts it after `downtime`. `was_leader` says
+    /// whether the node was the leader.
+    pub(super) fn schedule_restart(&mut self, node: u64, was_leader: bool, downtime: Duration) {
         self.shared.print_event(&format!("killed node {node}{}", if was_leader { " (leader)" } else { "" }));
-        let at = Instant::now();
-        let killed =
-            KilledNode { node, at, down, leaderless: was_leader, started: None, catch_up_index: None };
-        self.schedule(at + NODE_POLL_INTERVAL, FaultStep::RestartKilled(killed));
+        let killed_at = Instant::now();
+        let killed = KilledNode {
+            node,
+            killed_at,
+            downtime,
+            leaderless: was_leader,
+            restarted_at: None,
+            catch_up_index: None,
+        };
+        self.schedule(killed_at + NODE_POLL_INTERVAL, FaultStep::RestartKilled(killed));
     }
 
     /// Polls once after a kill. Restarts the node if that is due, and allows the next kill if the node has caught up.
@@ -53,41 +59,41 @@ impl FaultInjector<'_> {
     /// # Errors
     /// The node could not be started, or does not catch up.
     pub(super) async fn bring_back(&mut self, mut killed: KilledNode) -> Result<(), Problem> {
-        let KilledNode { node, at, down, .. } = killed;
-        if killed.started.is_none() && at.elapsed() >= down {
+        let KilledNode { node, killed_at, downtime, .. } = killed;
+        if killed.restarted_at.is_none() && killed_at.elapsed() >= downtime {
             self.start(&[node])?;
-            killed.started = Some(Instant::now());
+            killed.restarted_at = Some(Instant::now());
         }
 
         // The longer the wait, the busier the machine probably is, so the nodes get more time to respond.
-        let waited = killed.started.map_or(Duration::ZERO, |started| started.elapsed());
+        let waited = killed.restarted_at.map_or(Duration::ZERO, |at| at.elapsed());
         let statuses = self.nodes.statuses_with_growing_timeout(waited).await;
         let leader = find_leader(statuses.values());
 
         if let Some(leader) = leader
             && killed.leaderless
         {
-            let after = at.elapsed().as_millis();
+            let after = killed_at.elapsed().as_millis();
             self.shared.print_event(&format!("node {} leads after {after} ms", leader.id));
             killed.leaderless = false;
         }
 
-        if let Some(started) = killed.started {
+        if let Some(restarted_at) = killed.restarted_at {
             // The first commit index stays the goal, because the leader's index keeps rising under load.
             killed.catch_up_index = killed.catch_up_index.or(leader.map(|leader| leader.committed.0));
             let applied = statuses.get(&node).map(|status| status.applied.0);
-            let has_caught_up = killed.catch_up_index.is_some() && applied >= killed.catch_up_index;
-            if has_caught_up {
-                let down = (started - at).as_millis();
-                let back = started.elapsed().as_millis();
-                let message =
-                    format!("restarted node {node} after {down} ms; it has caught up {back} ms later");
+            if has_reached(applied, killed.catch_up_index) {
+                let down_ms = (restarted_at - killed_at).as_millis();
+                let catch_up_ms = restarted_at.elapsed().as_millis();
+                let message = format!(
+                    "restarted node {node} after {down_ms} ms; it has caught up {catch_up_ms} ms later"
+                );
                 self.shared.print_event(&message);
                 self.active.remove(&FaultKind::Kill);
                 return Ok(());
             }
 
-            if started.elapsed() > CLUSTER_SETTLE_TIMEOUT {
+            if restarted_at.elapsed() > CLUSTER_SETTLE_TIMEOUT {
                 return Err(format!(
                     "node {node} did not catch up within {CLUSTER_SETTLE_TIMEOUT:?} of its restart"
                 ));

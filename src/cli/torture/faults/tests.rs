@@ -55,7 +55,7 @@ async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() 
             faults.start(running).expect("started");
             let (fault, end) = (fault(variant), Instant::now());
             match variant.kind() {
-                FaultKind::Stop => faults.begin_sigstop(&fault, Some(3), end).expect("signalled"),
+                FaultKind::Stop => faults.begin_pause(&fault, Some(3), end).expect("signalled"),
                 _ => faults.begin_kill(fault, Some(3), false, end).await.expect("killed"),
             }
             assert_eq!(

@@ -79,7 +79,7 @@ impl OperatorMistakeRunner<'_> {
         for (nodes, hold) in [(majority, MISTAKE_HOLD_TIME_LONG), (all, MISTAKE_HOLD_TIME)] {
             self.start(nodes)?;
             self.wait_until("the nodes listen", async |runner| {
-                nodes.iter().all(|id| runner.nodes.has_logged_wal_opened(*id))
+                nodes.iter().all(|id| runner.nodes.has_started_listening(*id))
             })
             .await?;
             self.wait_while_rerunning_init(hold).await?;
@@ -228,14 +228,15 @@ impl OperatorMistakeRunner<'_> {
         // Let the moved nodes stand in for the members, so that the building blocks act on them. Swap back even if a
         // step fails.
         std::mem::swap(self.nodes, &mut moved);
-        let written = async {
+        let restart_and_write = async {
             self.restart(all).await?;
             self.put_unique_value(&self.clerk()?, OWN_CLUSTER_MARKER_KEY).await
         };
-        let written = written.await;
+        let written = restart_and_write.await;
         let killed = self.kill(all).await;
         std::mem::swap(self.nodes, &mut moved);
-        let value = killed.and(written)?;
+        killed?;
+        let value = written?;
 
         self.restart(all).await?;
         self.check_value(&self.clerk()?, OWN_CLUSTER_MARKER_KEY, Some(&value)).await

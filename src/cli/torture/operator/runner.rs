@@ -212,7 +212,7 @@ impl OperatorMistakeRunner<'_> {
         ids: &[u64],
     ) -> Result<(), Problem> {
         start_nodes(others, ids)?;
-        self.wait_until("the copies listen", async |_| ids.iter().all(|id| others.has_logged_wal_opened(*id)))
+        self.wait_until("the copies listen", async |_| ids.iter().all(|id| others.has_started_listening(*id)))
             .await
     }
 

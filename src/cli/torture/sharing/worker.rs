@@ -38,9 +38,9 @@ const LOCK_NAME: &str = "lock";
 const LEASE_TTL: Duration = Duration::from_secs(1);
 /// How often a worker confirms that it holds the lock before releasing it. The hold is long enough that changes of the
 /// map's host fall within it.
-const LOOKS_PER_HOLD: u32 = 10;
+const CONFIRMATIONS_PER_HOLD: u32 = 10;
 /// The pause between two confirmations that the lock is held.
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(10);
 /// The log size at which the map takes a snapshot. A short log keeps a change of host quick, and makes such changes
 /// coincide with snapshots.
 const LOG_BYTES_MAX: u64 = 1 << 20;
@@ -96,7 +96,7 @@ async fn open_map(dir: &Path) -> Result<Node, CliFailure> {
 /// Counts and takes locks until a call fails, and returns that failure.
 async fn work(map: &Clerk, worker: u64) -> CliFailure {
     tokio::select! {
-        Err(failure) = count(map, worker) => failure,
+        Err(failure) = raise_counters(map, worker) => failure,
         Err(failure) = take_locks(map, worker) => failure,
     }
 }
@@ -137,9 +137,12 @@ impl Forker {
     /// Runs in a newly forked child, which reports as the worker `number`. Checks what the child has inherited, and
     /// opens the map if `works` is set.
     fn run_child(&self, number: u64, works: bool) -> ! {
-        let kept = self.kept_files();
-        if !kept.is_empty() {
-            report_problem(number, &format!("a forked child keeps {} of its parent's map", kept.join(", ")));
+        let inherited = self.inherited_files();
+        if !inherited.is_empty() {
+            report_problem(
+                number,
+                &format!("a forked child keeps {} of its parent's map", inherited.join(", ")),
+            );
         }
         let _run_has_ended = report(number, Observation::Forked { pid: std::process::id() });
 
@@ -174,7 +177,7 @@ impl Forker {
     /// Returns the names of the map's files that this process has inherited: every descriptor that was opened since the
     /// worker's start, and every memory-mapped file in the map's directory. Only Linux reveals the names and the
     /// mappings.
-    fn kept_files(&self) -> Vec<String> {
+    fn inherited_files(&self) -> Vec<String> {
         let name = |link: &PathBuf| std::fs::read_link(link).unwrap_or_else(|_| link.clone());
         let descriptors = open_descriptors();
         // Find the descriptors that are new. Ignore files with kernel settings: the allocator of a new thread reads
@@ -205,7 +208,7 @@ fn open_descriptors() -> BTreeSet<PathBuf> {
 }
 
 /// Raises the worker's counter and the sum, reads both back, and reports the result. Repeats until a call fails.
-async fn count(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
+async fn raise_counters(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
     let own_key = counter_key(worker);
     loop {
         // The result of a transaction includes the number that its last `add` has left, here the sum.
@@ -228,14 +231,14 @@ async fn take_locks(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
     loop {
         let lock = lease.lock(LOCK_NAME).await?;
         let since = now();
-        for _ in 0..LOOKS_PER_HOLD {
+        for _ in 0..CONFIRMATIONS_PER_HOLD {
             // Read the clock before the check, so that the lock was certainly still held at that time.
             let until = now();
             if !lock.is_held() {
                 break;
             }
             report(worker, Observation::Held { token: lock.token(), since, until })?;
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(CONFIRMATION_INTERVAL).await;
         }
 
         lock.release().await?;
