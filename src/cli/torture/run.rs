@@ -265,6 +265,7 @@ impl TortureRun {
             }
             workload.auditor.delete_old_cycles().await?;
         }
+
         // Close the clients' sessions concurrently.
         let closing: Vec<_> =
             workload.clients.into_iter().map(|client| tokio::spawn(client.close())).collect();
@@ -377,12 +378,14 @@ impl TortureRun {
         planned_faults: Vec<PlannedFault>,
         length: Duration,
     ) -> Result<(), Problem> {
+        let peer_flags = self.report.peer_flags;
+
         // With `--large`, the `disk` fault includes *crowding*: a simulated program keeps changing the disks' free
         // space.
-        let peer_flags = self.report.peer_flags;
         let crowds_disks = self.report.is_large && self.report.fault_kinds.contains(&FaultKind::Disk);
         let disk_bytes = self.parameters.large_disk_bytes();
         let crowding = Crowding::new(self.report.seed, cycle, disk_bytes);
+
         let (nodes, network, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
 
         for (mistake, order) in mistakes {

@@ -100,9 +100,9 @@ pub(crate) const fn bulk_bytes(disk_quota: u64) -> u64 {
         + ttl_key_count(disk_quota) * SNAPSHOT_OVERHEAD_PER_PAIR
 }
 
-/// The bytes by which `--large` raises the bound on a data directory, in multiples of [`bulk_bytes`]. The tables may
-/// take twice that size. The other three multiples cover the output of a merge, and either tables that are arriving
-/// from the leader or damaged tables that the node has set aside.
+/// The bytes by which `--large` raises the bound on a data directory: five times [`bulk_bytes`]. That covers tables of
+/// up to twice the size of the data, the output of their merge, and either tables that are arriving from the leader or
+/// damaged tables that the node has set aside.
 pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 = 5 * bulk_bytes(LARGE_MAP_DISK_QUOTA);
 
 /// The bound on a node's peak resident memory. It is several times the usual 40 MB.

@@ -449,6 +449,7 @@ impl<'a> FaultInjector<'a> {
         if is_only_fault && hits_leader && victims.len() == 1 {
             self.stats.leader_kills.push(LeaderKill { before, after, until: u64::MAX });
         }
+
         // A periodic kill ends only when its victim has caught up. Any other kill ends with the restart.
         match (fault.is_periodic_kill, victims.first()) {
             (true, Some(node)) => self.schedule_restart(*node, hits_leader, fault.duration),
