@@ -115,14 +115,14 @@ impl CoordinationWorkloads {
 
         // Most workloads retry without a limit, so one timeout covers them all. It starts when the clients are told to
         // stop.
-        let time_limit = async {
+        let late = async {
             while self.pause_and_is_running().await {}
             sleep(self.finish_timeout).await;
         };
 
         tokio::select! {
             ended = workloads => ended?,
-            () = time_limit => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
+            () = late => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
         }
         Ok(std::mem::take(&mut *self.observations()))
     }
