@@ -5,8 +5,12 @@
 //! - A reduce attempt merges its file from every map task, feeds the pairs to the program, and writes one result file.
 //!
 //! Several attempts at the same task may run at once, so each writes its fsynced files under temporary names that
-//! contain its number. An attempt never touches the replicated map. The worker that started it then *commits* it, if it
-//! was the first to finish, and renames its files.
+//! contain its number. An attempt never touches the replicated map. That is left to the *worker*, the process that has
+//! claimed the task and started the attempt. If the attempt is the first to finish, the worker *commits* it by marking
+//! the task as done, and gives its files their final names.
+//!
+//! The *program* is the user's map and reduce code, and the *work folder* holds all of a job's files except its
+//! results.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -26,8 +30,8 @@ use super::{commands, library};
 /// Everything that a thread needs to execute one task.
 pub(super) struct TaskAttempt {
     pub(super) task: TaskId,
-    /// The attempt's number: the version that the task's key got when the task was claimed. No other attempt has this
-    /// number.
+    /// The attempt's number: the version that the task's key in the replicated map got when the worker claimed the
+    /// task. No other attempt has this number.
     pub(super) number: u64,
     /// The part of an input file that each map task reads, indexed by task number.
     pub(super) parts: Arc<Vec<InputSplit>>,
@@ -131,6 +135,7 @@ impl TaskAttempt {
 
     /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.
     fn run_reduce(&self) -> Result<(), TaskAttemptFailure> {
+        // Only a failure to read can come from lost map output.
         let reduced = self.run_reduce_without_retry();
         let has_read_failed = matches!(
             reduced,
@@ -147,7 +152,8 @@ impl TaskAttempt {
             return reduced;
         }
 
-        // These map tasks are already marked as done, so their new output needs no commit.
+        // These map tasks are already marked as done, so their new output needs no commit, and gets its final names at
+        // once.
         for map in lost {
             tracing::warn!(map, "map output is lost or damaged: running the map task again");
             self.run_map(map)?;
@@ -165,7 +171,8 @@ impl TaskAttempt {
         0..self.committed_map_attempts.len() as u32
     }
 
-    /// Returns a function that opens the output of map task `map` for this reduce task.
+    /// Returns a function that opens the output of map task `map` for this reduce task. The file may still have its
+    /// temporary name, which contains the number of the committed attempt.
     fn map_output_opener(&self, map: u32) -> ListOpener<'_> {
         let attempt = self.committed_map_attempts.get(map as usize).copied().unwrap_or_default();
         Box::new(move || {

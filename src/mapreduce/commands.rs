@@ -1,8 +1,12 @@
 //! Runs map and reduce programs in any language, as `sh` commands that read and print lines.
 //!
+//! A map command reads a part of an input file, and the lines that it prints go to a sorter. A reduce command reads the
+//! merged, sorted lines of all map tasks, and what it prints is a result file.
+//!
 //! A command blocks when one of its pipes is full, so [`run_with_pipes`] serves all three pipes at once: one thread
 //! feeds standard input, one collects standard error, and the calling thread reads standard output. Input and output
-//! bytes count as the task's progress, which keeps other workers from taking the task over.
+//! bytes are reported to a [`TaskAttemptControl`] as the task's progress, which keeps other workers from taking the
+//! task over.
 //!
 //! A command may leave a background process behind that keeps standard input or standard error open. The two helper
 //! threads must not wait for that process, so they also poll an *exit pipe*, whose write end is closed as soon as the
@@ -67,6 +71,7 @@ fn feed_input_lines(
     control: &TaskAttemptControl,
 ) -> Result<(), Error> {
     let mut file = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, &mut lines.file);
+    // `limit` is the number of the part's bytes that have not been read from the file yet.
     while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
         let mut chunk = (&mut file).take(COMMAND_IO_BUFFER_BYTES as u64);
         match io::copy(&mut chunk, &mut stdin) {
@@ -218,6 +223,7 @@ fn run_with_pipes(
     let sh = Path::new("sh");
     let (exit_pipe, exit_pipe_writer) = io::pipe().map_err(Error::io_error_mapper("run", sh))?;
     let mut child = spawn_process(&mut shell).map_err(Error::io_error_mapper("run", sh))?;
+    // From here on, stopping the task kills the command.
     control.register_child(&child);
 
     let stdin = child.stdin.take();
@@ -231,11 +237,13 @@ fn run_with_pipes(
     ioctl_fionbio(&stdin, true).map_err(|error| Error::io_error_mapper("run", sh)(error.into()))?;
 
     thread::scope(|scope| {
+        // The helper threads must not receive the signals that are meant for the embedding program.
         let feeder = with_signals_blocked(|| {
             scope.spawn(|| feed(CommandStdin { pipe: stdin, exit_pipe: &exit_pipe }))
         });
         let stderr_reader = with_signals_blocked(|| scope.spawn(|| stderr_tail(stderr, &exit_pipe)));
 
+        // If its output cannot be used, kill the command, so that the wait below ends.
         let read_result = read(stdout);
         if read_result.is_err() {
             control.kill_group();

@@ -3,18 +3,21 @@
 //! Each value is JSON, so that the output of `raftmap scan mapreduce/` is readable. Later releases must read these
 //! records, which is why some fields have other names in JSON.
 //!
-//! | key                               | value                                                                       |
-//! |-----------------------------------|-----------------------------------------------------------------------------|
-//! | `mapreduce/job/NAME`              | [`JobRecord`]: its parameters, and whether it is running, failed or done        |
-//! | `mapreduce/task/NAME/RUN/input/N` | [`InputPage`] N of the names and sizes of its files; written once                 |
-//! | `mapreduce/task/NAME/RUN/map/N`   | [`TaskRecord`] N; absent until it is first claimed                           |
-//! | `mapreduce/task/NAME/RUN/reduce/N`| as for `map/N`                                                              |
+//! | key                                | value                                                              |
+//! |------------------------------------|--------------------------------------------------------------------|
+//! | `mapreduce/job/NAME`               | [`JobRecord`]: the job's parameters and state                      |
+//! | `mapreduce/task/NAME/RUN/input/N`  | [`InputPage`] N of the list of input files; written once           |
+//! | `mapreduce/task/NAME/RUN/map/N`    | [`TaskRecord`] of map task N; absent until the task's first claim  |
+//! | `mapreduce/task/NAME/RUN/reduce/N` | [`TaskRecord`] of reduce task N; likewise                          |
 //!
 //! A job exists exactly while its job key does: the key is written after all input pages, and removed with one
 //! `delete`. When a job is done, only its job key remains.
 //!
-//! Two terms tell repetitions apart:
+//! The records use these terms:
 //!
+//! - A *claim* is a worker's reservation of a task. Its name is the worker's name and a sequence number.
+//! - An *attempt* is one execution of a task under a claim. Its number is the version that the claim gave the task's
+//!   key.
 //! - The *run* id (`RUN`) is drawn at random when a job is created. Keys that an earlier job with the same name has
 //!   left behind have another run id, and so are never mistaken for this job's.
 //! - A new *round* of the same run begins whenever a failed job is resumed. Only the failures of the current round
@@ -144,8 +147,7 @@ pub(super) struct TaskRecord {
     pub(super) error_output: String,
 }
 
-/// Whether a task is waiting, running or done. The field `by` is the name of a claim: the name of a worker, followed by
-/// a number that differs for each task that the worker claims.
+/// Whether a task is waiting, running or done. The field `by` is the name of a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
 pub(super) enum TaskState {
@@ -154,8 +156,8 @@ pub(super) enum TaskState {
     Waiting,
     /// A worker has claimed the task. It renews the claim by incrementing `beat`, which gives the key a new version.
     Running { by: String, beat: u32 },
-    /// The task is finished, and its record never changes again. `attempt` is the number of the execution whose output
-    /// counts: the version that its claim gave the key.
+    /// The task is finished, and its record never changes again. `attempt` is the number of the attempt whose output
+    /// counts.
     Done { by: String, attempt: u64 },
 }
 

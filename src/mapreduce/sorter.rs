@@ -13,6 +13,9 @@
 //! most of the work. So a hash table keeps each distinct pair once, with a count. The reduce task still receives every
 //! copy. If the output turns out to have few duplicates, the sorter gives up the table and collects the pairs in a
 //! plain list.
+//!
+//! For example, the output `to be or not to be` takes four entries in the table, of which `to` and `be` have the
+//! count 2. If `be` and `or` hash to reducer 0, that reducer's list is `be` twice, then `or`.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -28,9 +31,9 @@ use super::sorted::{MAP_OUTPUT_PAIR_BYTES_MAX, MapOutputPair, SortedListReader, 
 /// The maximum number of reduce tasks in a job.
 pub(super) const REDUCERS_MAX: u32 = u16::MAX as u32;
 /// When the hash table holds this many distinct pairs, the sorter decides whether deduplication is worthwhile. It keeps
-/// the table only if it has counted at least as many duplicates.
+/// the table only if it has counted at least as many duplicates, so that the table at least halves the work.
 const DEDUPLICATION_SAMPLE_PAIRS: usize = 1 << 16;
-/// The size in bytes up to which a pair is stored inside its `BufferedPair`, which saves a second cache miss.
+/// The size in bytes up to which a pair is *inline*: stored inside its `BufferedPair`, which saves a second cache miss.
 const INLINE_PAIR_BYTES: usize = 16;
 
 /// Sorts the output of one attempt at a map task. Dropping the sorter removes its spills.
@@ -102,6 +105,7 @@ impl<'a> MapOutputSorter<'a> {
     /// Adds one pair of the map program's output, after spilling if the memory is full. A pair above the size limit
     /// counts as a failure of the program.
     pub(super) fn add(&mut self, pair: MapOutputPair<'_>) -> Result<(), TaskAttemptFailure> {
+        // The hash is needed only while deduplication is on.
         let hash = if self.distinct.is_some() { pair_hash_for_deduplication(pair) } else { 0 };
         if self.count_if_duplicate(pair, hash) {
             return Ok(());
@@ -210,6 +214,7 @@ impl<'a> MapOutputSorter<'a> {
         // Register the file first, so that it is removed even if writing fails.
         self.spills.push(SpillFile { path, starts: Vec::new() });
 
+        // The first list begins at offset 0, and each further list where the one before it ends.
         let mut starts = vec![0];
         let mut remaining = self.pairs.as_slice();
         for reducer in 0..self.reducers {

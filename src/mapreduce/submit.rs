@@ -4,11 +4,16 @@
 //! being, or changes, by a single compare-and-swap on its key. A process that loses such a race reads the key again and
 //! starts over.
 //!
-//! - To **create** a job, a process makes the job's work folder, stores the list of input files, and writes the job's
-//!   key last. These carry a random *run* id, so the preparations of different processes do not collide.
-//! - To **resume** a job, the parameters must match the stored ones. Only the task timeout may differ, and a command
-//!   that no task has finished with, so that the user can fix a broken command. A failed job resumes in a new *round*,
-//!   in which the earlier failures no longer count.
+//! - To **create** a job, a process makes the job's *work folder* for intermediate files, stores the list of input
+//!   files in *pages* of one key each, and writes the job's key last. The folder and the pages carry a random *run* id
+//!   in their names, so the preparations of different processes do not collide.
+//! - To **resume** a job, the parameters must match the stored ones, with two exceptions. The task timeout may always
+//!   change. The map or the reduce command may change while no task of that kind is done, so that the user can fix a
+//!   broken command. A failed job resumes in a new *round*, in which the earlier failures of its tasks no longer count.
+//!
+//! Replacing the command of a running job takes two passes. The first resets the tasks and marks the job as failed,
+//! which makes the workers with the old command leave. The second finds a failed job, and resumes it with the new
+//! command.
 
 use std::fs;
 use std::path::Path;
@@ -127,6 +132,7 @@ async fn resume_job(
         }
     }
 
+    // Decide how the record must change, if at all.
     let timeout_ms = job.task_timeout_ms();
     let next = match record.state {
         JobState::Done { .. } => return Ok(Some(record)),
@@ -164,6 +170,7 @@ async fn reset_tasks(
                 return Ok(false);
             }
 
+            // Keep only the count of assignments. The record names the next round, in which the job will resume.
             let next = TaskRecord {
                 assignments: task.assignments,
                 round: record.round.saturating_add(1),
@@ -258,7 +265,8 @@ async fn create_job(
     match written {
         Ok(Some(version)) => {
             // Remove the folders and pages of processes that crashed while creating this job, and any task keys that
-            // workers of an earlier job with this name wrote late.
+            // workers of an earlier job with this name wrote late. Only keys that are older than the job's own
+            // `version` are deleted.
             remove_stale_work_folders(&job.name, &paths);
             let all_runs = job_runs_key_prefix(&job.name);
             let this_run = job_run_key_prefix(&job.name, &record.run);
@@ -294,6 +302,7 @@ async fn write_new_job(
     // Check the output folder again, because another job may have taken it at the same time.
     job.check_output_folder(&paths.out)?;
 
+    // Version 0 stands for an absent key.
     for (number, page) in (0..).zip(pages) {
         store.compare_and_swap(&input_list_page_key(&job.name, &record.run, number), 0, page).await?;
     }

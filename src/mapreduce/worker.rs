@@ -15,6 +15,14 @@
 //! All map tasks finish before any reduce task starts. A worker that sees all reduce tasks done marks the job as done.
 //! A worker that finds a task with [`TRIES`] failures marks the job as failed. Resuming a failed job begins a new
 //! *round*, in which the earlier failures no longer count.
+//!
+//! For example, worker A claims map task 3, which gives the task's key version 17, and so starts attempt 17. A then
+//! stalls. After the task timeout, worker B claims the task at version 40, finishes, and commits attempt 40. When A
+//! next reads the key, it finds the task done, stops attempt 17 and removes its files.
+//!
+//! A worker acts on its own *view* of the tasks, one [`PhaseTaskTable`] for each kind, which may be out of date. That
+//! is safe, because every write names the version in the view. If the key has changed, the write fails, and the worker
+//! reads the key again.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -59,7 +67,8 @@ pub(super) struct MapReduceWorker {
     store: RetryingClient,
     /// The job's name.
     name: String,
-    /// The job's record, as last read from the replicated map.
+    /// The job's record, as last read from the replicated map. Its `run` is a random id that tells this job from others
+    /// that have had the same name.
     record: JobRecord,
     paths: JobPaths,
     program: Program,
@@ -73,7 +82,8 @@ pub(super) struct MapReduceWorker {
     begun: Instant,
     /// When the last poll of the replicated map ended.
     last_poll: Duration,
-    /// When this worker last saw another worker claim, renew or finish a task.
+    /// When this worker last saw another worker claim, renew or finish a task. This decides whether a task that has
+    /// failed here is left to others.
     others_seen_at: Option<Duration>,
     /// The part of an input file that each map task reads, indexed by task number.
     parts: Arc<Vec<InputSplit>>,
@@ -176,6 +186,7 @@ impl MapReduceWorker {
     /// Runs the worker's main loop until the job is done, the job has failed, or this worker cannot continue.
     async fn claim_and_run_tasks(&mut self) -> Result<(), Error> {
         self.poll_job_and_tasks().await?;
+        // `alone` is the caller's promise that no other worker is alive.
         if self.workers.alone {
             self.free_orphaned_tasks();
         }
@@ -207,6 +218,7 @@ impl MapReduceWorker {
                 () = tokio::time::sleep(TASK_POLL_INTERVAL) => {}
             }
 
+            // An attempt may have ended before the poll interval was over.
             if self.time_since_start() >= self.last_poll + TASK_POLL_INTERVAL {
                 self.send_heartbeats().await?;
                 self.poll_job_and_tasks().await?;
@@ -297,7 +309,7 @@ impl MapReduceWorker {
         Ok(true)
     }
 
-    /// Updates this worker's view with the knowledge that the key of task `id` holds `task` at `version`.
+    /// Updates this worker's view: the key of task `id` holds `task` at `version`.
     fn record_task_state(&mut self, id: TaskId, version: u64, task: TaskRecord) {
         if task.is_done() {
             // The task is committed, so stop any local attempt at it.
@@ -353,7 +365,8 @@ impl MapReduceWorker {
             (TaskKind::Map, &self.maps)
         };
 
-        // A task without tries left is not delayed: whichever worker finds it fails the job.
+        // `failed_here` selects the tasks that this worker should leave to others for a while. A task without tries
+        // left is not among them: whichever worker finds it fails the job.
         let failed_here = |task: &TaskRecord| {
             let failures = task.failures_in_round(self.record.round);
             (1..TRIES).contains(&failures) && task.failed_by.starts_with(&self.worker_name)
@@ -364,7 +377,8 @@ impl MapReduceWorker {
         Some((TaskId { kind, number }, known.clone()))
     }
 
-    /// Claims the task `id` and starts an attempt, unless the task's key has changed since it was `known`.
+    /// Claims the task `id` and starts an attempt, unless the task's key has changed since this worker saw it as
+    /// `known`.
     async fn try_claim_task(&mut self, id: TaskId, known: ObservedTask) -> Result<(), Error> {
         self.claims_tried += 1;
         let claim = format!("{}/{}", self.worker_name, self.claims_tried);
@@ -379,7 +393,8 @@ impl MapReduceWorker {
         };
         self.record_task_state(id, version, claimed);
 
-        // The swap also succeeds if the job has just finished and its keys were deleted. So check the job again.
+        // A task that was never claimed has no key, and neither has a task whose job has finished meanwhile. The swap
+        // succeeds in both cases, so check the job again.
         self.refresh_job_record().await?;
         if self.record.state == JobState::Running {
             self.start_attempt(id, version, claim);
@@ -423,6 +438,7 @@ impl MapReduceWorker {
             control: control.clone(),
         };
 
+        // The wrapper sets the signal mask that a new blocking thread should have.
         with_pool_signal_mask(|| self.threads.spawn_blocking(move || (number, attempt.run())));
         self.local_attempts.push(LocalTaskAttempt {
             task,
@@ -619,6 +635,7 @@ impl MapReduceWorker {
         let reduces = self.reduces.committed_attempts();
         run_blocking(move || {
             for (number, attempt) in (0..).zip(reduces) {
+                // The number of reducers matters only for a map task, so 0 is passed.
                 paths.rename_committed_files(TaskId { kind: TaskKind::Reduce, number }, attempt, 0)?;
             }
             sync_folder(&paths.out)

@@ -3,9 +3,14 @@
 //! A *private map* has no network, and lives inside the user's *program*. If the program shares the map, it is the
 //! map's *host*, and other processes can join it as *guests* through a local socket.
 //!
-//! With `--dir`, the command becomes a guest if there is a host. Otherwise it opens the map itself, in a way that never
-//! keeps the program from starting: a command that reads takes no lock on the directory, and a command that writes
-//! hosts the map only until a program asks for it.
+//! With `--dir`, the command becomes a guest if there is a host. Without a host, the command must not keep the program
+//! from starting, so what it does depends on its [`MapUse`]:
+//!
+//! - A command that reads opens the files directly, and takes no lock on the directory.
+//! - A command that writes becomes the host, and gives way as soon as a program asks for the map.
+//! - `watch` and `lock` wait for a host until `--timeout`, and then fail.
+//!
+//! In every case the command gets a `Clerk`, the library's client, and uses it alike for a cluster and a private map.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -37,6 +42,7 @@ pub(crate) struct MapArgs {
     cluster: ClusterConnectionArgs,
 }
 
+/// Makes the cluster's flags, such as `timeout` and `cluster_id`, available directly.
 impl Deref for MapArgs {
     type Target = ClusterConnectionArgs;
 
@@ -118,6 +124,7 @@ async fn open_beside_program(
             Err(error) => error,
         };
 
+        // These errors can end by themselves: a program may be about to share the map, or to close it.
         let is_temporary = matches!(
             error,
             StartError::NoHost { .. }
@@ -134,13 +141,15 @@ async fn open_beside_program(
 /// Makes one attempt to open the map in `dir` in the way that `map_use` needs. Also returns whether the map was opened
 /// as a shared map.
 async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Node, bool), StartError> {
-    // The caller retries, so the open does not wait for the directory's lock. The command does not know the program's
-    // options, so it keeps the clock by which TTLs ran before.
+    // - `lock_timeout`: the caller retries, so the open does not wait for the directory's lock.
+    // - `keep_clock`: TTLs run by the same clock as in the program, whose options the command does not know.
+    // - `for_command`: if this process becomes the host, it gives way to any program.
     let options = OpenOptions::new().lock_timeout(Duration::ZERO).keep_clock().for_command(timeout);
     let open_shared = async |options| Ok((Node::open_with(dir, options).await?, true));
     let open_unshared = async |options| Ok((Node::open_with(dir, options).await?, false));
 
     match map_use {
+        // `guest` only joins a host, whereas `shared` may also become the host.
         MapUse::Watch => open_shared(options.read_only().guest()).await,
         MapUse::Lock => open_shared(options.guest()).await,
         // Without a host, read the files directly.
@@ -179,9 +188,11 @@ fn open_failure(error: &StartError, dir: &Path, map_use: MapUse) -> CliFailure {
             dir.display()
         )),
         StartError::NoMap { .. } => CliFailure::usage(chain(error)),
+        // The directory is locked by a process that does not share it.
         StartError::Storage(OpenError::InUse { .. }) => {
             storage_failure(error).append_message("a node of `raftmap serve` is reached with --servers")
         }
+        // The directory belongs to a member of a cluster.
         StartError::NotAlone { .. } => {
             storage_failure(error).append_message("its cluster is reached with --servers")
         }

@@ -1,10 +1,11 @@
 //! `raftmap cert`: manages the certificates with which members and clients authenticate each other (mutual TLS).
 //!
-//! - The *secret*, or *authority*, is the directory of a cluster's certificate authority (CA), including the CA's
-//!   private key.
+//! - The *secret* is the directory of a cluster's certificate authority (CA), including the CA's private key. The
+//!   library's type for it is `Authority`.
 //! - An *identity* is a directory with a certificate that the CA has signed, its key, and the trusted CAs in `ca.pem`.
 //!   The secret can serve as an identity too: its holder then issues its own certificate.
-//! - The *cluster name* is the id that the secret gives to all its certificates.
+//! - The *cluster name* (`ClusterId`) is the id that the secret gives to all its certificates. It differs from the
+//!   cluster id that `--cluster-id` names.
 //! - A *fingerprint* is the hash by which a key is named when it is revoked.
 //! - A *rotation* replaces the CA in two steps, between which both the old and the new CA are trusted.
 //!
@@ -143,6 +144,8 @@ Example: raftmap cert revoke secrets/app --identity secrets/operator";
 pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         CertSubcommand::NewCluster { name, for_dir, out } => {
+            // A data directory accepts only certificates with its cluster name, so a secret for an existing directory
+            // must reuse that name. Otherwise the name is new.
             let authority = match for_dir {
                 Some(dir) => authority_for(dir)
                     .map_err(|error| CliFailure::new(CliExitCode::Storage, chain(&error)))?,
@@ -213,7 +216,8 @@ async fn revoke(named: &str, cluster: &ClusterConnectionArgs, style: OutputStyle
     let key = resolve_fingerprint(named, cluster.options().identity.as_deref())?;
     cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
 
-    // The revocation may not shut anybody out: a fingerprint may be mistyped, and a directory may also hold the secret.
+    // Warn where the revocation may not shut anybody out: a fingerprint may be mistyped, and a directory that also
+    // holds the secret can issue another key.
     let path = Path::new(named);
     if !path.exists() {
         output::print_note(
@@ -260,8 +264,8 @@ fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Cli
         return Ok(shown.fingerprint);
     }
 
-    // `key` must be a fingerprint. The leader refuses a CA's fingerprint too, but not if the leader runs an earlier
-    // release, or has not loaded that CA yet.
+    // `key` is no path, so it must be a fingerprint. The leader refuses a CA's fingerprint too. It is checked here as
+    // well, because a leader of an earlier release, or one that has not loaded that CA yet, would accept it.
     let fingerprint =
         key.parse().map_err(|why| CliFailure::usage(format!("there is no file {key:?}, and {why}")))?;
     if own.is_some_and(|own| own.trusted_fingerprints().contains(&fingerprint)) {

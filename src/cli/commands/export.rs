@@ -2,18 +2,27 @@
 //!
 //! The pairs come from an [`ExportSource`]:
 //!
-//! | flags | source | of one point in time |
+//! | flags | source | shows one point in time |
 //! |---|---|---|
 //! | none, or `--servers` | a running cluster, scanned page by page | no |
-//! | `--dir` | a temporary backup of a *private map*, a local map without a network | yes, unless the copy is skipped |
+//! | `--dir` | a temporary backup of a *private map*, a local map without a network | yes, unless it is scanned instead |
 //! | `--from FILE` | a backup | yes |
 //! | `--from DIR` | the data directory of a stopped node | yes |
 //!
 //! The last line, the *trailer*, holds the number of pairs and a log index. It is printed only if the export is
-//! complete, which lets `import` recognize a file that was cut short.
+//! complete, which lets `import` recognize a file that was cut short:
+//!
+//! ```text
+//! {"key":"color","value":"green","version":812}
+//! {"index":815,"pairs":1}
+//! ```
 //!
 //! A large map is stored in *tables*, the sorted files of an LSM tree. With `--skip-damaged`, a directory with damaged
 //! tables still gives the pairs that are *certain*: those that no unreadable block can have overwritten or deleted.
+//!
+//! The library reads backups and directories through a method `for_each`, which calls a closure for each pair and
+//! returns two nested results. The outer error means that the source is unreadable. The inner error is the closure's
+//! own, and has ended the iteration early.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -84,13 +93,14 @@ pub(crate) struct ExportArgs {
 
 /// Where the exported pairs come from.
 enum ExportSource {
-    /// A running map, which is scanned page by page.
+    /// A running map, which is scanned page by page through the library's client.
     Cluster(Clerk),
     /// A backup, and the time to subtract from each of its TTLs because it has already passed.
     Backup(Box<VerifiedBackup>, Duration),
-    /// The data directory of a stopped node.
+    /// The data directory of a stopped node. `Found` is the map that the library has recovered from the directory.
     Directory(Box<Found>),
-    /// A data directory that is read with `--skip-damaged`.
+    /// A data directory that is read with `--skip-damaged`. `Remains` yields the certain pairs, and names the keys that
+    /// may be lost.
     DamagedDirectory(Box<Remains>),
 }
 
@@ -128,6 +138,7 @@ impl From<ExportedItem<'_>> for ExportItem {
 /// Returns whether `--skip-damaged` would export at least one pair from `dir`.
 pub(super) fn has_certain_pair(dir: &Path) -> bool {
     let Ok(remains) = restore::look_past_damage(dir) else { return false };
+    // Damage outside the tables, such as in the log, leaves no pair certain.
     if remains.other_damage().is_some() {
         return false;
     }
@@ -149,6 +160,7 @@ fn directory_failure(error: RestoreError, path: &Path, skip_damaged: bool) -> Cl
             };
             CliFailure::new(CliExitCode::No, what).append_message(advice)
         }
+        // Even `--skip-damaged` fails if a log entry needs a damaged block, and a later entry clears a range of keys.
         RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
             if skip_damaged =>
         {
@@ -176,7 +188,8 @@ impl ExportSource {
                 .map_err(backup::to_failure);
         }
 
-        // Give up the directory's lock, so that a slow reader of the export does not keep the node from starting.
+        // `unlocked` gives up the directory's lock, so that a slow reader of the export does not keep the node from
+        // starting.
         let source = if skip_damaged {
             restore::look_past_damage_with_progress(&path, progress)
                 .map(|remains| Self::DamagedDirectory(remains.unlocked().into()))
@@ -198,8 +211,8 @@ impl ExportSource {
     /// Copies a private map to a temporary backup, so that its export is of one point in time. Falls back to a scan if
     /// the copy fails, or would be much work for a prefix.
     ///
-    /// A read snapshot, which the map holds for a client, would not do. It has no TTLs, and it ends if the process that
-    /// hosts the map exits, by which time the printed lines cannot be taken back.
+    /// The map's read snapshots cannot replace the copy, for two reasons. They do not report TTLs. And they end if the
+    /// process that hosts the map exits, which would cut off an export whose first lines are already printed.
     async fn copy_private_map(clerk: Clerk, has_prefix: bool) -> Result<Self, CliFailure> {
         if has_prefix && clerk.quota().await?.used > COPIED_FOR_PREFIX_BYTES_MAX {
             return Ok(Self::Cluster(clerk));
@@ -248,13 +261,13 @@ impl ExportSource {
         }
     }
 
-    /// Passes each item of the source under `prefix` to `take`, in key order. Stops at the first error of either.
+    /// Passes each item of the source under `prefix` to `take`, in key order. Stops at the first error from the source
+    /// or from `take`.
     async fn export(
         &self,
         prefix: &[u8],
         mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
-        // In the result of each `for_each`, the outer error is the source's, and the inner error is that of `take`.
         match self {
             Self::Cluster(clerk) => {
                 let mut rest = Some(Scan::prefix(prefix));
@@ -293,8 +306,11 @@ impl ExportSource {
 
 /// Returns the time by which the TTLs in `copy`, a fresh backup of the map behind `clerk`, are too long.
 ///
-/// The TTLs in a backup count from the map's last log entry, which is old if the map is idle. Returns zero if the map
-/// has changed since the copy.
+/// The TTLs in a backup count from the map's last log entry, which is old if the map is idle. For example, a key that
+/// was put with a TTL of 60 s by the last entry, 45 s ago, has 60 s in the backup and 15 s in the map. The result is
+/// then 45 s.
+///
+/// Returns zero if the map has changed since the copy.
 async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<Duration, CliFailure> {
     if !copy.has_ttls() {
         return Ok(Duration::ZERO);

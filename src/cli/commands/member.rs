@@ -7,6 +7,14 @@
 //! Several messages depend on the *cluster version*, the set of features that all members have agreed on. It rises by
 //! itself once every member supports a later version, and never falls. At version 1 the membership is fixed.
 //! [`Members::level`] reports 1 for that version, and 2 for all later ones.
+//!
+//! The cluster describes its membership by [`Members`], in which these fields are not self-explanatory:
+//!
+//! - `tolerates`: how many more voters may fail while writes go on. Only the leader knows this.
+//! - `waits_for`: what the membership change in progress is waiting for.
+//! - `era`: how many times the cluster was restored from a copy.
+//! - A member's `matched`: the highest log index that is durable on the member, as far as the leader knows.
+//! - A member's `heard_ms`: the time since the leader last heard from the member.
 
 use std::time::Duration;
 
@@ -130,7 +138,8 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
 /// Removes the member `id`. Returns a phrase that describes the node's new state, and the remaining members.
 async fn remove_member(clerk: &Clerk, id: u64) -> Result<(String, Members), CliFailure> {
     let was_member = clerk.members().await?.get(id).is_some();
-    // This gauge names the member that alone keeps the cluster version from rising.
+    // This gauge holds the id of the member that alone keeps the cluster version from rising. It must be read while
+    // that member is still there.
     let held_version_back = read_gauge(clerk, "raft_version_held_by_now").await == Some(id);
 
     let members = clerk.remove_member(id).await.map_err(to_failure)?;
@@ -187,8 +196,8 @@ async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, CliF
     progress::show_progress_during(transfer, async || member_change_waiting_text(clerk).await).await
 }
 
-/// Gives a failed administrative change its exit code: 3 if the change may still happen, and 1 if the leader refused
-/// it.
+/// Gives a failed administrative change its exit code: `Unknown` (3) if the change may still happen, and `No` (1) if
+/// the leader refused it.
 pub(in crate::cli) fn to_failure(error: MemberError) -> CliFailure {
     match error {
         MemberError::Call(error) => error.into(),

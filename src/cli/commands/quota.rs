@@ -1,8 +1,11 @@
 //! `raftmap quota`: shows how large the map is and how large it may become, and sets that limit.
 //!
 //! At the *quota*, the cluster refuses writes that would grow the map. By default the leader derives an *automatic*
-//! quota from the voters' disks and memory. An operator may *set* a quota instead, and this subcommand then warns of
-//! consequences that are easy to overlook.
+//! quota from the voters' disks and memory. An operator may *set* a quota instead. The library's [`Quota`] reports
+//! both, and as `limit` the one in force.
+//!
+//! The subcommand warns of three consequences of a set quota that are easy to overlook: the map may be full at once,
+//! members can no longer be downgraded, and the members may lack the capacity for so large a map.
 //!
 //! Two warnings depend on the *cluster version*, the set of features that all members have agreed on. Quotas came with
 //! version 3 (release 0.3.0). Version 4 lets a map outgrow memory, by keeping it in LSM tables on disk.
@@ -73,7 +76,8 @@ pub(crate) struct QuotaArgs {
     cluster: MapArgs,
 }
 
-/// Parses the new quota. `auto` gives no limit of its own, and `1` is the only tiny size that needs no unit.
+/// Parses the new quota, where `auto` gives `SizeLimit(None)`. A size below 64 KiB needs a unit, except for
+/// [`FREEZING_QUOTA`].
 fn parse_quota(text: &str) -> Result<SizeLimit, String> {
     match text {
         "auto" => Ok(SizeLimit(None)),
@@ -98,6 +102,7 @@ pub(crate) async fn run(args: QuotaArgs, style: OutputStyle) -> CliCommandResult
             json!({ "used_bytes": used, "quota_bytes": limit, "set_bytes": set, "automatic_bytes": automatic, "set_by": set_by })
         },
     );
+    // A quota that has been set stays set, so an error in printing must not make the command fail.
     if requested.is_some() {
         exit_after_effect(printed, CliExitCode::Done)?;
     } else {

@@ -8,12 +8,17 @@
 //!    together.
 //! 2. Without `--accept-lost-writes`, only report what would be restored. The operator must consent, because a write
 //!    that reached none of the sources is lost, even if it was acknowledged.
-//! 3. Write the new data directory. It gets a new cluster id and a higher *restore epoch* (`era`), which tell the new
-//!    cluster from its predecessor.
+//! 3. Write the new data directory. It gets a new cluster id and a higher *restore epoch*, the number of restores in
+//!    the cluster's history, which the library and the JSON output call `era`. Both tell the new cluster from its
+//!    predecessor.
 //!
 //! A node that finds its own directory corrupt or stale *quarantines* the files, by moving them to a folder `damaged`.
 //! Such a folder may hold writes that no other source has, so the command points out any that the operator did not
 //! list.
+//!
+//! Suppose that one directory is intact up to entry 900, and another reaches entry 950 but has a corrupt entry 921. The
+//! result then ends at entry 920. The report names 921 as `missing`, and warns that the result *ends below* the second
+//! source, which should be kept.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -147,6 +152,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     // The restore consumes `found`, so take what the report needs from it first.
     let mut fields = restore_json_fields(&found, &unlisted);
     let losses = data_loss_warnings(&found);
+    // If root restores into another user's directory, that user is to own the new files.
     let owner = ChownTargetUser::of(&args.dir);
 
     let activity = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
@@ -315,6 +321,7 @@ pub(super) fn to_failure(error: RestoreError) -> CliFailure {
         RestoreError::NoBeginning => {
             failure.append_message("raftmap backup --check and raftmap log verify show what each lacks")
         }
+        // `NoBeginning` says that no source has the start of the map, which is the consequence of the damage.
         RestoreError::Damaged { what, .. } => {
             CliFailure::new(exit, format!("{what}; {}", RestoreError::NoBeginning))
         }

@@ -8,8 +8,8 @@
 //! - A step cannot be applied, such as an `add` on a value that is no number. The transaction is *aborted*, and nothing
 //!   is changed.
 //!
-//! The cluster names a condition or a step by its position in the transaction, which this module translates back into a
-//! line of the file.
+//! The cluster names a condition by its position among the conditions, and a step by its position among the steps. This
+//! module translates those positions back into lines of the file.
 
 use std::path::PathBuf;
 
@@ -70,13 +70,16 @@ impl TransactArgs {
 
         let (conditions, steps): (Vec<ClauseLine>, Vec<ClauseLine>) =
             lines.into_iter().partition(ClauseLine::is_condition);
+
+        // Remember the line of each condition and step, for the messages.
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
         let returns_number = steps.iter().any(|line| matches!(line.part, Clause::Add(_) | Clause::Clear));
         let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
         let transaction =
             conditions.into_iter().chain(steps).fold(Transaction::new(), add_line_to_transaction);
 
-        // The inner error is an aborted transaction, which gets a message of its own below.
+        // Take an abort, which the library calls `Undone`, out of the general errors, because it gets a message of its
+        // own below.
         let outcome = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match clerk.commit(transaction).await {
                 Err(Error::Undone(aborted)) => Ok(Err(aborted)),
@@ -85,6 +88,7 @@ impl TransactArgs {
         });
 
         match outcome.await? {
+            // `number` is the sum of the last `add`, or how many keys the last `clear` deleted.
             Ok(Transacted::Done { version, number }) => {
                 let message = || {
                     if returns_number {
@@ -96,6 +100,7 @@ impl TransactArgs {
                 let json = || json!({ "done": true, "version": version, "number": number });
                 exit_after_effect(style.print(message, json), CliExitCode::Done)
             }
+            // `current` is the present version of the key in the unmet condition.
             Ok(Transacted::Unmet { condition, current }) => {
                 let line = condition_lines.get(condition).copied().unwrap_or_default();
                 let message = || format!("not done: line {line} is not met, the version is {current}");
@@ -128,12 +133,12 @@ fn add_line_to_transaction(
     ClauseLine { key, part, ttl, .. }: ClauseLine,
 ) -> Transaction {
     match (part, ttl) {
-        // Conditions.
+        // Conditions. The file's `absent` arrives as `At(0)`.
         (Clause::At(version), _) => transaction.when(Condition::at(key, version)),
         (Clause::Present, _) => transaction.when(Condition::present(key)),
         (Clause::Holds(value), _) => transaction.when(Condition::holds(key, value)),
 
-        // Steps.
+        // Steps. The library calls an insert `push`, and `keep` removes a key's TTL.
         (Clause::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
         (Clause::Put(value), None) => transaction.put(key, value),
         (Clause::Append(value), _) => transaction.append(key, value),

@@ -8,6 +8,10 @@
 //! 3. After a warm-up, each client records its latencies for `--seconds`. This interval is the *measurement*.
 //! 4. Merge the clients' records, and print the throughput, the latencies (`histogram`), and where the leader spent the
 //!    time (`stages`).
+//!
+//! The measurement lasts from `begin` to `end`, and an operation is judged by the time at which it ends. An operation
+//! that ends before `begin` is ignored. An operation that ends after `end` is *late*, and counts only if no operation
+//! at all ended in time.
 
 mod histogram;
 mod keys;
@@ -187,8 +191,8 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     let end = begin + Duration::from_secs(args.seconds);
     let mut measurements = run_clients(&args, &clerks, workloads, key_chooser, begin, end).await?;
 
-    // The measurement ends at `end`, or earlier if a sequential run has used every key. But if a stall let no operation
-    // end in time, it lasts until the operations that were under way have ended.
+    // The measurement ends at `end`, or earlier if a sequential run has used every key. If the cluster stalled and all
+    // operations were late, the measurement is extended to include them.
     let mut measured_until = Instant::now();
     if measurements.microseconds.is_empty() {
         measurements.microseconds.append(&mut measurements.late_microseconds);
@@ -218,6 +222,7 @@ async fn run_clients(
     begin: Instant,
     end: Instant,
 ) -> Result<BenchMeasurements, CliFailure> {
+    // Each client has the random stream with its own number. The values take a number that no client has.
     let values = BenchValues::new(args.value_bytes as usize, random_stream(args.seed, u64::MAX));
     let mut tasks = Vec::new();
     for ((number, clerk), workload) in (0..).zip(clerks.iter().cycle()).zip(workloads) {
@@ -317,7 +322,7 @@ impl BenchClient {
         while let Some(number) = repeated.take().or_else(|| self.key_chooser.next(&mut self.random)) {
             format_key(&mut key, number);
             let started = Instant::now();
-            // A client that was not scheduled during the whole measurement still makes one call.
+            // Stop at `end`. But a client that was not scheduled during the whole measurement still makes one call.
             if started >= end && measurements.has_result() {
                 break;
             }
@@ -354,6 +359,8 @@ impl BenchClient {
             }
             BenchClientWorkload::Append => self.clerk.append(key, value).await.map(drop),
             BenchClientWorkload::Get => self.clerk.get(key).await.map(drop),
+
+            // The futures of the operations with several calls are boxed, which keeps this function's own future small.
             BenchClientWorkload::Add(counters) => counters.add(key, 1).await.map(drop),
             BenchClientWorkload::Transfer(counters) => {
                 let mut other = Vec::new();

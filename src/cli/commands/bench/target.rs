@@ -20,7 +20,8 @@ const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) enum BenchCluster {
     /// A running cluster, given by the flags for connecting to it.
     External(ClusterConnectionArgs),
-    /// The nodes that run in this process, with the leader first, and the directory that holds their data.
+    /// The nodes that run in this process, with the leader first, and the directory that holds their data. The
+    /// directory's type is shared with `raftmap torture`.
     Embedded(Vec<Node>, TortureRunDirectory),
 }
 
@@ -40,7 +41,8 @@ impl BenchCluster {
         let nodes = local_cluster(members.into(), directory.path()).await;
         let mut nodes = nodes.map_err(|error| CliFailure::not_done(chain(&error)))?;
 
-        // Move the leader to the front. The nodes are ordered by their ids, which begin at 1.
+        // Move the leader to the front. The nodes are ordered by their ids, which begin at 1, so the node with id 2 is
+        // at position 1. If no leader is known, the order stays.
         let leader = nodes.first().and_then(Node::leader);
         let leader_position = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
         nodes.rotate_left(leader_position.min(usize::from(members) - 1));
@@ -91,6 +93,7 @@ impl BenchCluster {
             node.shutdown().await.map_err(|fault| CliFailure::not_done(chain(&fault)))?;
         }
 
+        // `true` allows a temporary directory to be deleted. A directory that the user named is kept.
         directory.keep_or_delete(true);
         Ok(())
     }

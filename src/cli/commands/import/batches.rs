@@ -11,14 +11,15 @@ use tokio::task::JoinSet;
 
 use super::{ImportBatch, ImportCounts};
 
-/// The earliest pair of a batch whose write failed.
+/// The earliest pair of a batch whose write failed. Pairs from later lines may have been stored.
 pub(super) struct BatchFailure {
     /// The pair's line in the file.
     pub(super) line: usize,
     pub(super) error: raftmap::Error,
 }
 
-/// Writes the pairs of `batch`, and adds the outcomes to `done`. With `if_absent`, existing keys keep their values.
+/// Writes the pairs of `batch`, and adds the outcomes to `done`: a pair is either `put`, or `kept` out because
+/// `if_absent` is set and its key exists.
 pub(super) async fn put_batch(
     clerk: &Clerk,
     batch: ImportBatch,
@@ -29,6 +30,8 @@ pub(super) async fn put_batch(
         batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);
     plain.sort_unstable_by_key(|pair| pair.line);
 
+    // Start the single writes first, so that they run beside `put_many`. Each task returns its pair's line, and whether
+    // the pair was stored.
     let mut puts = JoinSet::new();
     for pair in others {
         let clerk = clerk.clone();
@@ -39,6 +42,7 @@ pub(super) async fn put_batch(
     match clerk.put_many(plain.iter().map(|pair| (&pair.key, &pair.value))).await {
         Ok(versions) => done.put += versions.len() as u64,
         Err(PutManyError { results, .. }) => {
+            // `results` has one result for each pair, and some of them may be successes.
             done.put += results.iter().flatten().count() as u64;
             // The results are in the order of `plain`, which is sorted by line.
             failed = plain.iter().zip(results).find_map(|(pair, result)| {

@@ -19,6 +19,13 @@
 //! An import must not change data silently. A row that could be read in two ways is therefore refused, and anything
 //! that is left out or looks accidental gets a *note*, a warning to the user. An error is a phrase that the caller
 //! prints after the file's name.
+//!
+//! A *blank* is a space or a tab. Blanks around a cell are normally data, unless the header shows that the author uses
+//! them for layout:
+//!
+//! - After a *padded* header such as `key, value`, spaces at the start of a cell are skipped.
+//! - After an *aligned* header such as `key   ,value`, a key or value that ends with a blank is refused as ambiguous. A
+//!   padded header counts as aligned too.
 
 use std::io::{self, BufRead, Read};
 use std::num::{NonZeroU64, NonZeroUsize};
@@ -193,6 +200,7 @@ impl CsvDialect {
             row.ok().flatten().map(|row| row.cells)
         };
 
+        // Look for the names with leading spaces skipped. Spaces cannot be skipped if they are the delimiter.
         let unpadded = split(delimiter != b' ')?;
         if !is_header(&unpadded, names) {
             return None;
@@ -216,8 +224,8 @@ fn is_header(cells: &[CsvCell], names: &[String; 2]) -> bool {
 
 /// Returns whether `cell` holds the normalized column name `name`.
 fn has_name(cell: &CsvCell, name: &str) -> bool {
-    // Normalizing copies the text, so first rule out a cell that is far too long. It shortens a name only a little: by
-    // a byte order mark and quotes, and by letters that take fewer bytes in lower case.
+    // Normalizing copies the text, so first rule out a cell that is far too long. The bound allows for all that
+    // normalizing removes: a byte order mark, quotes, and the bytes that a letter loses in lower case.
     let length_max = 4 * name.len() + 8;
     cell.text.trim().len() < length_max && normalize_column_name(&cell.text) == name
 }
@@ -247,7 +255,7 @@ struct CsvColumns {
     count: usize,
     /// The fewest cells that a row may have.
     count_min: usize,
-    /// See [`CsvDialect::is_aligned`].
+    /// Whether the header is aligned, so that a blank at the end of a key or value is ambiguous.
     is_aligned: bool,
 }
 
@@ -267,6 +275,7 @@ impl CsvColumns {
         };
         let ttl = find_column(&names, "for_ms")?.filter(|ttl| ![key, value].contains(ttl));
 
+        // Spreadsheets append unnamed columns, which do not count.
         let last_of_pair = key.max(value);
         let last_named = names.iter().rposition(|name| !name.is_empty()).unwrap_or(0);
         let count = last_named.max(last_of_pair) + 1;
@@ -277,8 +286,9 @@ impl CsvColumns {
             notes.push(unused_columns_note(&names, &unused)?);
         }
 
-        // A short row does not show which cell it lacks. If an unused column precedes a used one, a missing cell could
-        // shift the pair, so every row must be complete.
+        // A short row does not show which cell it lacks. Under the header `id,key,value,note`, the row
+        // `color,green,nice` may lack its id or its note. So if an unused column precedes a used one, every row must be
+        // complete.
         let last_used = last_of_pair.max(ttl.unwrap_or(0));
         let count_min = if unused.iter().any(|at| *at < last_used) { count } else { last_of_pair + 1 };
         Ok(Self { key, value, ttl, count, count_min, is_aligned })
@@ -428,6 +438,7 @@ pub(super) fn read_csv_pairs(
         let at_line = |why: String| format!("line {line}: {why}");
         let is_header = is_header(&row.cells, &names);
 
+        // Without a header, the first row that has content determines the columns, and is a pair too.
         if columns.is_none() && filled_cells > 0 && layout.no_header {
             columns = Some(CsvColumns::from_headerless_row(&row, layout).map_err(at_line)?);
         }
@@ -435,6 +446,7 @@ pub(super) fn read_csv_pairs(
         // `columns` is `None` until the header has been read.
         match &columns {
             _ if filled_cells == 0 => {}
+            // A row with a single cell above the header is a title.
             None if filled_cells == 1 && !is_header => {
                 notes.push(format!("line {line} stands above the header, and is not imported"));
             }

@@ -15,7 +15,9 @@
 //! | `A: x` | `x` | ignored | `x` |
 //!
 //! [`read_dotenv_pairs`] takes each assignment through three steps: [`split_assignment`] finds the key, further lines
-//! are appended while a quote is open, and [`parse_value`] decodes the value.
+//! are appended while a quote is open, and [`parse_value`] decodes the value. Throughout this module, `written` is a
+//! value as the file spells it, with its quotes and comment, and `meant` is the value that the author probably
+//! intended.
 
 use std::io::BufRead;
 
@@ -38,7 +40,7 @@ pub(super) fn looks_like_dotenv_assignment(line: &str) -> bool {
     line.split_once('=').is_some_and(|(name, _)| !name.contains([',', ';', '|', '"', ':', '<']))
 }
 
-/// Returns whether all three readers take `line` for one assignment, with the same key and value.
+/// Returns whether `line` is an assignment in which all three readers find the same key and value.
 pub(super) fn is_unambiguous_dotenv_assignment(line: &str) -> bool {
     let Ok(Some((_, written))) = split_assignment(line) else { return false };
     parse_value(written).is_ok()
@@ -54,6 +56,7 @@ pub(super) fn read_dotenv_pairs(
     is_guessed: bool,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
+    // The first line whose value would be different if the file were Java properties or INI.
     let mut first_unlike_properties = None;
     let mut lines = RecordLineReader::new(input);
     let mut text = String::new();
@@ -249,7 +252,8 @@ fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, DotenvAmbiguity>
     }
 }
 
-/// Returns whether all three readers skip `char` at the start of a line, and after a value.
+/// Returns whether all three readers skip `char` at the start of a line, and after a value. U+0085 (next line) is white
+/// space for Rust, but not for all of them.
 fn is_space(char: char) -> bool {
     char.is_whitespace() && char != '\u{85}' && !DOTENV_LINE_ENDS.contains(&char)
 }
@@ -296,6 +300,7 @@ fn parse_value(text: &str) -> Result<String, DotenvAmbiguity> {
 fn parse_unquoted(text: &str) -> Result<String, DotenvAmbiguity> {
     let uncommented = text.split_once(" #").map_or(text, |(value, _)| value);
     let value = uncommented.trim_end_matches(is_space);
+    // These are the characters that at least one reader trims: white space, ASCII separators and the byte order mark.
     let is_space_to_some =
         |char: char| char.is_whitespace() || matches!(char, '\u{1c}'..='\u{1f}' | '\u{feff}');
 
@@ -328,6 +333,7 @@ fn parse_single_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
 /// that none of them takes for an escape is kept.
 fn parse_double_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
     let mut escaped = inside.match_indices('\\').map(|(at, _)| &inside[at + 1..]);
+    // At least one reader takes each of these for an escape, and at least one does not.
     if escaped.any(|rest| rest.starts_with(['\\', '\'', '$', '0', 'a', 'b', 'f', 't', 'v'])) {
         return Err(DotenvAmbiguity::Backslash(without_escapes(inside, '"')));
     }

@@ -9,6 +9,12 @@
 //! The document may be larger than memory, so it is never built as a value. Instead [`JsonPairReader`] is a serde
 //! visitor that passes each pair on as soon as it is parsed. The library's [`ForeignExportDecoder`] decodes the entries
 //! of etcd and Consul. Messages name a pair by its number, since the whole document may be one line.
+//!
+//! serde calls the visitor in this order:
+//!
+//! - An object: `visit_map`, in which each member is a pair.
+//! - Consul's export: `visit_seq`, in which each element is a pair.
+//! - etcd's export: `visit_map`, which checks the outer fields and reaches `visit_seq` for the field `kvs`.
 
 use std::cell::Cell;
 use std::fmt;
@@ -28,7 +34,8 @@ struct JsonPairReader<'a, 'b> {
     export: ForeignExportDecoder,
     /// Receives each pair.
     sink: PairSink<'b>,
-    /// The bytes that the [`LimitedReader`] has read since the last pair. It must be reset after each pair.
+    /// The number of bytes read since the last pair. The [`LimitedReader`] counts them and fails if they are too many,
+    /// so the visitor must reset the count after each pair.
     read: &'a Cell<usize>,
     /// The number of pairs read so far.
     pairs: usize,
@@ -59,6 +66,7 @@ pub(super) fn read_json_pairs(
     let mut reader = JsonPairReader {
         format,
         options,
+        // The default decoder tells etcd's entries from Consul's by their fields.
         export: match format {
             ImportFormat::Etcd => ForeignExportDecoder::for_etcd(),
             ImportFormat::Consul => ForeignExportDecoder::for_consul(),
@@ -83,6 +91,7 @@ pub(super) fn read_json_pairs(
         | ImportFormat::Properties => ("a JSON object", document.deserialize_map(&mut reader)),
     };
 
+    // `end` fails if anything but white space follows the document.
     match ended.and_then(|()| document.end()) {
         Ok(()) => options.reject_keys_only_export(reader.export.is_keys_only_export()).map(|()| reader.pairs),
         Err(error) => Err(reader.sink_error.unwrap_or_else(|| format!("as {name}: {error}"))),
@@ -96,6 +105,7 @@ impl JsonPairReader<'_, '_> {
         self.pairs += 1;
         let (key, value) = pair.map_err(|why| E::custom(format!("pair {}: {why}", self.pairs)))?;
 
+        // serde can be stopped only by an error. The text "stopped" is never shown, because `sink_error` replaces it.
         self.sink_error =
             (self.sink)(ImportedPair { line: self.pairs, key, value, ttl: None, version: 0 }).err();
         if self.sink_error.is_some() { Err(E::custom("stopped")) } else { Ok(()) }

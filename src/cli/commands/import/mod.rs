@@ -4,9 +4,16 @@
 //!    invalid file changes nothing. Only an export that arrives through a pipe skips this pass.
 //! 2. Read the file again on a thread of its own, which collects the pairs in batches.
 //! 3. Write one batch after another, and the pairs within a batch concurrently (`batches`).
-//! 4. Advance this cluster's log to the log index of the exporting cluster (`versions`). Key versions, fencing tokens
-//!    and the keys that `insert` creates are all made from log indexes, and would otherwise repeat. A batch with keys
-//!    of `insert` advances the log before it is written.
+//! 4. Advance this cluster's log to the log index of the exporting cluster, by writing entries that change nothing
+//!    (`versions`).
+//!
+//! The last step is needed because three kinds of numbers are log indexes, and must not repeat after an import:
+//!
+//! - The *version* of a key, which is the index of its last change.
+//! - The *fencing token* of a lock, which must be higher than that of every earlier holder.
+//! - The suffix of an *inserted key*: a key that the transaction step `insert` has made from a prefix and its own
+//!   index. A later `insert` at the same index would overwrite that key, so the log is advanced even before a batch
+//!   with such keys is written.
 //!
 //! An import is not atomic. If it fails or is interrupted after some pairs are written, it exits with code 3, and names
 //! the line from which `--from-line` can resume. In a JSON document, a "line" is the number of a pair.
@@ -202,7 +209,7 @@ async fn put_pairs(
     let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
 
     while let Some(batch) = batches.recv().await {
-        // Advance the log past the batch's `insert` keys before they are written, so that no concurrent `insert` can
+        // Advance the log past the batch's inserted keys before they are written, so that no concurrent `insert` can
         // replace one of them.
         let inserted: Vec<u64> = batch.values().filter_map(inserted_key_version).collect();
         let advanced = async {
@@ -220,11 +227,13 @@ async fn put_pairs(
         progress.report_if_due(|| format!("{} pairs", done.put + done.kept));
     }
 
+    // The channel of batches has closed, so the reader has either finished the file or failed.
     let summary = summary.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
     let summary =
         summary.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(next_line.get())))?;
 
-    // Advance the log to the exporting cluster's index, which only the end of the file states.
+    // Advance the log to the exporting cluster's index, which only the end of the file states. Until then, `versions`
+    // has seen only inserted keys, so a log that is behind is behind one of those.
     let inserts_behind = versions.is_log_behind();
     let advanced = versions.advance_past(vec![summary.index], &mut progress).await;
     advanced.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
@@ -261,8 +270,8 @@ async fn batch_failure(
     with_resume_hint(failure, done, Some(line))
 }
 
-/// Warns that the log is still `entries` behind the exporting cluster's. `inserts_behind` means that it is even behind
-/// an imported key that `insert` created.
+/// Warns that the log is still `entries` behind the exporting cluster's. `inserts_behind` means that the log has not
+/// even reached the index in one of the imported inserted keys.
 fn warn_of_log_behind(entries: u64, inserts_behind: bool) {
     let risk = match inserts_behind {
         true => "`insert` may sort before imported keys and replace them, and fencing tokens may repeat",
@@ -383,8 +392,8 @@ impl ImportArgs {
     }
 }
 
-/// Adds to `failure` how many pairs are already stored and the `line` from which to resume, and gives it exit code 3.
-/// Leaves `failure` unchanged if no pair is stored yet.
+/// Adds to `failure` how many pairs are already stored and the `line` from which to resume. The exit code becomes 3
+/// (`Unknown`), because "not done" would be untrue. Leaves `failure` unchanged if no pair is stored yet.
 fn with_resume_hint(failure: CliFailure, done: &ImportCounts, line: Option<usize>) -> CliFailure {
     let there = done.put + done.kept;
     if there == 0 {

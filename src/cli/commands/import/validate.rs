@@ -1,13 +1,17 @@
 //! The first pass of `raftmap import`: reads the whole input before anything is written, so that an invalid file
 //! changes nothing.
 //!
-//! Besides the syntax, this pass checks everything for which a pair could later be refused: repeated keys, the
-//! cluster's size limits, the rights of this client's certificate, and keys of `insert` whose versions the log cannot
-//! reach (see `versions`).
+//! Besides the syntax, this pass checks everything for which a pair could later be refused:
+//!
+//! - Keys that occur twice (`duplicates`).
+//! - The cluster's limits on the size of keys and values.
+//! - The key prefixes that this client's certificate may write.
+//! - *Inserted keys*, into which the transaction step `insert` has put a log index of the exporting cluster. This
+//!   cluster's log must be able to catch up with that index (`versions`).
 //!
 //! The input is thus read twice, so a pipe is first copied to a temporary file (*spooled*). The exception is a piped
 //! export of raftmap, or piped JSON lines with `--partial`. Those are *streamed*: imported as they arrive, without this
-//! pass.
+//! pass. The choice is made from the *head*, the first bytes of the input.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -69,6 +73,7 @@ impl ImportArgs {
 
         let is_pipe = !self.file.is_file() || self.file == Path::new("-");
         let copy = if is_pipe { self.spool_pipe(format, &head, &mut input)? } else { None };
+        // A streamed pipe is not validated. Put its head back, and leave it to the import.
         if is_pipe && copy.is_none() {
             let input = Box::new(io::Cursor::new(head).chain(input));
             return Ok(ImportInput { format, input, replaced: BTreeSet::new() });
@@ -102,8 +107,8 @@ impl ImportArgs {
         Ok(ImportInput { format, input: reopen().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
-    /// Reads and checks every pair from `--from-line` on. Returns the file's summary, and the highest version in any
-    /// key that `insert` created.
+    /// Reads and checks every pair from `--from-line` on. Returns the file's summary, and the highest log index in any
+    /// inserted key.
     fn validate_pairs(
         &self,
         format: ImportFormat,
@@ -117,6 +122,7 @@ impl ImportArgs {
         // A restricted certificate may write only the keys with certain prefixes. A private map (`--dir`) has no
         // certificates.
         let rights = if self.cluster.dir.is_none() { self.cluster.certificate_rights() } else { None };
+        // The format's reader passes on only an error's text, so the exit code is kept here.
         let mut exit = CliExitCode::Usage;
 
         let summary = format.read(input, &self.options(), &mut |pair| {
@@ -140,6 +146,7 @@ impl ImportArgs {
         });
         let summary = summary.map_err(|why| self.invalid_input(why).with_exit(exit))?;
 
+        // Starting just after the last line is valid: an import may have been interrupted after its last pair.
         if self.from_line > summary.lines + 1 {
             Err(self.invalid_input(format!("has no {unit} {}", self.from_line)))
         } else {

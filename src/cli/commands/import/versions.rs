@@ -3,11 +3,13 @@
 //! A key's *version* is the log index of its last change. The transaction step `insert` (`push` in the library) creates
 //! a key from a prefix and its own version, so that later keys sort after earlier ones. Suppose that a key was inserted
 //! at index 5,000, and is imported into a cluster whose log ends at 100. New keys would then sort before the imported
-//! key, and the one inserted at index 5,000 would replace it. Fencing tokens are log indexes too, and would repeat.
+//! key, and the one inserted at index 5,000 would replace it. The fencing tokens of locks are log indexes too, and
+//! would repeat.
 //!
-//! The state machine cannot avoid this, because members of earlier releases must compute the same keys from the same
-//! log. A log index cannot be skipped either. So the import writes one *no-op entry*, a write that changes nothing, for
-//! each missing index. `--max-advance` limits their number, which is called the *allowance*.
+//! The state machine cannot choose other keys to avoid this, because members of earlier releases must compute the same
+//! keys from the same log. A log index cannot be skipped either. So the import writes one *no-op entry*, a write that
+//! changes nothing, for each missing index: 4,900 in the example. `--max-advance` limits their number, which is called
+//! the *allowance*.
 
 use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
@@ -68,6 +70,7 @@ impl<'a> LogIndexAdvancer<'a> {
             return Ok(());
         }
 
+        // Other clients may have advanced the log meanwhile.
         self.reached = self.clerk.read_index().await?;
         match version.saturating_sub(self.reached) {
             entries if entries <= self.allowance => Ok(()),
@@ -93,6 +96,7 @@ impl<'a> LogIndexAdvancer<'a> {
 
         self.reached = self.clerk.read_index().await?;
         let limit = self.reached.saturating_add(self.allowance);
+        // A version that is out of reach is left alone, instead of spending the allowance on a part of the way.
         let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
 
         while self.reached < target {
@@ -131,14 +135,14 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
 
 /// Returns the version at which `insert` created the key of `pair`, or `None` if the key was not made by `insert`.
 ///
-/// A key that ends in a zero-padded number has the same form. But read as a version, that number is rarely as low as
-/// the pair's own version.
+/// An ordinary key that ends in a zero-padded number has the same form. But a key cannot have been created after its
+/// last change, so a number above the pair's own version rules `insert` out.
 pub(super) fn inserted_key_version(pair: &ImportedPair) -> Option<u64> {
     parse_key_version(&pair.key).filter(|version| *version <= pair.version)
 }
 
 /// Parses the version from a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and
-/// the number of the transaction's step in 3.
+/// the number of the transaction's step in 3. For example, `log/0000000000001388000` has the version 0x1388, or 5,000.
 fn parse_key_version(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key.last_chunk::<19>()?).ok()?;
 

@@ -8,6 +8,11 @@
 //! 3. Wait until all these processes have exited. If the lock is lost or about to expire first, send them SIGTERM, and
 //!    SIGKILL after a grace period.
 //! 4. Release the lock, and exit with the command's status.
+//!
+//! For example, with a TTL of 10 s the *grace period* is 1 s. If the renewals fail, the processes get SIGTERM when the
+//! lock is valid for only 1 s more, and SIGKILL when that second is over.
+//!
+//! The *command* is always the user's program after `--`. A *stop signal* is SIGTERM, SIGINT or SIGQUIT.
 
 mod job;
 
@@ -28,14 +33,14 @@ use crate::cli::exit::{CliExitCode, CliFailure, ProcessExitCode};
 use crate::cli::terminal::output;
 use crate::cli::terminal::signals::{self, ForwardedSignalListener, Signal};
 
-/// The maximum delay between SIGTERM and SIGKILL, and the timeout for releasing the lock.
+/// The longest grace period between SIGTERM and SIGKILL, and also the timeout for releasing the lock.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a wait may last before it is reported on stderr: the wait for the lock, or for the processes that the
 /// command left behind.
 const LOCK_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The valid values of `--ttl`, in milliseconds: from a second to a day.
 const LEASE_TTL_MS: RangeInclusive<u128> = 1_000..=86_400_000;
-/// The delay between SIGTERM and SIGKILL is at most one part in this many of the TTL.
+/// The TTL divided by this number is the grace period, up to [`KILL_GRACE_PERIOD`].
 const TTL_TO_GRACE_RATIO: u32 = 10;
 
 const LOCK_HELP: &str = "\
@@ -142,6 +147,7 @@ impl LockArgs {
             signal = relay.next_stop() => return Err(stopped(signal)),
         };
 
+        // Return the lock as soon as it is acquired. The other two branches give up waiting.
         let given_up = tokio::select! {
             lock = self.wait_for_lock(&lease) => return Ok(lock?),
             () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
@@ -178,6 +184,7 @@ impl LockArgs {
         lock: &Lock,
         relay: &mut ForwardedSignalListener,
     ) -> io::Result<Option<ExitStatus>> {
+        // `--at-least` counts from here, although the timer is awaited only after the command has ended.
         let minimum_hold = tokio::time::sleep(self.at_least.unwrap_or_default());
 
         // Catch SIGTSTP before the command starts. Uncaught, it would stop this process alone, and the command would
@@ -229,13 +236,15 @@ async fn supervise_locked_command(
     relay: &mut ForwardedSignalListener,
     mut suspends: ForwardedSignalListener,
 ) -> io::Result<CommandExit> {
+    // The signal by which the user asked to stop, and the latest signal of any kind.
     let mut stop_signal = None::<Signal>;
     let mut last_signal = None::<Signal>;
     let mut command_has_ended = false;
     let mut has_reported_leftovers = false;
 
     loop {
-        // Wait first for the command itself, and once that has ended, for its descendants.
+        // Wait first for the command itself, and once that has ended, for its descendants. Both waits return the
+        // command's status.
         let waiting = async { if command_has_ended { job.wait_for_all().await } else { job.wait().await } };
         tokio::select! {
             status = waiting => {

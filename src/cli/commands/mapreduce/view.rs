@@ -1,9 +1,14 @@
 //! Formats the progress and the results of MapReduce jobs, as text and as JSON.
 //!
-//! The library describes a job by a [`Progress`], which has a [`Tally`] of its map tasks and one of its reduce tasks. A
-//! tally counts `all` tasks, those that are `done` or `under_way`, and how often a task was reassigned to another
-//! worker (`given_again`). `raftmap mapreduce run` and `work` show each update and then a summary, and `status` shows a
-//! table of jobs.
+//! `raftmap mapreduce run` and `work` show each update and then a summary, and `status` shows a table of jobs.
+//!
+//! The library describes a job by a [`Progress`], with these fields among others:
+//!
+//! - `maps`, `reduces`: a [`Tally`] for each kind of task. It counts `all` tasks, those that are `done` or `under_way`,
+//!   and how often a task was reassigned to another worker (`given_again`).
+//! - `hands`: the running tasks, each with the worker that runs it (`by`).
+//! - `before`: whether the job was already done when this command started.
+//! - `changed`: whether the size of the input has changed since the job ran.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -21,6 +26,7 @@ const JOB_PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(1);
 /// Shows each update of a job's progress: as a bar on a terminal, and otherwise as an occasional line. Never returns,
 /// so the caller drops the future when the job ends.
 pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: StatusLine) -> Infallible {
+    // The last line that was printed, and when. Without a terminal, a line is printed only if it differs.
     let mut printed = String::new();
     let mut printed_at = None::<Instant>;
 

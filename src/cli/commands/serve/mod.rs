@@ -85,7 +85,9 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
     let report = |message: &str| output::print_note(&format!("raftmap: node {id} {message}"));
     let http = serve_http(http, report).await?;
 
+    // Each iteration starts the node once. The loop repeats only if the node stops for a reason that a restart mends.
     loop {
+        // Until the node has started, the HTTP listener reports that it is loading.
         if let Some(http) = http.as_ref() {
             http.show(None);
         }
@@ -101,12 +103,14 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
             http.show(Some(node.monitor()));
         }
 
+        // The Redis listener runs until it is dropped.
         let _redis = serve_redis(&node, redis.as_ref(), report).await?;
         report(&format!("{SERVE_LISTENING_MESSAGE} {listen}"));
         for message in startup_hint.iter().flatten() {
             output::print_note(message);
         }
 
+        // The wait for readiness times out only if the node makes no progress.
         let ready = async || {
             retry_while_progressing(
                 async || node.wait_ready(NODE_READY_TIMEOUT).await,
@@ -114,6 +118,9 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
             )
             .await
         };
+
+        // Serve until the node stops by itself, or is told to. The last three branches are background work, and never
+        // finish.
         let why = tokio::select! {
             fault = node.stop_reason() => {
                 if is_mended_by_restart(fault.as_ref(), &config.dir) && let Some(fault) = &fault {

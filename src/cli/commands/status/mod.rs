@@ -9,7 +9,10 @@
 //! 3. With `--ready`, ask each server whether it is ready.
 //! 4. Print the rows as text (`text`), or as JSON by the library's `status` module.
 //!
-//! `--dir` and `--digests` take paths of their own, in `dir` and `digests`.
+//! A server is *ready* if it is a member, has a confirmed leader, and has applied every acknowledged write. Its
+//! *verdict* is the reason why it is not ready, or `None` if it is ready.
+//!
+//! `--dir` and `--digests` skip these steps, and are implemented in the modules `dir` and `digests`.
 
 mod digests;
 mod dir;
@@ -134,7 +137,7 @@ async fn query_status_at_address(
         }
     };
 
-    // `--cluster-id` pins the cluster that the user means.
+    // With `--cluster-id`, the user has named (*pinned*) the cluster, and a server of any other cluster is refused.
     let info = report.cluster_info.clone();
     if let Some(pinned) = cluster.cluster_id
         && let Some(found) = info.as_ref().and_then(|info| info.cluster_id)
@@ -261,8 +264,9 @@ async fn query_server_statuses(
 
 /// Returns the addresses of the members that have no row, if `--servers` seems out of date.
 ///
-/// The list seems out of date if a server that did not answer is at no member's address. Otherwise the user may have
-/// left members out on purpose, and nothing is returned.
+/// The list seems out of date if a server that did not answer is at no member's address: for example, if `--servers`
+/// still has the old address of a member that has moved. Otherwise the user may have left members out on purpose, and
+/// nothing is returned.
 fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
     let members = newest_members(rows);
     let is_out_of_date =
@@ -271,6 +275,7 @@ fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
         return Vec::new();
     }
 
+    // A row stands for the node that answered, or else for the member that is configured at the row's address.
     let id = |row: &NodeStatusRow| match &row.answer {
         Ok(node) => Some(node.id.0),
         Err(_) => row.configured_member_id(members),

@@ -7,6 +7,9 @@
 //!   *holds it back*.
 //! - During a *rotation*, nodes trust both the old and the new certificate authority (CA). The old CA may be dropped
 //!   only when every node has a certificate from the new one.
+//!
+//! The input is one [`NodeStatusRow`] for each server that was asked. Its `answer` is an error if the server was
+//! silent.
 
 use raftmap::status::{
     LoadedAuthorities, NodeStatusRow, VersionHolder, newest_members, row_of_member, version_holders,
@@ -17,7 +20,8 @@ use raftmap::status::{
 pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
     let holders = version_holders(rows)?;
     if holders.is_empty() {
-        // At cluster version 1 (`level` 1), the line that shows the version already says when it rises.
+        // At cluster version 1 (`level` 1), the line that shows the version already says when it rises, so nothing is
+        // added.
         return (newest_members(rows).level > 1).then(|| {
             "no member is known to hold the cluster version back: it rises once all have been up for a minute".into()
         });
@@ -28,7 +32,7 @@ pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
 }
 
 /// Returns the lines with the release and the CAs of each node, including members that did not answer. Nodes that agree
-/// share a line, so that a difference stands out.
+/// share a line, so that a difference stands out. A line begins like `nodes 1, 2: release …`.
 pub(super) fn release_and_ca_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     let answered = rows.iter().filter_map(|row| Some((row.answer.as_ref().ok()?.id.0, describe_node(row))));
     let silent = newest_members(rows).members.iter().filter(|member| row_of_member(rows, member).is_none());

@@ -7,10 +7,12 @@
 //! - A *cold read* misses the block cache, and goes to the disk.
 //! - The *scrub* reads all tables in the background, to find damage. A damaged table is *repaired* with data from
 //!   another member.
-//! - *Room* is the disk space that is available to tables. It must suffice to merge them all.
+//! - *Room* is the disk space that is available to tables (`room_bytes`). It must suffice to merge them all, which
+//!   takes `room_needed_bytes`.
 //! - TTLs stay in memory, up to a limit, until *cluster version 5*: the feature level from which tables can hold them.
 //!
-//! This module formats one row for each such member, and warnings about whatever needs an operator's attention.
+//! This module formats one row for each such member, and warnings about whatever needs an operator's attention. Every
+//! field of a `TableStatus` is a number, so a flag such as `awaits_repair` is set if it is above 0.
 
 use raftmap::cluster::{Metrics, TableStatus};
 use raftmap::status::NodeStatusRow;
@@ -35,8 +37,8 @@ const TABLE_STATUS_HEADING: [&str; 13] = [
     "scrub",
 ];
 
-/// Returns a text table with a row for each member that has tables, followed by the warnings. Returns nothing if no
-/// member has tables.
+/// Returns the lines of the report: a row of figures for each member that has tables, followed by the warnings. Returns
+/// nothing if no member has tables.
 pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     let mut body = Vec::new();
     let mut notes = Vec::new();
@@ -118,6 +120,7 @@ fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<S
     vec![
         id.to_string(),
         format!("{} of {}", known(memory.resident_bytes), known(memory.limit_bytes)),
+        // The column `changes`: the writes that are in memory, and in no table yet.
         format_bytes(tables.tree_bytes),
         format_bytes(tables.cache_bytes),
         if tables.ttl_bytes == 0 { "-".into() } else { format_bytes(tables.ttl_bytes) },

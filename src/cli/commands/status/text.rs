@@ -1,10 +1,15 @@
 //! Formats the output of `raftmap status` as text: a table with a row for each server, and below it lines about the
 //! whole cluster.
 //!
-//! The input is one [`NodeStatusRow`] per server. Its `answer` holds the node's Raft state, or the reason why the node
-//! did not answer. Its `about` and `info` hold what the node says of its own start and of its cluster's bootstrap, and
-//! are missing for old releases. The nodes may disagree, so cluster-wide facts are taken from the leader, or else from
-//! the node with the newest configuration.
+//! The input is one [`NodeStatusRow`] per server, with these parts:
+//!
+//! - `answer`: the node's Raft state, or the reason why the node did not answer.
+//! - `about`: what happened at the node's start, and what the node is waiting for.
+//! - `info`: the node's cluster id, and its state in the *bootstrap*, the first forming of the cluster.
+//! - `counters`: the node's metrics by name.
+//!
+//! Old releases report only `answer`, or omit `info`. The nodes may disagree, so cluster-wide facts are taken from the
+//! leader, or else from the node with the newest configuration.
 //!
 //! The *cluster version* is the set of features that all members have agreed on. At version 1 the membership cannot
 //! change. [`Members::level`] is 1 for that version, 2 for all later ones, and 0 if no node has reported the members.
@@ -56,6 +61,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     let mut lines = vec![output::format_text_table(&NODE_STATUS_HEADING, &body, 3)];
     lines.extend(tables::table_status_lines(rows));
 
+    // The cluster version, the members' software, and any change of membership.
     match members.level {
         0 => {}
         1 => lines.push(format!(
@@ -73,6 +79,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.extend(software::release_and_ca_lines(rows));
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
 
+    // The map's size, the cluster id, and the problems of single nodes.
     if let Some((used, quota)) = map_bytes_and_quota(rows) {
         lines.push(quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows)));
     }
@@ -89,6 +96,7 @@ fn node_remark_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     let mut lines = Vec::new();
     for NodeStatusRow { address, about, .. } in rows {
         let Some(about) = about else { continue };
+        // `forgot` is the reason why the node found its data directory stale or corrupt.
         if let Some(why) = &about.forgot {
             lines.push(format!("{address}: its data directory was quarantined at its last start: {why}"));
         }
@@ -131,6 +139,7 @@ fn node_status_cells(
     leader: Option<&NodeStatus>,
     members: &Members,
 ) -> Vec<String> {
+    // The fsync latencies mean nothing before the node's first fsync.
     let sync_time = |micros| if node.syncs > 0 { format!("{micros}us") } else { "-".into() };
     vec![
         node.id.to_string(),
@@ -152,6 +161,7 @@ fn node_status_cells(
 
 /// Returns a node's Raft role, followed by whatever is unusual about it, as in `follower, learner, disk full`.
 fn role_cell(row: &NodeStatusRow, node: &NodeStatus, members: &Members) -> String {
+    // A pre-candidate has lost its leader, and asks whether it could win an election.
     let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
     let mut parts = vec![role.to_owned()];
 

@@ -5,6 +5,10 @@
 //! 64 KiB or so. A file that is recognizably of an unsupported kind is refused, with advice on converting it
 //! (`unsupported`).
 //!
+//! Two kinds of files show their format only weakly. `GuessedEnv` is a file of `KEY=VALUE` lines whose name does not
+//! say `.env`, and which is therefore read with more caution. `GuessedList` is a JSON list that may come from Consul or
+//! from etcd. `--format` offers neither.
+//!
 //! [`ImportFormat::read`] then calls the format's reader. Every reader streams: it passes each pair to a [`PairSink`]
 //! as soon as it has parsed the pair, and returns an [`ImportFileSummary`] at the end. An error is a phrase such as
 //! "line 3: has no key", which the caller prints after the file's name.
@@ -139,12 +143,15 @@ impl ImportFormat {
         }
     }
 
-    /// Detects the format of a file from its `name` and its `head`. JSON lines are the default.
+    /// Detects the format of a file from its `name` and its `head`. The tests run from the strongest evidence to the
+    /// weakest, and JSON lines are the default. An error is advice on converting the file.
     fn detect(name: &Path, head: &[u8]) -> Result<Self, &'static str> {
         let name = name.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let name = name.trim_end_matches(".gz");
         let has_extension =
             |extensions: &[&str]| extensions.iter().any(|extension| name.ends_with(extension));
+
+        // These extensions, and the first line of raftmap's own export, leave no doubt.
         if has_extension(&[".csv", ".tsv"]) {
             return Ok(Self::Csv);
         }
@@ -203,7 +210,8 @@ fn starts_with_assignment(head: &[u8]) -> bool {
     !text.contains('\0') && env::is_unambiguous_dotenv_assignment(line) && !line.ends_with('=')
 }
 
-/// Returns whether the JSON object that starts with `text` is etcd's export, judging by its first field.
+/// Returns whether the JSON object that starts with `text` is etcd's export, which begins like
+/// `{"header":{"cluster_id":…` or `{"kvs":[…`.
 fn starts_like_etcd_export(text: &str) -> bool {
     let packed: String =
         text.chars().filter(|char| !char.is_whitespace()).take(ETCD_DETECTION_CHARS).collect();
@@ -232,7 +240,7 @@ pub(super) fn read_file_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
 }
 
 /// Returns whether the JSON lines that start with `head` are an export of raftmap, which ends with its count of pairs.
-/// Such lines have a `version`. So do etcd's, but they also have a `mod_revision`.
+/// The field `version` shows that, unless the line also has etcd's field `mod_revision`.
 pub(super) fn is_own_export(head: &[u8]) -> bool {
     let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
     serde_json::from_slice::<serde_json::Value>(first)
