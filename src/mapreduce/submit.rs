@@ -132,22 +132,31 @@ async fn resume_job(
         }
     }
 
-    // Decide how the record must change, if at all.
-    let timeout_ms = job.task_timeout_ms();
-    let next = match record.state {
-        JobState::Done { .. } => return Ok(Some(record)),
-        JobState::Running if record.timeout_ms == timeout_ms => return Ok(Some(record)),
-        JobState::Running => JobRecord { timeout_ms, ..record },
-        JobState::Failed { .. } => {
-            let map = parameters.map.clone();
-            let reduce = parameters.reduce.clone();
-            let parameters = JobParameters { map, reduce, ..record.parameters };
-            let round = record.round.saturating_add(1);
-            JobRecord { state: JobState::Running, round, timeout_ms, parameters, ..record }
-        }
+    // A running job is joined as it is, unless the task timeout changes.
+    let needs_update = match record.state {
+        JobState::Done { .. } => false,
+        JobState::Running => record.timeout_ms != job.task_timeout_ms(),
+        JobState::Failed { .. } => true,
     };
+    if !needs_update {
+        return Ok(Some(record));
+    }
 
+    let next = resumed_record(record, parameters, job.task_timeout_ms());
     Ok(store.compare_and_swap(key, version, &next).await?.map(|_| next))
+}
+
+/// Returns the record of an unfinished job with the new task timeout. A failed job also begins a new round, with the
+/// commands in `asked`.
+fn resumed_record(record: JobRecord, asked: &JobParameters, timeout_ms: u64) -> JobRecord {
+    if record.state == JobState::Running {
+        return JobRecord { timeout_ms, ..record };
+    }
+
+    let parameters =
+        JobParameters { map: asked.map.clone(), reduce: asked.reduce.clone(), ..record.parameters };
+    let round = record.round.saturating_add(1);
+    JobRecord { state: JobState::Running, round, timeout_ms, parameters, ..record }
 }
 
 /// Resets every task of `kind` to waiting, before the command for that kind is replaced. Returns `false` if one of

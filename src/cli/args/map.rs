@@ -93,9 +93,12 @@ impl MapArgs {
             return Err(CliFailure::usage("--dir and --servers name different maps: give one of them"));
         }
 
-        let (node, is_hosted) = open_beside_program(dir, map_use, self.timeout).await?;
-        let opened =
-            OpenedMap { clerk: node.with_deadline(self.timeout), monitor: node.monitor(), is_hosted };
+        let OpenedNode { node, is_shared } = open_beside_program(dir, map_use, self.timeout).await?;
+        let opened = OpenedMap {
+            clerk: node.with_deadline(self.timeout),
+            monitor: node.monitor(),
+            is_hosted: is_shared,
+        };
         *OPENED.lock().unwrap_or_else(PoisonError::into_inner) = Some(node);
 
         if let Some(pinned) = self.cluster_id
@@ -110,13 +113,19 @@ impl MapArgs {
     }
 }
 
-/// Opens the map in `dir`, and tries again until `timeout` while another process is in the way. Also returns whether
-/// the map was opened as a shared map.
+/// The result of opening a private map.
+struct OpenedNode {
+    node: Node,
+    /// Whether the node takes part in sharing the map, as its host or as a guest.
+    is_shared: bool,
+}
+
+/// Opens the map in `dir`, and tries again until `timeout` while another process is in the way.
 async fn open_beside_program(
     dir: &Path,
     map_use: MapUse,
     timeout: Duration,
-) -> Result<(Node, bool), CliFailure> {
+) -> Result<OpenedNode, CliFailure> {
     let began = Instant::now();
     loop {
         let error = match try_open(dir, map_use, timeout).await {
@@ -138,15 +147,16 @@ async fn open_beside_program(
     }
 }
 
-/// Makes one attempt to open the map in `dir` in the way that `map_use` needs. Also returns whether the map was opened
-/// as a shared map.
-async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Node, bool), StartError> {
+/// Makes one attempt to open the map in `dir` in the way that `map_use` needs.
+async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<OpenedNode, StartError> {
     // - `lock_timeout`: the caller retries, so the open does not wait for the directory's lock.
     // - `keep_clock`: TTLs run by the same clock as in the program, whose options the command does not know.
     // - `for_command`: if this process becomes the host, it gives way to any program.
     let options = OpenOptions::new().lock_timeout(Duration::ZERO).keep_clock().for_command(timeout);
-    let open_shared = async |options| Ok((Node::open_with(dir, options).await?, true));
-    let open_unshared = async |options| Ok((Node::open_with(dir, options).await?, false));
+    let open_shared =
+        async |options| Ok(OpenedNode { node: Node::open_with(dir, options).await?, is_shared: true });
+    let open_unshared =
+        async |options| Ok(OpenedNode { node: Node::open_with(dir, options).await?, is_shared: false });
 
     match map_use {
         // `guest` only joins a host, whereas `shared` may also become the host.

@@ -33,7 +33,7 @@ use raftmap::restore::{self, ExportedItem, Found, Remains, RestoreError};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::snapshot::SnapshotError;
-use raftmap::{Clerk, Page, Pair, Scan, WithTtl};
+use raftmap::{Clerk, Page, Scan, WithTtl};
 use serde_json::Value;
 
 use super::backup;
@@ -95,8 +95,12 @@ pub(crate) struct ExportArgs {
 enum ExportSource {
     /// A running map, which is scanned page by page through the library's client.
     Cluster(Clerk),
-    /// A backup, and the time to subtract from each of its TTLs because it has already passed.
-    Backup(Box<VerifiedBackup>, Duration),
+    /// A backup file, or the temporary copy of a private map.
+    Backup {
+        file: Box<VerifiedBackup>,
+        /// The time to subtract from each TTL in the file, because it has already passed.
+        elapsed: Duration,
+    },
     /// The data directory of a stopped node. `Found` is the map that the library has recovered from the directory.
     Directory(Box<Found>),
     /// A data directory that is read with `--skip-damaged`. `Remains` yields the certain pairs, and names the keys that
@@ -184,7 +188,7 @@ impl ExportSource {
             OsFs.path_kind(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory()));
         if !is_directory {
             return VerifiedBackup::open(&path, progress)
-                .map(|checked| Self::Backup(checked.into(), Duration::ZERO))
+                .map(|file| Self::Backup { file: file.into(), elapsed: Duration::ZERO })
                 .map_err(backup::to_failure);
         }
 
@@ -224,8 +228,8 @@ impl ExportSource {
         match progress::show_progress_during(copy, async || latest_progress.to_text("copying the map")).await
         {
             Ok(copy) => {
-                let passed = time_since_last_entry(&copy, &clerk).await?;
-                Ok(Self::Backup(copy.into(), passed))
+                let elapsed = time_since_last_entry(&copy, &clerk).await?;
+                Ok(Self::Backup { file: copy.into(), elapsed })
             }
             // A map that does not answer would not answer a scan either.
             Err(BackupError::Cluster(silence @ raftmap::Error::NoAnswer { .. })) => Err(silence.into()),
@@ -244,7 +248,7 @@ impl ExportSource {
     /// Returns a description of a data directory's damage outside its tables, if there is any.
     fn damage_outside_tables(&self) -> Option<&str> {
         match self {
-            Self::Cluster(_) | Self::Backup(..) => None,
+            Self::Cluster(_) | Self::Backup { .. } => None,
             Self::Directory(found) => found.sources().iter().find_map(|source| source.damage.as_deref()),
             Self::DamagedDirectory(remains) => remains.other_damage(),
         }
@@ -255,7 +259,7 @@ impl ExportSource {
     async fn read_log_index(&self) -> raftmap::Result<u64> {
         match self {
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
-            Self::Backup(checked, _) => Ok(checked.summary().index),
+            Self::Backup { file, .. } => Ok(file.summary().index),
             Self::Directory(found) => Ok(found.index()),
             Self::DamagedDirectory(remains) => Ok(remains.index()),
         }
@@ -269,30 +273,17 @@ impl ExportSource {
         mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
         match self {
-            Self::Cluster(clerk) => {
-                let mut rest = Some(Scan::prefix(prefix));
-                while let Some(scan) = rest {
-                    let failed = |error| scan_failure(error, scan.after.as_deref());
-                    let page = clerk.scan(scan.clone()).await.map_err(failed)?;
-
-                    // The bytes of the whole page are reported with its first line.
-                    let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-                    for json in page_as_json_lines(clerk, &page).await.map_err(failed)? {
-                        take(ExportItem::Line { json, bytes: std::mem::take(&mut bytes) })?;
+            Self::Cluster(clerk) => export_by_scan(clerk, prefix, take).await?,
+            Self::Backup { file, elapsed } => {
+                let read = file.for_each(|pair, ttl| {
+                    if !pair.key.starts_with(prefix) {
+                        return take(ExportItem::Skipped);
                     }
-
-                    rest = scan.next(&page);
-                }
+                    let left = ttl.map(|ttl| ttl.saturating_sub(*elapsed));
+                    take(ExportItem::of_pair(pair.key, pair.value, pair.version, left))
+                });
+                read.map_err(backup::to_failure)??
             }
-            Self::Backup(checked, passed) => checked
-                .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
-                    true => {
-                        let left = ttl.map(|ttl| ttl.saturating_sub(*passed));
-                        take(ExportItem::of_pair(pair.key, pair.value, pair.version, left))
-                    }
-                    false => take(ExportItem::Skipped),
-                })
-                .map_err(backup::to_failure)??,
             Self::Directory(found) => {
                 found.for_each(prefix, |item| take(item.into())).map_err(super::restore::to_failure)??
             }
@@ -302,6 +293,28 @@ impl ExportSource {
         }
         Ok(())
     }
+}
+
+/// Scans the keys under `prefix` page by page, and passes each pair to `take`.
+async fn export_by_scan(
+    clerk: &Clerk,
+    prefix: &[u8],
+    mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
+) -> Result<(), CliFailure> {
+    let mut rest = Some(Scan::prefix(prefix));
+    while let Some(scan) = rest {
+        let failed = |error| scan_failure(error, scan.after.as_deref());
+        let page = clerk.scan(scan.clone()).await.map_err(failed)?;
+
+        // The bytes of the whole page are reported with its first line.
+        let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
+        for json in page_as_json_lines(clerk, &page).await.map_err(failed)? {
+            take(ExportItem::Line { json, bytes: std::mem::take(&mut bytes) })?;
+        }
+
+        rest = scan.next(&page);
+    }
+    Ok(())
 }
 
 /// Returns the time by which the TTLs in `copy`, a fresh backup of the map behind `clerk`, are too long.
@@ -346,10 +359,13 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
         found => found?,
     };
 
-    let line = |(pair, now): (&Pair, Option<WithTtl>)| {
-        now.map(|now| pairs::pair_to_json(&pair.key, &now.found.value, now.found.version, now.left))
-    };
-    Ok(page.pairs.iter().zip(found).filter_map(line).collect())
+    let mut lines = Vec::new();
+    for (pair, current) in page.pairs.iter().zip(found) {
+        if let Some(WithTtl { found, left, .. }) = current {
+            lines.push(pairs::pair_to_json(&pair.key, &found.value, found.version, left));
+        }
+    }
+    Ok(lines)
 }
 
 /// Prints the export on stdout, and its progress on stderr.

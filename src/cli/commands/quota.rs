@@ -10,6 +10,7 @@
 //! Two warnings depend on the *cluster version*, the set of features that all members have agreed on. Quotas came with
 //! version 3 (release 0.3.0). Version 4 lets a map outgrow memory, by keeping it in LSM tables on disk.
 
+use raftmap::Clerk;
 use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
 
@@ -122,11 +123,7 @@ pub(crate) async fn run(args: QuotaArgs, style: OutputStyle) -> CliCommandResult
         ));
     }
 
-    if has_set
-        && read_gauge(&clerk, "raft_cluster_version")
-            .await
-            .is_some_and(|version| version < VERSION_WITH_QUOTAS)
-    {
+    if has_set && cluster_version(&clerk).await.is_some_and(|version| version < VERSION_WITH_QUOTAS) {
         output::print_note(
             "raftmap: the cluster has a quota, so no member can be downgraded to release 0.2.0 any more",
         );
@@ -136,21 +133,29 @@ pub(crate) async fn run(args: QuotaArgs, style: OutputStyle) -> CliCommandResult
     if let (Some(set), Some(automatic)) = (set, automatic)
         && set > automatic
     {
-        let fits = size::format_bytes(automatic);
-        let allows_tables = read_gauge(&clerk, "raft_cluster_version")
-            .await
-            .is_some_and(|version| version >= VERSION_WITH_TABLES);
-        output::print_note(&match allows_tables {
-            true => format!(
-                "raftmap: the default quota is {fits}: a map that outgrows a member's memory goes on in tables, and needs three times \
-                 its size on that member's disk"
-            ),
-            false => {
-                format!("raftmap: the smallest voter has room for {fits}: a larger map may get it killed")
-            }
-        });
+        warn_of_large_quota(&clerk, automatic).await;
     }
     Ok(CliExitCode::Done)
+}
+
+/// Warns of what happens when the map outgrows the `automatic` quota, in bytes.
+async fn warn_of_large_quota(clerk: &Clerk, automatic: u64) {
+    let fits = size::format_bytes(automatic);
+    let allows_tables = cluster_version(clerk).await.is_some_and(|version| version >= VERSION_WITH_TABLES);
+    output::print_note(&match allows_tables {
+        true => format!(
+            "raftmap: the default quota is {fits}: a map that outgrows a member's memory goes on in tables, and needs three times \
+             its size on that member's disk"
+        ),
+        false => {
+            format!("raftmap: the smallest voter has room for {fits}: a larger map may get it killed")
+        }
+    });
+}
+
+/// Returns the cluster version, or `None` if the server does not report it.
+async fn cluster_version(clerk: &Clerk) -> Option<u64> {
+    read_gauge(clerk, "raft_cluster_version").await
 }
 
 /// Formats the map's size, `used` bytes, against its `quota`. `set_by` says what determines the quota.

@@ -24,7 +24,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use raftmap::errors::SourceError;
-use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Source};
+use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Restored, Source};
 use raftmap::storage::os::ChownTargetUser;
 use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
@@ -164,28 +164,32 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         chown_restored_directory(owner, &args.dir);
     }
 
-    let id = args.id;
-    let era = restored.era;
-    let index = restored.index;
-    let pairs = restored.pairs;
-    let message = || {
-        format!(
-            "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
-             new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
-             cluster id of the sources: {}\nnew cluster id: {}",
-            cluster_id_text(restored.source_cluster_id),
-            restored.cluster_id
-        )
-    };
-    fields.extend(
-        [("id", id), ("era", era.into()), ("index", index)].map(|(name, value)| (name.into(), value.into())),
-    );
+    fields.insert("id".into(), args.id.into());
+    fields.insert("era".into(), restored.era.into());
+    fields.insert("index".into(), restored.index.into());
     fields.insert("cluster_id".into(), restored.cluster_id.to_string().into());
 
     for loss in losses.iter() {
         output::print_note(&format!("raftmap: {loss}"));
     }
+
+    let message = || restored_text(args.id, &restored);
     exit_after_effect(style.print(message, || fields.into()), CliExitCode::Done)
+}
+
+/// Formats the result of restoring the node `id`, and what the operator must do next.
+fn restored_text(id: u64, restored: &Restored) -> String {
+    let era = restored.era;
+    let index = restored.index;
+    let pairs = restored.pairs;
+
+    format!(
+        "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
+         new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
+         cluster id of the sources: {}\nnew cluster id: {}",
+        cluster_id_text(restored.source_cluster_id),
+        restored.cluster_id
+    )
 }
 
 /// Reports what would be restored. Always fails: with the reason why the restore would be refused, or else with the

@@ -84,8 +84,8 @@ fn declared_delimiter(head: &str) -> Option<u8> {
     let (word, rest) = first.split_once('=')?;
     let (delimiter, padding) = rest.as_bytes().split_first()?;
 
-    let is_announcement = word.eq_ignore_ascii_case("sep") && padding.iter().all(|byte| byte == delimiter);
-    (is_announcement && CSV_DELIMITERS.contains(delimiter)).then_some(*delimiter)
+    let is_declaration = word.eq_ignore_ascii_case("sep") && padding.iter().all(|byte| byte == delimiter);
+    (is_declaration && CSV_DELIMITERS.contains(delimiter)).then_some(*delimiter)
 }
 
 /// Returns whether `head` has a `sep=` line and a header. Such a file is a table, although its first line looks like an
@@ -120,16 +120,16 @@ impl CsvLayoutArgs {
     }
 
     /// Returns whether the user has named the key's or the value's column, and so expects other columns to be left out.
-    fn has_known_column(&self) -> bool {
+    fn has_chosen_column(&self) -> bool {
         self.key_column.is_some() || self.value_column.is_some()
     }
 
     /// Returns the normalized names of the key's and the value's column. With `--no-header` the flags hold numbers, so
     /// the default names are returned.
     fn column_names(&self) -> [String; 2] {
-        [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, usual)| match given {
+        [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, default)| match given {
             Some(given) if !self.no_header => normalize_column_name(given),
-            _ => normalize_column_name(usual),
+            _ => normalize_column_name(default),
         })
     }
 
@@ -282,7 +282,7 @@ impl CsvColumns {
 
         let used = [Some(key), Some(value), ttl];
         let unused: Vec<usize> = (0..count).filter(|at| !used.contains(&Some(*at))).collect();
-        if !unused.is_empty() && !layout.has_known_column() {
+        if !unused.is_empty() && !layout.has_chosen_column() {
             notes.push(unused_columns_note(&names, &unused)?);
         }
 
@@ -296,8 +296,8 @@ impl CsvColumns {
 
     /// Takes the columns of a table without a header from the flags. `row` is the table's first row.
     fn from_headerless_row(row: &CsvRow, layout: &CsvLayoutArgs) -> Result<Self, String> {
-        let position = |given: &Option<String>, usual| match given {
-            None => Ok(usual),
+        let position = |given: &Option<String>, default| match given {
+            None => Ok(default),
             Some(text) => text.parse().map(|number: NonZeroUsize| number.get() - 1).map_err(|_| {
                 format!("without a header, no column is named `{text}`: give its number, counted from 1")
             }),
@@ -306,7 +306,7 @@ impl CsvColumns {
         let value = position(&layout.value_column, 1)?;
 
         // Unless the user has chosen columns, a third cell is probably part of a value that lacks its quotes.
-        let count = if layout.has_known_column() { row.cells.len() } else { 2 };
+        let count = if layout.has_chosen_column() { row.cells.len() } else { 2 };
         Ok(Self { key, value, ttl: None, count, count_min: count, is_aligned: false })
     }
 
@@ -407,6 +407,37 @@ fn seems_to_contain_rows(cell: &CsvCell, delimiter: u8) -> bool {
     cell.text.lines().skip(1).any(|line| line.as_bytes().contains(&delimiter))
 }
 
+/// The first lines that are imported as they are, but may not be what their author meant.
+#[derive(Default)]
+struct DoubtfulLines {
+    /// The first line with blanks around a key or value.
+    first_with_blank: Option<usize>,
+    /// The first line with a quoted cell that seems to contain rows.
+    first_with_rows: Option<usize>,
+}
+
+impl DoubtfulLines {
+    /// Remembers the line of `row` if it is the first with one of the doubts.
+    fn inspect(&mut self, row: &CsvRow, columns: &CsvColumns, delimiter: u8) {
+        if row.cells.iter().any(|cell| seems_to_contain_rows(cell, delimiter)) {
+            self.first_with_rows.get_or_insert(row.line);
+        }
+        if columns.has_unquoted_edge_blank(row) {
+            self.first_with_blank.get_or_insert(row.line);
+        }
+    }
+
+    /// Adds a note to `notes` for each kind of doubt that has arisen.
+    fn add_notes(&self, notes: &mut Vec<String>) {
+        if let Some(line) = self.first_with_blank {
+            notes.push(format!("blanks around a key or value are kept, first in line {line}"));
+        }
+        if let Some(line) = self.first_with_rows {
+            notes.push(format!("the quoted cell in line {line} holds further lines with the delimiter: if they are rows, its quotes are stray"));
+        }
+    }
+}
+
 /// Reads a table from `input`, and passes each of its pairs to `sink`.
 pub(super) fn read_csv_pairs(
     mut input: impl BufRead,
@@ -429,9 +460,8 @@ pub(super) fn read_csv_pairs(
     let names = layout.column_names();
     let mut notes = Vec::new();
     let mut columns = None::<CsvColumns>;
-    // The first line with blanks around a key or value, and the first with a quoted cell that seems to contain rows.
-    let mut first_with_blank = None::<usize>;
-    let mut first_with_rows = None::<usize>;
+    let mut doubtful = DoubtfulLines::default();
+
     while let Some(row) = rows.next_row()? {
         let line = row.line;
         let filled_cells = row.cells.iter().filter(|cell| !cell.is_blank()).count();
@@ -462,12 +492,7 @@ pub(super) fn read_csv_pairs(
                 return Err(at_line("is the rule of a Markdown table: save the table as CSV".into()));
             }
             Some(columns) => {
-                if row.cells.iter().any(|cell| seems_to_contain_rows(cell, delimiter)) {
-                    first_with_rows.get_or_insert(line);
-                }
-                if columns.has_unquoted_edge_blank(&row) {
-                    first_with_blank.get_or_insert(line);
-                }
+                doubtful.inspect(&row, columns, delimiter);
                 sink(columns.row_to_pair(row).map_err(at_line)?)?;
             }
         }
@@ -485,11 +510,6 @@ pub(super) fn read_csv_pairs(
         );
     }
 
-    if let Some(line) = first_with_blank {
-        notes.push(format!("blanks around a key or value are kept, first in line {line}"));
-    }
-    if let Some(line) = first_with_rows {
-        notes.push(format!("the quoted cell in line {line} holds further lines with the delimiter: if they are rows, its quotes are stray"));
-    }
+    doubtful.add_notes(&mut notes);
     Ok(ImportFileSummary { lines: rows.line_count(), index: 0, notes })
 }

@@ -363,32 +363,51 @@ impl ImportArgs {
         // The thread is never joined, because it may still be blocked on a pipe when the command ends. If it cannot
         // start, `summary_sender` is dropped, which the receiver reports as an error.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
-            let mut batch = ImportBatch::new();
-            let mut bytes = 0;
-            let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
-
+            let mut batcher = Batcher { sender, batch: ImportBatch::new(), bytes: 0, if_absent };
             let read = format.read(input, &options, &mut |pair| {
-                // Of two pairs with one key, keep the one that sequential puts would leave in the map: the last, or
-                // with `--if-absent` the first.
                 let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);
-                let earlier_pair_wins = if_absent && batch.contains_key(&pair.key);
-                if is_wanted && !earlier_pair_wins {
-                    bytes += pair.key.len() + pair.value.len();
-                    batch.insert(pair.key.clone(), pair);
-                }
-
-                if batch.len() < IMPORT_BATCH_PAIRS_MAX && bytes < IMPORT_BATCH_BYTES {
-                    return Ok(());
-                }
-                bytes = 0;
-                send(std::mem::take(&mut batch))
+                if is_wanted { batcher.add(pair) } else { Ok(()) }
             });
 
             // After a successful read, the last batch is sent even though it is not full.
-            let read = read.and_then(|summary| send(batch).map(|()| summary));
+            let read = read.and_then(|summary| batcher.send().map(|()| summary));
             let _command_has_ended = summary_sender.send(read);
         });
         (batches, summary)
+    }
+}
+
+/// Collects pairs in batches on the reading thread, and sends each full batch to the task that writes it.
+struct Batcher {
+    sender: mpsc::Sender<ImportBatch>,
+    /// The batch that is being filled.
+    batch: ImportBatch,
+    /// The size of the keys and values that were added to `batch`, in bytes.
+    bytes: usize,
+    /// Whether `--if-absent` was given.
+    if_absent: bool,
+}
+
+impl Batcher {
+    /// Adds `pair` to the batch, and sends the batch if it is then full.
+    fn add(&mut self, pair: ImportedPair) -> Result<(), String> {
+        // Of two pairs with one key, keep the one that sequential puts would leave in the map: the last, or with
+        // `--if-absent` the first.
+        if self.if_absent && self.batch.contains_key(&pair.key) {
+            return Ok(());
+        }
+        self.bytes += pair.key.len() + pair.value.len();
+        self.batch.insert(pair.key.clone(), pair);
+
+        let is_full = self.batch.len() >= IMPORT_BATCH_PAIRS_MAX || self.bytes >= IMPORT_BATCH_BYTES;
+        if is_full { self.send() } else { Ok(()) }
+    }
+
+    /// Sends the batch, and begins an empty one. Blocks while the previous batch still waits to be written.
+    fn send(&mut self) -> Result<(), String> {
+        self.bytes = 0;
+        let batch = std::mem::take(&mut self.batch);
+        self.sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned())
     }
 }
 

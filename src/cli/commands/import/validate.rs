@@ -30,25 +30,23 @@ use crate::cli::exit::{CliExitCode, CliFailure};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 
 impl ImportArgs {
-    /// Copies a pipe, of which `head` is already read, to a temporary file. Returns `None` if the pipe is to be
-    /// streamed instead.
-    fn spool_pipe(
-        &self,
-        format: ImportFormat,
-        head: &[u8],
-        rest: &mut TextReader,
-    ) -> Result<Option<File>, CliFailure> {
-        // JSON lines are streamed unless their end is likely to refuse them: for lacking a count of pairs, or for
-        // having only keys.
-        if format == ImportFormat::Jsonl {
-            let will_pass_count_check = self.partial || formats::is_own_export(head);
-            if will_pass_count_check && (self.empty_values || !formats::may_be_keys_only(head)) {
-                return Ok(None);
-            }
+    /// Returns whether a pipe that starts with `head` is streamed instead of spooled.
+    ///
+    /// Only JSON lines are streamed, and only if nothing suggests that they will be refused at their end, when their
+    /// pairs are already written. That would happen if they lack a count of pairs, or have keys without values.
+    fn may_stream(&self, format: ImportFormat, head: &[u8]) -> bool {
+        if format != ImportFormat::Jsonl {
+            return false;
         }
 
+        let will_pass_count_check = self.partial || formats::is_own_export(head);
+        will_pass_count_check && (self.empty_values || !formats::may_be_keys_only(head))
+    }
+
+    /// Copies a pipe to a temporary file: first `head`, which is already read, and then the `rest`.
+    fn spool_pipe(&self, head: &[u8], rest: &mut TextReader) -> Result<File, CliFailure> {
         let copy = tempfile::tempfile()
-            .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)));
+            .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| file));
         copy.map_err(|error| {
             self.invalid_input(format!(
                 "cannot be read into a temporary file in {}: {error}",
@@ -72,17 +70,16 @@ impl ImportArgs {
             .map_err(|why| self.invalid_input(why))?;
 
         let is_pipe = !self.file.is_file() || self.file == Path::new("-");
-        let copy = if is_pipe { self.spool_pipe(format, &head, &mut input)? } else { None };
+
         // A streamed pipe is not validated. Put its head back, and leave it to the import.
-        if is_pipe && copy.is_none() {
+        if is_pipe && self.may_stream(format, &head) {
             let input = Box::new(io::Cursor::new(head).chain(input));
             return Ok(ImportInput { format, input, replaced: BTreeSet::new() });
         }
 
+        let copy = if is_pipe { Some(self.spool_pipe(&head, &mut input)?) } else { None };
         let reopen = || match &copy {
-            Some(file) => file
-                .try_clone()
-                .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as TextReader)),
+            Some(file) => read_from_start(file),
             None => files::open_text_file(&self.file),
         };
 
@@ -153,4 +150,11 @@ impl ImportArgs {
             Ok((summary, inserted))
         }
     }
+}
+
+/// Returns a new reader of the spooled `file`, positioned at its start.
+fn read_from_start(file: &File) -> io::Result<TextReader> {
+    let mut file = file.try_clone()?;
+    file.rewind()?;
+    Ok(Box::new(BufReader::new(file)))
 }

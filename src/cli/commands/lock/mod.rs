@@ -103,10 +103,10 @@ impl LockArgs {
             return Err(CliFailure::usage("the lock's name is empty"));
         }
 
-        let mut relay = ForwardedSignalListener::new()
+        let mut forwarded = ForwardedSignalListener::new()
             .map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
 
-        let Some(lock) = self.acquire(&mut relay).await? else {
+        let Some(lock) = self.acquire(&mut forwarded).await? else {
             output::print_note(&format!(
                 "raftmap: another client holds `{}`",
                 output::escape_for_terminal(name)
@@ -115,7 +115,7 @@ impl LockArgs {
         };
 
         // If the release fails or takes too long, the lock expires with its lease.
-        let ended = self.run_while_held(&lock, &mut relay).await;
+        let ended = self.run_while_held(&lock, &mut forwarded).await;
         let _expires_otherwise =
             tokio::time::timeout(KILL_GRACE_PERIOD.min(lock.valid_for()), lock.release()).await;
 
@@ -133,7 +133,7 @@ impl LockArgs {
 
     /// Acquires the lock. Returns `None` if another client holds it for longer than `--try` or `--wait` allow, and
     /// fails if a stop signal arrives first.
-    async fn acquire(&self, relay: &mut ForwardedSignalListener) -> Result<Option<Lock>, CliFailure> {
+    async fn acquire(&self, forwarded: &mut ForwardedSignalListener) -> Result<Option<Lock>, CliFailure> {
         let stopped = |signal: Signal| {
             CliFailure::not_done(format!(
                 "{} came before the lock was acquired",
@@ -144,14 +144,14 @@ impl LockArgs {
         let clerk = self.cluster.open(MapUse::Lock).await?;
         let lease = tokio::select! {
             lease = clerk.lease(self.ttl) => lease?,
-            signal = relay.next_stop() => return Err(stopped(signal)),
+            signal = forwarded.next_stop() => return Err(stopped(signal)),
         };
 
         // Return the lock as soon as it is acquired. The other two branches give up waiting.
         let given_up = tokio::select! {
             lock = self.wait_for_lock(&lease) => return Ok(lock?),
             () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
-            signal = relay.next_stop() => Err(stopped(signal)),
+            signal = forwarded.next_stop() => Err(stopped(signal)),
         };
 
         // Leave the lock's queue, so that the clients behind this one need not wait for the lease to expire.
@@ -182,7 +182,7 @@ impl LockArgs {
     async fn run_while_held(
         &self,
         lock: &Lock,
-        relay: &mut ForwardedSignalListener,
+        forwarded: &mut ForwardedSignalListener,
     ) -> io::Result<Option<ExitStatus>> {
         // `--at-least` counts from here, although the timer is awaited only after the command has ended.
         let minimum_hold = tokio::time::sleep(self.at_least.unwrap_or_default());
@@ -190,33 +190,37 @@ impl LockArgs {
         // Catch SIGTSTP before the command starts. Uncaught, it would stop this process alone, and the command would
         // outlive the lease.
         let suspends = ForwardedSignalListener::of(signals::SUSPEND_SIGNALS.into_iter())?;
-        let mut job = ChildProcessTree::start(&self.command, lock.token())?;
+        let mut processes = ChildProcessTree::start(&self.command, lock.token())?;
 
         // Give up one grace period before the lock can expire, so that even SIGKILL arrives while the lock is held.
         let grace = KILL_GRACE_PERIOD.min(self.ttl / TTL_TO_GRACE_RATIO);
         let ended = tokio::select! {
-            ended = supervise_locked_command(&mut job, lock, relay, suspends) => Some(ended?),
+            ended = supervise_locked_command(&mut processes, lock, forwarded, suspends) => Some(ended?),
             () = wait_until_expiry_within(lock, grace) => None,
         };
         let Some(CommandExit { status, was_stopped }) = ended else {
-            job.signal_all(Signal::TERM);
-            if tokio::time::timeout(grace, job.wait_for_all()).await.is_err() {
-                output::print_note(
-                    "raftmap: the lock is lost, and the command has not ended at SIGTERM: killing it",
-                );
-                job.kill().await?;
-            }
+            terminate(&mut processes, grace).await?;
             return Ok(None);
         };
 
         // Keep the lock for the rest of `--at-least`, unless the user asks to stop or has done so.
         tokio::select! {
             () = minimum_hold, if !was_stopped => {}
-            _ = relay.next_stop(), if !was_stopped => {}
+            _ = forwarded.next_stop(), if !was_stopped => {}
             else => {}
         }
         Ok(Some(status))
     }
+}
+
+/// Ends all processes of the command: by SIGTERM, and by SIGKILL if any is left after the `grace` period.
+async fn terminate(processes: &mut ChildProcessTree, grace: Duration) -> io::Result<()> {
+    processes.signal_all(Signal::TERM);
+    if tokio::time::timeout(grace, processes.wait_for_all()).await.is_err() {
+        output::print_note("raftmap: the lock is lost, and the command has not ended at SIGTERM: killing it");
+        processes.kill().await?;
+    }
+    Ok(())
 }
 
 /// How the command ended while the lock was still held.
@@ -228,12 +232,12 @@ struct CommandExit {
 
 /// Forwards signals until the command and all its descendants have exited.
 ///
-/// `relay` receives the signals to forward, and `suspends` those of job control, such as Ctrl-Z. While the command
+/// `forwarded` receives the signals to forward, and `suspends` those of job control, such as Ctrl-Z. While the command
 /// runs, it alone gets the signals. Once it has exited, they go to all the processes that it left behind.
 async fn supervise_locked_command(
-    job: &mut ChildProcessTree,
+    processes: &mut ChildProcessTree,
     lock: &Lock,
-    relay: &mut ForwardedSignalListener,
+    forwarded: &mut ForwardedSignalListener,
     mut suspends: ForwardedSignalListener,
 ) -> io::Result<CommandExit> {
     // The signal by which the user asked to stop, and the latest signal of any kind.
@@ -245,7 +249,8 @@ async fn supervise_locked_command(
     loop {
         // Wait first for the command itself, and once that has ended, for its descendants. Both waits return the
         // command's status.
-        let waiting = async { if command_has_ended { job.wait_for_all().await } else { job.wait().await } };
+        let waiting =
+            async { if command_has_ended { processes.wait_for_all().await } else { processes.wait().await } };
         tokio::select! {
             status = waiting => {
                 let status = status?;
@@ -261,10 +266,10 @@ async fn supervise_locked_command(
 
                 // A shell that a signal has killed leaves its children running, so pass the signal on to them.
                 if let Some(signal) = stop_signal {
-                    job.signal_all(signal);
+                    processes.signal_all(signal);
                 }
             }
-            signal = relay.next() => {
+            signal = forwarded.next() => {
                 last_signal = Some(signal);
                 if signals::STOP_SIGNALS.contains(&signal) {
                     stop_signal = Some(signal);
@@ -272,29 +277,37 @@ async fn supervise_locked_command(
 
                 // The terminal sends a keyboard signal to the whole process group, so the command has it already.
                 if command_has_ended {
-                    job.signal_all(signal);
+                    processes.signal_all(signal);
                 } else if !signals::came_from_keyboard(signal) {
-                    job.signal_command(signal);
+                    processes.signal_command(signal);
                 }
             }
             _ = suspends.next() => {
-                job.suspend_tree_and_self().await;
+                processes.suspend_tree_and_self().await;
 
                 // This process has been resumed. If the lock expired meanwhile, the command must not run again: kill
                 // it, and let the caller notice the loss.
                 if lock.valid_for().is_zero() {
-                    job.signal_all(Signal::KILL);
+                    processes.signal_all(Signal::KILL);
                     return std::future::pending().await;
                 }
-                job.signal_all(Signal::CONT);
+                processes.signal_all(Signal::CONT);
             }
             () = tokio::time::sleep(LOCK_WAIT_NOTICE_DELAY), if command_has_ended && !has_reported_leftovers => {
                 has_reported_leftovers = true;
-                let left: Vec<String> = job.running_pids().iter().map(u32::to_string).collect();
-                output::print_note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));
+                report_leftovers(processes);
             }
         }
     }
+}
+
+/// Tells the user which processes the command has left behind, since they keep the lock held.
+fn report_leftovers(processes: &ChildProcessTree) {
+    let left: Vec<String> = processes.running_pids().iter().map(u32::to_string).collect();
+    let left = left.join(", ");
+    output::print_note(&format!(
+        "raftmap: the command has ended; the lock is held until its processes {left} have exited"
+    ));
 }
 
 /// Waits until the lock is lost, or until it will expire within `time` unless a late renewal arrives. `Lock::valid_for`

@@ -103,9 +103,12 @@ pub(crate) struct StatusArgs {
     cluster: MapArgs,
 }
 
+/// The reason why a server is not ready, or `None` if it is ready.
+type Verdict = Option<String>;
+
 /// Resolves the name `server`, and returns a row for each of its addresses. A name that does not resolve gives one row
 /// with the error.
-async fn query_host(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
+async fn query_server_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
     let addresses = match resolve_server_address(&server).await {
         Ok(addresses) => addresses,
         Err(why) => return vec![NodeStatusRow::for_unreachable_server(server, why)],
@@ -195,7 +198,7 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
 }
 
 /// Prints on stderr why each server is not ready, or did not answer.
-fn print_server_problems(rows: &[NodeStatusRow], verdicts: &[Option<String>]) {
+fn print_server_problems(rows: &[NodeStatusRow], verdicts: &[Verdict]) {
     for (row, verdict) in rows.iter().zip(verdicts) {
         if row.answer.is_ok()
             && let Some(why) = verdict
@@ -209,9 +212,8 @@ fn print_server_problems(rows: &[NodeStatusRow], verdicts: &[Option<String>]) {
     }
 }
 
-/// Asks all servers concurrently whether they are ready. Returns a verdict for each row: the reason why its server is
-/// not ready, or `None` if it is ready.
-async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionArgs) -> Vec<Option<String>> {
+/// Asks all servers concurrently whether they are ready, and returns a verdict for each row.
+async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionArgs) -> Vec<Verdict> {
     let check = |row: &NodeStatusRow| {
         let options = cluster.options();
         let timeout = cluster.timeout;
@@ -237,7 +239,7 @@ async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionA
 
 /// Adds each verdict to its node in the JSON `object`, and the first objection to the object itself. Without `--ready`,
 /// `verdicts` is empty.
-fn with_readiness_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
+fn with_readiness_verdicts(mut object: Value, verdicts: &[Verdict]) -> Value {
     for (at, why) in verdicts.iter().enumerate() {
         add_readiness(&mut object["nodes"][at], why.clone());
     }
@@ -252,12 +254,13 @@ async fn query_server_statuses(
     servers: Vec<Address>,
     cluster: &ClusterConnectionArgs,
 ) -> Result<Vec<NodeStatusRow>, CliFailure> {
-    let queries =
-        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(query_host(server, cluster.clone()))));
+    let queries = Vec::from_iter(
+        servers.into_iter().map(|server| tokio::spawn(query_server_name(server, cluster.clone()))),
+    );
 
     let mut rows = Vec::new();
-    for row in queries {
-        rows.extend(row.await.map_err(|error| CliFailure::not_done(format!("cannot ask: {error}")))?);
+    for query in queries {
+        rows.extend(query.await.map_err(|error| CliFailure::not_done(format!("cannot ask: {error}")))?);
     }
     Ok(rows)
 }

@@ -62,19 +62,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.extend(tables::table_status_lines(rows));
 
     // The cluster version, the members' software, and any change of membership.
-    match members.level {
-        0 => {}
-        1 => lines.push(format!(
-            "cluster version 1; {}; {}",
-            fault_tolerance_text(members),
-            cluster_version_1_explanation(rows)
-        )),
-        _ => lines.push(format!(
-            "cluster version {}; {}",
-            cluster_version(rows, members),
-            fault_tolerance_text(members)
-        )),
-    }
+    lines.extend(cluster_version_line(rows, members));
     lines.extend(software::version_holder_line(rows));
     lines.extend(software::release_and_ca_lines(rows));
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
@@ -88,6 +76,24 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
     lines.extend(node_remark_lines(rows));
     lines.join("\n")
+}
+
+/// Returns the line with the cluster version and the number of voters that may fail. Returns `None` if no node has
+/// reported the members.
+fn cluster_version_line(rows: &[NodeStatusRow], members: &Members) -> Option<String> {
+    match members.level {
+        0 => None,
+        1 => Some(format!(
+            "cluster version 1; {}; {}",
+            fault_tolerance_text(members),
+            cluster_version_1_explanation(rows)
+        )),
+        _ => Some(format!(
+            "cluster version {}; {}",
+            cluster_version(rows, members),
+            fault_tolerance_text(members)
+        )),
+    }
 }
 
 /// Returns what each node says about itself: that it has *quarantined* its data directory (set corrupt or stale files
@@ -205,11 +211,11 @@ fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
 
         // The label of a node that awaits `raftmap init` advises running it. Omit the label if the node itself says
         // what it waits for, which is printed later: its handshakes may be failing, and `init` would not help.
-        let has_cause = info.state == BootstrapState::AwaitsInit
+        let names_own_cause = info.state == BootstrapState::AwaitsInit
             && about.as_ref().is_some_and(|about| about.waits_for.is_some());
         let (_, label) = bootstrap_state_labels(info.state);
         if let Some(state) = label
-            && !has_cause
+            && !names_own_cause
         {
             lines.push(format!("{address}: {state}"));
         }
