@@ -478,7 +478,7 @@ impl MapReduceWorker {
             Err(TaskAttemptFailure::Stopped) => Ok(()),
         };
 
-        // Release the task even after an error, because this worker is then about to leave the job.
+        // Release the task even after a local error, because this worker is then about to leave the job.
         self.release_task(id, &claim).await.and(recorded)
     }
 

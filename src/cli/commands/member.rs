@@ -28,7 +28,7 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress;
 
-/// How long to wait for a server's metrics. They only decide whether a warning is printed.
+/// How long to wait for a server's metrics. They affect only warnings.
 const GAUGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the list of members from which a progress message is made.
 const PROGRESS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);

@@ -101,7 +101,7 @@ impl World {
     }
 
     /// Wakes the replica's thread after a short delay. The thread then drains the inbox, including inputs that arrive meanwhile.
-    fn schedule_wake_for_input(&mut self, node_index: usize) {
+    pub(crate) fn schedule_wake_for_input(&mut self, node_index: usize) {
         let delay =
             Duration::from_micros(self.rngs.scheduling.below(self.setup.wake_delay_max.as_micros() as u64));
         self.schedule_wake(node_index, delay);

@@ -233,7 +233,7 @@ struct CommandExit {
 /// Forwards signals until the command and all its descendants have exited.
 ///
 /// `forwarded` receives the signals to forward, and `suspends` those of job control, such as Ctrl-Z. While the command
-/// runs, it alone gets the signals. Once it has exited, they go to all the processes that it left behind.
+/// runs, it alone gets the signals from `relay`. Once it has exited, they go to all the processes that it left behind.
 async fn supervise_locked_command(
     processes: &mut ChildProcessTree,
     lock: &Lock,
