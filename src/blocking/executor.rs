@@ -129,8 +129,10 @@ fn run_on_live_thread(work: &mut (dyn FnMut() + Send)) {
     // The scope waits for the new thread to finish.
     let has_run_elsewhere = std::thread::scope(|scope| {
         let work = &mut *work;
-        let builder = std::thread::Builder::new().name("raftmap-exit".into());
-        with_signals_blocked(|| builder.spawn_scoped(scope, work)).is_ok()
+        let spawned = with_signals_blocked(|| {
+            std::thread::Builder::new().name("raftmap-exit".into()).spawn_scoped(scope, work)
+        });
+        spawned.is_ok()
     });
     if !has_run_elsewhere {
         work();

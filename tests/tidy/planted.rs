@@ -47,6 +47,8 @@ fn the_import_rule_detects_planted_forbidden_imports() {
     assert_flagged(find_forbidden_imports, "src/node/mod.rs", "use crate::cli::calls;");
     assert_flagged(find_forbidden_imports, "src/cli/commands/serve.rs", "use raftmap_storage::Wal;");
     assert_flagged(find_forbidden_imports, "src/cli/commands/serve.rs", "use raftmap::{Node, node::Host};");
+    assert_flagged(find_forbidden_imports, "src/node/core/replica.rs", "use crate::node::io::inbox::Inbox;");
+    assert_not_flagged(find_forbidden_imports, "src/node/core/replica.rs", "pub(in crate::node) fn f() {}");
     assert_flagged(find_forbidden_imports, "examples/embedded.rs", "fn f(x: raftmap::raft::Raft) {}");
     assert_flagged(find_forbidden_imports, "storage/src/wal/mod.rs", "use raftmap_net::Peers;");
     assert_flagged(find_forbidden_imports, "net/src/lib.rs", "use raftmap_storage::types::Term;");

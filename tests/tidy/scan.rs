@@ -146,6 +146,10 @@ impl PathFinder<'_> {
                 self.add(&[self.text(at + 2).to_owned()], token.line, true);
                 return at + 3;
             }
+            // The path in a visibility such as `pub(in crate::node)` imports nothing.
+            "pub" if self.text(at + 1) == "(" && self.text(at + 2) == "in" => {
+                return (at..self.tokens.len()).find(|at| self.text(*at) == ")").unwrap_or(at + 1);
+            }
             "use" if self.text(at + 1) != "<" => return self.consume_use_tree(at + 1, &[]),
             _ if self.is_word(at) && self.text(at + 1) == "::" && !self.continues_path(at) => {
                 return self.consume_inline_path(at);

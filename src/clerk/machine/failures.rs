@@ -1,7 +1,8 @@
 //! Ends the calls that get no result, and finds the most helpful error for each.
 //!
 //! A call ends here when its deadline passes, or when no server is left to ask. A write that a server may have executed
-//! is *in doubt*, and ends as unknown. Any other call reports the first of these causes that applies:
+//! is *in doubt*, and ends as unknown. An operator's request that was sent ends as under way. Any other call reports
+//! the first of these causes that applies:
 //!
 //! 1. It is a write, and too many earlier writes of this client have no outcome yet.
 //! 2. Several processes share the map, and none of them has taken over running it.

@@ -14,7 +14,8 @@
 //! | 67                  | 200          | 200 to 225       | 200 to 225                |
 //!
 //! A disk is *stuck* if a write is pending and no sync has completed for the sync timeout, or if a read has been
-//! pending for the longest possible timeout. The node then steps down, and does not campaign.
+//! pending for the longest possible timeout. A large write gets some more time. The node then steps down and does
+//! not campaign, unless it is a quorum by itself.
 
 use raftmap_storage::types::NodeId;
 

@@ -6,7 +6,7 @@
 //!
 //! For example, three members are restarted with a new release at seconds 0, 20 and 45. Until second 105 the operator
 //! can roll any of them back. Then the leader appends a configuration with the new cluster version. A new cluster has
-//! no old release to return to, and does not wait.
+//! no old release to return to, and waits only for initial members that have not connected.
 //!
 //! Leaving version 1 takes more. There the membership is *static*: the log's first entry, the *bootstrap entry*, lists
 //! the voters by node id alone. The first *dynamic* configuration must add each voter's address and *disk id*, the id

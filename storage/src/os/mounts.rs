@@ -105,6 +105,9 @@ pub(super) fn hidden_quota(dir: &File) -> Option<String> {
 /// unable to see the device that would identify the data directory's.
 fn has_btrfs_limit() -> bool {
     without_forks(|| {
+        // Lists a directory, and skips whatever cannot be read.
+        let entry_paths =
+            |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let file_systems = entry_paths("/sys/fs/btrfs".into());
         let groups = file_systems.flat_map(|btrfs| entry_paths(btrfs.join("qgroups")));
         let mut limit_files =
@@ -113,11 +116,6 @@ fn has_btrfs_limit() -> bool {
         // A limit of 0 means that there is none.
         limit_files.any(|file| fs::read_to_string(file).is_ok_and(|limit| limit.trim() != "0"))
     })
-}
-
-/// Returns the paths of the entries in `dir`, skipping whatever cannot be read.
-fn entry_paths(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Returns the id of the mount that the open file `dir` is on. A path would be ambiguous where one mount covers
