@@ -15,7 +15,7 @@ use raftmap_storage::types::{
 use crate::clerk::machine::LentMap;
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::node::core::cluster_view::ClusterView;
-use crate::node::core::effects::{HostMeasurements, MembershipEffects, ReplicaEffects};
+use crate::node::core::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects};
 use crate::node::core::membership::files::{StateFileError, StateFileWrite};
 use crate::node::core::membership::tests::NodeSetup;
 use crate::node::core::membership::{PeerAdmission, PeerEvent, RequestToLeader};
@@ -57,7 +57,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// The effects of one replica.
 #[derive(Default)]
-pub(super) struct RecordingHost {
+pub(super) struct RecordingEffects {
     /// The disk id in its messages: any disk, unless a test sets one.
     disk: DiskId,
     sent: VecDeque<Outbound>,
@@ -83,7 +83,7 @@ pub(super) struct RecordingHost {
     scrub_mark: crate::node::core::tables::damage::ScrubResumeMark,
 }
 
-impl ReplicaEffects for RecordingHost {
+impl ReplicaEffects for RecordingEffects {
     fn send(&mut self, outbound: Outbound) {
         self.sent.push_back(outbound);
     }
@@ -130,7 +130,7 @@ impl ReplicaEffects for RecordingHost {
     fn record_stale_directory(&mut self, _why: &str) {}
 }
 
-impl MembershipEffects for RecordingHost {
+impl MembershipEffects for RecordingEffects {
     fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
         self.notes.push((to, note));
     }
@@ -152,7 +152,7 @@ impl MembershipEffects for RecordingHost {
     fn delete_quarantine(&mut self) {}
 }
 
-impl HostMeasurements for RecordingHost {
+impl MeasurementEffects for RecordingEffects {
     fn wall_clock_ms(&self) -> Option<u64> {
         self.wall_ms
     }
@@ -167,7 +167,7 @@ impl HostMeasurements for RecordingHost {
 }
 
 struct TestCluster {
-    nodes: Vec<(Replica, RecordingHost)>,
+    nodes: Vec<(Replica, RecordingEffects)>,
     now: Duration,
     /// Nodes whose messages are lost.
     partitioned: Vec<usize>,
@@ -186,14 +186,14 @@ impl TestCluster {
 
     fn from_replicas(replicas: Vec<Replica>) -> Self {
         let mut cluster = Self::unstarted(
-            replicas.into_iter().map(|replica| (replica, RecordingHost::default())).collect(),
+            replicas.into_iter().map(|replica| (replica, RecordingEffects::default())).collect(),
         );
         cluster.run_ticks(200);
         cluster
     }
 
     /// Before anything has happened.
-    fn unstarted(nodes: Vec<(Replica, RecordingHost)>) -> Self {
+    fn unstarted(nodes: Vec<(Replica, RecordingEffects)>) -> Self {
         let (partitioned, stalled_disks, free_bytes) = (vec![], vec![], u64::MAX);
         Self { nodes, now: Duration::ZERO, partitioned, stalled_disks, free_bytes, next_request_id: 1 }
     }
@@ -214,9 +214,9 @@ impl TestCluster {
     }
 
     fn step(&mut self, at: usize, input: ReplicaInput) {
-        let (replica, host) = &mut self.nodes[at];
-        replica.step(self.now, input, host);
-        while replica.advance(self.now, host).expect("nothing is read from a disk here")
+        let (replica, effects) = &mut self.nodes[at];
+        replica.step(self.now, input, effects);
+        while replica.advance(self.now, effects).expect("nothing is read from a disk here")
             == ReplicaAdvanceOutcome::MoreWork
         {}
         replica.raft().check_invariants();
@@ -451,10 +451,10 @@ fn value_of(response: Result<ResponseBody, Refusal>) -> String {
 }
 
 /// Node 1 of three, whose disk had a log up to 5, and a constructor of messages from node 2, the leader of term 2.
-fn restarted_follower() -> (Replica, RecordingHost, impl Fn(MessageBody) -> ReplicaInput) {
+fn restarted_follower() -> (Replica, RecordingEffects, impl Fn(MessageBody) -> ReplicaInput) {
     let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let replica = replica_with_log((5, 0), 1, &membership, Limits::default(), None);
     let from_leader =
         |body| ReplicaInput::Peer { from: member_at(1), message: Message { term: Term(2), body } };
-    (replica, RecordingHost::default(), from_leader)
+    (replica, RecordingEffects::default(), from_leader)
 }

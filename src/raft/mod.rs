@@ -611,7 +611,7 @@ impl Raft {
     /// later, if the peer is still active and needs it.
     #[allow(
         clippy::result_unit_err,
-        reason = "the cause is the host's to log; here a failure only means: later"
+        reason = "the cause is the driver's to log; here a failure only means: later"
     )]
     pub fn on_snapshot_transfer_result(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
         match &mut self.role {

@@ -5,7 +5,7 @@
 //!
 //! - [`ReplicaEffects`] sends messages, writes the log, responds to clients and starts background jobs.
 //! - [`MembershipEffects`] manages the connections to other members, and the small files beside the log.
-//! - [`HostMeasurements`] reads clocks, and measures the disk and the memory.
+//! - [`MeasurementEffects`] reads clocks, and measures the disk and the memory.
 //!
 //! Almost no effect waits for its result. For example, the replica starts a [`BackgroundJob::WriteSnapshot`], handles
 //! other inputs, and later receives [`ReplicaInput::SnapshotWritten`].
@@ -115,7 +115,7 @@ pub enum LatencyKind {
     Sync,
 }
 
-/// The response to [`HostMeasurements::report_usage`]: what the other maps of the process leave to this map.
+/// The response to [`MeasurementEffects::report_usage`]: what the other maps of the process leave to this map.
 #[derive(Clone, Copy, Debug)]
 pub struct UsageResponse {
     /// The part of the process's memory and file descriptors that this map may use.
@@ -129,10 +129,10 @@ impl UsageResponse {
     pub const ALONE: Self = Self { share: ProcessShare::WHOLE, others_bytes: 0 };
 }
 
-/// Everything that a replica needs from its driver: all three traits of effects.
-pub trait ReplicaHost: ReplicaEffects + MembershipEffects + HostMeasurements {}
+/// The *environment* of a replica is everything that it needs from its driver: all three traits of effects.
+pub trait ReplicaEnvironment: ReplicaEffects + MembershipEffects + MeasurementEffects {}
 
-impl<H: ReplicaEffects + MembershipEffects + HostMeasurements> ReplicaHost for H {}
+impl<E: ReplicaEffects + MembershipEffects + MeasurementEffects> ReplicaEnvironment for E {}
 
 /// The replica's side effects. No method may block, except [`submit_batch_inline`](Self::submit_batch_inline), and
 /// [`store_clock_anchor`](Self::store_clock_anchor) for the file that it makes durable.
@@ -240,7 +240,7 @@ pub trait MembershipEffects {
 
 /// Measurements of the machine and of the components outside the replica. No method may block. The default methods
 /// report that nothing is known.
-pub trait HostMeasurements {
+pub trait MeasurementEffects {
     /// Returns the free bytes on the disk, or `None` if they are unknown.
     fn free_bytes(&self) -> Option<u64> {
         None

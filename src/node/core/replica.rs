@@ -8,7 +8,7 @@
 //! 2. [`Replica::advance`] does the work that those inputs have caused, in the order that Raft requires: it sends
 //!    messages, persists entries, applies committed entries, and responds to clients.
 //!
-//! The replica reaches the outside only through its *effects*: the [`ReplicaHost`] that most methods receive as
+//! The replica reaches the outside only through its *effects*: the [`ReplicaEnvironment`] that most methods receive as
 //! `effects`. Slow work, such as writing a snapshot, is handed out as a [`BackgroundJob`], whose result returns as an
 //! input.
 //!
@@ -90,8 +90,8 @@ use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 pub use crate::node::core::effects::{
-    BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot, ReplicaHost,
-    ReplicaInput, Requester,
+    BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot,
+    ReplicaEnvironment, ReplicaInput, Requester,
 };
 use crate::node::core::log::evicted::EvictedLogReader;
 use crate::node::core::log::sync_times::LogSyncLatencies;

@@ -5,8 +5,7 @@
 //!
 //! 1. Take all inputs out of the inbox.
 //! 2. Pass the inputs, and the ticks that are due, to the replica.
-//! 3. Let the replica advance: it sends messages, writes its log and responds to clients through its *effects* (`host`
-//!    in the code).
+//! 3. Let the replica advance: it sends messages, writes its log and responds to clients through its *effects*.
 //!
 //! Between iterations the driver sleeps until an input arrives or a tick is due. All this is the job of one task. The
 //! task shares the node's runtime with the network's tasks, so that a request needs no thread switch.
@@ -22,7 +21,7 @@ use std::time::{Duration, Instant};
 use super::local::LocalLinksGuard;
 use super::ticker::Ticker;
 use crate::clerk::connection::inline::CallerThreadReplica;
-use crate::node::core::replica::{Replica, ReplicaAdvanceOutcome, ReplicaHost, ReplicaInput};
+use crate::node::core::replica::{Replica, ReplicaAdvanceOutcome, ReplicaEnvironment, ReplicaInput};
 use crate::node::core::stop::StopReason;
 use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Response};
@@ -32,17 +31,17 @@ use crate::wire::client::{Refusal, Response};
 const INLINE_REPLICA_ITERATIONS_MAX: usize = 2;
 
 /// Owns a replica, its effects and its clock, and runs the replica on a task or on a caller's thread.
-pub struct ReplicaDriver<H> {
+pub struct ReplicaDriver<E> {
     shared: Arc<SharedNodeState>,
     /// Locked by the thread that runs an iteration. `None` once the task has ended.
-    state: Mutex<Option<ReplicaDriverState<H>>>,
+    state: Mutex<Option<ReplicaDriverState<E>>>,
 }
 
 /// What an iteration works on.
-struct ReplicaDriverState<H> {
+struct ReplicaDriverState<E> {
     replica: Replica,
     /// The effects through which the replica acts.
-    host: H,
+    effects: E,
     ticker: Ticker,
     /// The origin of all times that the replica and the ticker are given.
     started: Instant,
@@ -62,14 +61,14 @@ enum ReplicaDriverAction {
     End(Result<(), StopReason>),
 }
 
-impl<H: ReplicaHost> ReplicaDriver<H> {
+impl<E: ReplicaEnvironment> ReplicaDriver<E> {
     /// Creates a driver for the inbox of `shared`. Nothing happens before [`run`](Self::run) is called.
-    pub fn new(replica: Replica, host: H, shared: Arc<SharedNodeState>) -> Self {
+    pub fn new(replica: Replica, effects: E, shared: Arc<SharedNodeState>) -> Self {
         let ticker = Ticker::new(Duration::ZERO);
         let started = Instant::now();
         let state = ReplicaDriverState {
             replica,
-            host,
+            effects,
             ticker,
             started,
             wake_at: Duration::ZERO,
@@ -83,7 +82,7 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
     ///
     /// Returns the reason of a failure, and the replica's effects, which are `None` only if the driver had already
     /// ended. On return, every pending request has had a response, except after a crash or a panic.
-    pub async fn run(&self) -> (Result<(), StopReason>, Option<H>) {
+    pub async fn run(&self) -> (Result<(), StopReason>, Option<E>) {
         let _links = LocalLinksGuard(&self.shared);
 
         let mut next_wait = lock(&self.state).as_mut().and_then(ReplicaDriverState::next_wait);
@@ -128,9 +127,9 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
 }
 
 // A panic of the replica is caught and ends the driver, so no caller sees a half-changed state.
-impl<H> RefUnwindSafe for ReplicaDriver<H> {}
+impl<E> RefUnwindSafe for ReplicaDriver<E> {}
 
-impl<H: ReplicaHost + Send> CallerThreadReplica for ReplicaDriver<H> {
+impl<E: ReplicaEnvironment + Send> CallerThreadReplica for ReplicaDriver<E> {
     fn submit_and_serve(&self, submit: &mut dyn FnMut()) {
         // If the task is awake, it will find the request in the inbox by itself.
         let Some(mut claim) = self.shared.inbox.try_claim_replica() else {
@@ -142,7 +141,7 @@ impl<H: ReplicaHost + Send> CallerThreadReplica for ReplicaDriver<H> {
     }
 }
 
-impl<H: ReplicaHost> ReplicaDriverState<H> {
+impl<E: ReplicaEnvironment> ReplicaDriverState<E> {
     /// Passes all inputs and the ticks that are due to the replica, lets the replica advance, and sets `next`.
     fn run_iteration(&mut self, shared: &SharedNodeState) {
         if matches!(self.next, ReplicaDriverAction::End(_)) {
@@ -163,9 +162,9 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
                 self.started.elapsed(),
                 inputs,
                 &mut self.replica,
-                &mut self.host,
+                &mut self.effects,
             );
-            self.replica.advance(self.started.elapsed(), &mut self.host)
+            self.replica.advance(self.started.elapsed(), &mut self.effects)
         }));
         self.next = match advanced {
             Err(_) => ReplicaDriverAction::End(Err(StopReason::Thread("the replica".into()))),
@@ -195,7 +194,7 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
     }
 
     /// Refuses the requests that are still queued or pending, and returns the result for [`ReplicaDriver::run`].
-    fn finish(mut self, shared: &SharedNodeState) -> (Result<(), StopReason>, Option<H>) {
+    fn finish(mut self, shared: &SharedNodeState) -> (Result<(), StopReason>, Option<E>) {
         let result = match self.next {
             ReplicaDriverAction::End(result) => result,
             ReplicaDriverAction::Sleep | ReplicaDriverAction::RunAgain => Ok(()),
@@ -206,21 +205,21 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
         if !shared.crashed.load(Ordering::Acquire) && !has_panicked {
             let unread = shared.inbox.drain().unwrap_or_default();
             for input in unread {
-                refuse_at_shutdown(input, &mut self.host);
+                refuse_at_shutdown(input, &mut self.effects);
             }
-            self.replica.step(self.started.elapsed(), ReplicaInput::Stop, &mut self.host);
+            self.replica.step(self.started.elapsed(), ReplicaInput::Stop, &mut self.effects);
             shared.clients.notify_node_stopped(true);
         }
 
-        (result, Some(self.host))
+        (result, Some(self.effects))
     }
 }
 
 /// Refuses a request that was still queued when the node stopped.
-fn refuse_at_shutdown(input: ReplicaInput, host: &mut impl ReplicaHost) {
+fn refuse_at_shutdown(input: ReplicaInput, effects: &mut impl ReplicaEnvironment) {
     if let ReplicaInput::Client { client, request, .. } = input {
         for id in request.response_ids() {
-            host.reply(client, Response { id, body: Err(Refusal::Stopping) });
+            effects.reply(client, Response { id, body: Err(Refusal::Stopping) });
         }
     }
 }

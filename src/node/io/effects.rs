@@ -32,7 +32,7 @@ use super::state_files::StateFiles;
 use crate::clerk::clock::time_since_boot;
 use crate::clerk::machine::LentMap;
 use crate::node::core::cluster_view::ClusterView;
-use crate::node::core::effects::{HostMeasurements, MembershipEffects, ReplicaEffects, UsageResponse};
+use crate::node::core::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects, UsageResponse};
 use crate::node::core::membership::files::{StateFileError, StateFileWrite};
 use crate::node::core::membership::revocation;
 use crate::node::core::membership::{PeerAdmission, RequestToLeader};
@@ -56,7 +56,7 @@ use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
 
 /// The handles through which the replica of a real node reaches the outside world.
-pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
+pub(in crate::node) struct ProductionEffects<F: Fs> {
     /// Sends to other members. `None` for a private map.
     pub(in crate::node) peers: Option<PeerSender>,
     /// Passes batches of entries to the thread that writes the log.
@@ -99,14 +99,14 @@ pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
     pub(in crate::node) registration: Option<ProcessRegistration>,
 }
 
-impl<F: Fs> ProductionReplicaHost<F> {
+impl<F: Fs> ProductionEffects<F> {
     /// Returns the connections to other members, or `None` for a private map.
     fn network(&self) -> Option<&PeerTransport> {
         self.peers.as_ref().map(|sender| &*sender.peers)
     }
 }
 
-impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
+impl<F: Fs> ReplicaEffects for ProductionEffects<F> {
     fn send(&mut self, outbound: Outbound) {
         if let Some(peers) = &self.peers {
             peers.send(&outbound);
@@ -176,7 +176,7 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
     }
 }
 
-impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
+impl<F: Fs> MembershipEffects for ProductionEffects<F> {
     fn publish_handshake_admission_state(&mut self, admission: &Arc<PeerAdmission>) {
         self.shared.set_admission(admission);
         if let Some(peers) = self.network() {
@@ -245,7 +245,7 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
     }
 }
 
-impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
+impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
     fn free_bytes(&self) -> Option<u64> {
         self.files.free_bytes()
     }

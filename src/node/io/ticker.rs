@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use crate::config::RAFT_TICK;
-use crate::node::core::replica::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaHost, ReplicaInput};
+use crate::node::core::replica::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaEnvironment, ReplicaInput};
 
 /// The maximum number of late ticks that are made up for, so that a busy leader still sends heartbeats. It must be less
 /// than the shortest election timeout, because no message is received between these ticks.
@@ -50,7 +50,7 @@ impl Ticker {
         now: Duration,
         inputs: impl IntoIterator<Item = ReplicaInput>,
         replica: &mut Replica,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> u32 {
         let elapsed_ticks = match now.checked_sub(self.next_tick_at) {
             Some(late) => late.as_nanos() / RAFT_TICK.as_nanos() + 1,
@@ -62,19 +62,19 @@ impl Ticker {
         // be left out.
         let deferred_to_deliver = deferred.min(IDLE_SLEEP_TICKS_MAX);
         for _ in 0..deferred_to_deliver {
-            replica.step(now, ReplicaInput::Tick, host);
+            replica.step(now, ReplicaInput::Tick, effects);
         }
         self.next_tick_at += RAFT_TICK * deferred;
 
         // Inputs go before any tick that acts. After a pause, a follower then hears from its leader before its election
         // timeout fires.
         for input in inputs {
-            replica.step(now, input, host);
+            replica.step(now, input, effects);
         }
 
         let (ticks, next_tick_at) = ticks_due(self.next_tick_at, now);
         for _ in 0..ticks {
-            replica.step(now, ReplicaInput::Tick, host);
+            replica.step(now, ReplicaInput::Tick, effects);
         }
 
         *self = Self { next_tick_at, deferred_ticks: 0 };

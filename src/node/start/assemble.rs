@@ -39,7 +39,7 @@ use crate::node::core::stop::StopReason;
 use crate::node::error::StartError;
 use crate::node::io::cluster_name::ClusterName;
 use crate::node::io::driver::ReplicaDriver;
-use crate::node::io::effects::{self, ProductionReplicaHost};
+use crate::node::io::effects::{self, ProductionEffects};
 use crate::node::io::free_space::FreeSpaceCache;
 use crate::node::io::inbox::InboxLimits;
 use crate::node::io::jobs::JobResources;
@@ -185,7 +185,7 @@ fn assemble_node<F: Fs>(
     // 4. The replica and its effects.
     let leader_requests = leader_client::spawn_leader_request_task(clerk.clone(), shared.clone());
     let (view_sender, views) = watch::channel(replica.cluster_view());
-    let replica_effects = ProductionReplicaHost {
+    let replica_effects = ProductionEffects {
         peers: peers.clone().map(|peers| PeerSender { peers }),
         writer,
         shared: shared.clone(),
@@ -288,7 +288,7 @@ fn server_timing(options: &NodeOptions) -> ServerTiming {
 /// Spawns the task that runs `replica` on `runtime`. The task ends with an error if the replica stops by itself.
 fn spawn_replica<F: Fs>(
     replica: Replica,
-    replica_effects: ProductionReplicaHost<F>,
+    replica_effects: ProductionEffects<F>,
     options: &NodeOptions,
     clerk: &Clerk,
     shared: &Arc<SharedNodeState>,

@@ -196,7 +196,10 @@ fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
         let raft = RaftConfig { disk, max_protocol: Version::V3, addresses, ..raft_config(id, None) };
         let raft = Raft::new(raft, recovered_log((1, 0), &membership, limits)).expect("valid");
         let config = ReplicaConfig { pending_max: 64, ..replica_config(&membership, None) };
-        (replica_from_setup(&setup, raft, limits, config), RecordingHost { disk, ..RecordingHost::default() })
+        (
+            replica_from_setup(&setup, raft, limits, config),
+            RecordingEffects { disk, ..RecordingEffects::default() },
+        )
     };
     let mut cluster = TestCluster::unstarted((1..=3).map(replica).collect());
     (0..3).for_each(|at| cluster.connect_to_all(at));

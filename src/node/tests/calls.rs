@@ -179,16 +179,16 @@ fn pending_writes_and_pending_reads_are_refused_as_busy_at_separate_limits() {
 #[test]
 fn a_replica_answers_many_expensive_reads_in_several_bounded_steps() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
-    let (now, (replica, host)) = (cluster.now, &mut cluster.nodes[0]);
+    let (now, (replica, effects)) = (cluster.now, &mut cluster.nodes[0]);
     let scan = Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: 0 };
     for id in 0..8 {
         let request = Request { id, body: RequestBody::Stale(Query::Scan(scan.clone())) };
-        replica.step(now, ReplicaInput::Client { client: CLIENT, owner: OWNER, request }, host);
+        replica.step(now, ReplicaInput::Client { client: CLIENT, owner: OWNER, request }, effects);
     }
-    assert_eq!(replica.advance(now, host).expect("no disk"), ReplicaAdvanceOutcome::MoreWork);
-    assert_eq!(host.replies.len(), 4);
-    assert_eq!(replica.advance(now, host).expect("no disk"), ReplicaAdvanceOutcome::Done);
-    assert_eq!(host.replies.len(), 8);
+    assert_eq!(replica.advance(now, effects).expect("no disk"), ReplicaAdvanceOutcome::MoreWork);
+    assert_eq!(effects.replies.len(), 4);
+    assert_eq!(replica.advance(now, effects).expect("no disk"), ReplicaAdvanceOutcome::Done);
+    assert_eq!(effects.replies.len(), 8);
 }
 
 #[test]

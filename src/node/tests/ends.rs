@@ -26,7 +26,7 @@ fn a_stopping_replica_responds_to_all_pending_requests() {
 async fn a_storage_fault_ends_the_replicas_task_and_refuses_all_queued_requests() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
-    let (replica, host) = cluster.nodes.pop().expect("one node");
+    let (replica, effects) = cluster.nodes.pop().expect("one node");
     let shared = Arc::<SharedNodeState>::default();
     let inbox = &shared.inbox;
     let request = Request { id: 77, body: append_request(session, 1, "x") };
@@ -35,11 +35,12 @@ async fn a_storage_fault_ends_the_replicas_task_and_refuses_all_queued_requests(
     inbox
         .push(InboxLane::Internal, ReplicaInput::Failed(StopReason::Storage("broken".into())))
         .expect("open");
-    let (ended, host) = ReplicaDriver::new(replica, host, shared.clone()).run().await;
-    let host = host.expect("it has run once");
+    let (ended, effects) = ReplicaDriver::new(replica, effects, shared.clone()).run().await;
+    let effects = effects.expect("it has run once");
     let fault = ended.expect_err("it cannot go on");
     assert!(fault.to_string().contains("broken"));
-    let result = host.replies.iter().find(|response| response.id == 77).expect("the request has a response");
+    let result =
+        effects.replies.iter().find(|response| response.id == 77).expect("the request has a response");
     assert_eq!(result.body, Err(Refusal::Stopping), "it was never proposed");
     assert_eq!(inbox.push(InboxLane::Internal, ReplicaInput::Tick), Err(InboxPushError::Closed));
 }
@@ -49,7 +50,7 @@ async fn a_storage_fault_ends_the_replicas_task_and_refuses_all_queued_requests(
 async fn a_network_failure_ends_the_replicas_task_and_becomes_the_stop_reason() {
     let mut cluster = TestCluster::new(1, Limits::default(), None);
     let session = cluster.open_session(0);
-    let (replica, host) = cluster.nodes.pop().expect("one node");
+    let (replica, effects) = cluster.nodes.pop().expect("one node");
     let shared = Arc::<SharedNodeState>::default();
     let request = Request { id: 77, body: append_request(session, 1, "x") };
     shared
@@ -58,10 +59,10 @@ async fn a_network_failure_ends_the_replicas_task_and_becomes_the_stop_reason() 
         .expect("open");
     shared.stop_with_fault(StopReason::Network("a task panicked".into()));
     shared.stop_with_fault(StopReason::Network("another one did, for that".into()));
-    let (ended, host) = ReplicaDriver::new(replica, host, shared.clone()).run().await;
-    let host = host.expect("it has run once");
+    let (ended, effects) = ReplicaDriver::new(replica, effects, shared.clone()).run().await;
+    let effects = effects.expect("it has run once");
     ended.expect("the task ends without an error of its own");
-    assert!(host.replies.iter().any(|response| response.id == 77), "{:?}", host.replies);
+    assert!(effects.replies.iter().any(|response| response.id == 77), "{:?}", effects.replies);
     let fault = shared.fault().expect("it has a reason");
     assert!(matches!(&fault, StopReason::Network(why) if why == "a task panicked"), "{fault}");
     assert_eq!(shared.inbox.push(InboxLane::Internal, ReplicaInput::Tick), Err(InboxPushError::Closed));

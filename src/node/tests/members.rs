@@ -11,7 +11,7 @@ use crate::node::core::replica::ReceivedSnapshot;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 
 /// A node whose log is empty, and which may begin a cluster of three.
-pub(super) fn empty_node(id: u64, disk: u8) -> (Replica, RecordingHost) {
+pub(super) fn empty_node(id: u64, disk: u8) -> (Replica, RecordingEffects) {
     empty_node_with(None, Version::V2, (id, disk), |config| config)
 }
 
@@ -20,7 +20,7 @@ fn empty_node_with(
     max_protocol: Version,
     (id, disk): (u64, u8),
     adjust: fn(ReplicaConfig) -> ReplicaConfig,
-) -> (Replica, RecordingHost) {
+) -> (Replica, RecordingEffects) {
     let (mut setup, disk) = (NodeSetup::empty(id).on_disk(disk), DiskId([disk; 16]));
     setup.max_protocol = max_protocol;
     let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
@@ -33,7 +33,7 @@ fn empty_node_with(
         Limits::default(),
         adjust(replica_config(&membership, max_raft_state)),
     );
-    (replica, RecordingHost { disk, ..RecordingHost::default() })
+    (replica, RecordingEffects { disk, ..RecordingEffects::default() })
 }
 
 impl TestCluster {
@@ -130,9 +130,12 @@ pub(super) fn cluster_with_config(
 fn connected_initial_members_bootstrap_and_record_their_disk_ids() {
     let cluster = bootstrapped_cluster();
     let incarnations: Vec<Incarnation> = (0..3).map(|at| cluster.incarnation(at)).collect();
-    for (replica, host) in &cluster.nodes {
+    for (replica, effects) in &cluster.nodes {
         assert!(replica.raft().configuration().voters().eq(incarnations.iter().copied()));
-        assert_eq!(host.reconnects, 1, "peers do not remember an empty disk, so the handshakes are repeated");
+        assert_eq!(
+            effects.reconnects, 1,
+            "peers do not remember an empty disk, so the handshakes are repeated"
+        );
     }
 }
 
@@ -239,9 +242,9 @@ fn an_image_of_the_map_has_no_uncommitted_configuration() {
     cluster.stalled_disks = vec![0, 1, 2];
     cluster.send_request(leader, RequestBody::AdminRequest(AdminRequest::Revoke([1; 32])));
     cluster.send_request(leader, RequestBody::Image { at_least: Index(0) });
-    let (replica, host) = &cluster.nodes[leader];
-    let Some(BackgroundJob::HoldImage { configuration, .. }) = host.jobs.last() else {
-        panic!("{:?}", host.jobs)
+    let (replica, effects) = &cluster.nodes[leader];
+    let Some(BackgroundJob::HoldImage { configuration, .. }) = effects.jobs.last() else {
+        panic!("{:?}", effects.jobs)
     };
     assert_eq!((replica.raft().configuration().revoked.len(), configuration.revoked.len()), (1, 0));
 }

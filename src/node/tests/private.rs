@@ -29,12 +29,13 @@ fn private_map(wall_ms: Option<u64>) -> TestCluster {
 
 impl TestCluster {
     fn begin_next_run(&mut self, wall_ms: Option<u64>) {
-        let (replica, host) = &mut self.nodes[0];
-        host.wall_ms = wall_ms;
+        let (replica, effects) = &mut self.nodes[0];
+        effects.wall_ms = wall_ms;
         let begin_run = |wall_ms: u64| {
             // Each run has a boot of its own.
             let (status, boot) = (replica.raft().status(), BootId(u128::from(wall_ms).to_le_bytes()));
-            let (stored, reading) = (host.anchors.last().cloned(), ClockReading::new(wall_ms, host.uptime));
+            let (stored, reading) =
+                (effects.anchors.last().cloned(), ClockReading::new(wall_ms, effects.uptime));
             WallClockMapping::begin_run(stored, (status.term, status.last.index), Some(boot), reading)
         };
         let mapping = wall_ms.map(begin_run);
@@ -55,9 +56,9 @@ impl TestCluster {
 
     /// Lets `time` pass while the machine is suspended, which the replica's own clock does not show.
     fn suspend(&mut self, time: Duration) {
-        let host = &mut self.nodes[0].1;
-        host.wall_ms.iter_mut().for_each(|ms| *ms += time.as_millis() as u64);
-        host.uptime += time;
+        let effects = &mut self.nodes[0].1;
+        effects.wall_ms.iter_mut().for_each(|ms| *ms += time.as_millis() as u64);
+        effects.uptime += time;
     }
 
     /// Lets `time` pass while the process is stopped.
@@ -90,21 +91,21 @@ fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() 
     cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
     cluster.commit(session, Transaction::new().put_for("user", "", HOUR));
     while cluster.map().sessions_len() < limits.sessions as usize {
-        let (replica, host) = &mut cluster.nodes[0];
+        let (replica, effects) = &mut cluster.nodes[0];
         for id in 0..8 {
             let request = Request { id, body: RequestBody::Open };
             replica.step(
                 cluster.now,
                 ReplicaInput::Client { client: CLIENT, owner: SessionOwner([id as u8; 16]), request },
-                host,
+                effects,
             );
         }
-        while replica.advance(cluster.now, host).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
+        while replica.advance(cluster.now, effects).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
         let durable =
-            LogSyncReport { through: host.submitted.drain(..).next_back(), ..LogSyncReport::default() };
-        replica.step(cluster.now, ReplicaInput::Durable(durable), host);
-        while replica.advance(cluster.now, host).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
-        host.replies.clear();
+            LogSyncReport { through: effects.submitted.drain(..).next_back(), ..LogSyncReport::default() };
+        replica.step(cluster.now, ReplicaInput::Durable(durable), effects);
+        while replica.advance(cluster.now, effects).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
+        effects.replies.clear();
     }
     cluster.begin_next_run(None);
     assert_eq!((cluster.map().sessions_len(), cluster.map().len()), (0, 1));

@@ -63,8 +63,8 @@ fn members_begin_their_first_large_snapshots_a_third_of_a_cycle_apart() {
         let command = Command::Put { key: "k".into(), value: vec![0; VALUE_BYTES].into() };
         let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
         cluster.call(leader, RequestBody::Write(write)).expect("there is room");
-        for ((_, host), begun) in cluster.nodes.iter().zip(&mut begun) {
-            *begun = begun.or(host.jobs.first().map(|_| sequence));
+        for ((_, effects), begun) in cluster.nodes.iter().zip(&mut begun) {
+            *begun = begun.or(effects.jobs.first().map(|_| sequence));
         }
     }
     assert_eq!(begun, [Some(96), Some(64), Some(32)]);
@@ -175,15 +175,15 @@ fn a_snapshot_begins_while_there_is_still_more_to_apply() {
         );
     }
     cluster.run_until_idle();
-    let (now, (replica, host)) = (cluster.now, &mut cluster.nodes[follower]);
+    let (now, (replica, effects)) = (cluster.now, &mut cluster.nodes[follower]);
     replica.step(
         now,
         from_leader(MessageBody::Heartbeat { commit: Index(last.index.0 + 6_000), round: 0 }),
-        host,
+        effects,
     );
-    assert_eq!(replica.advance(now, host).expect("no disk"), ReplicaAdvanceOutcome::MoreWork);
-    assert!(matches!(host.jobs.as_slice(), [BackgroundJob::WriteSnapshot { .. }]), "{:?}", host.jobs);
-    while replica.advance(now, host).expect("no disk") == ReplicaAdvanceOutcome::MoreWork {}
+    assert_eq!(replica.advance(now, effects).expect("no disk"), ReplicaAdvanceOutcome::MoreWork);
+    assert!(matches!(effects.jobs.as_slice(), [BackgroundJob::WriteSnapshot { .. }]), "{:?}", effects.jobs);
+    while replica.advance(now, effects).expect("no disk") == ReplicaAdvanceOutcome::MoreWork {}
     assert_eq!(replica.map().applied().index.0, last.index.0 + 6_000);
 }
 
@@ -269,32 +269,32 @@ fn of_two_snapshots_received_together_the_newer_is_installed() {
     let follower = (leader + 1) % 3;
     let term = cluster.nodes[leader].0.soft_state().term;
     let now = cluster.now;
-    let (replica, host) = &mut cluster.nodes[follower];
-    replica.step(now, received_snapshot_input(leader, term, 120, Limits::default()), host);
-    replica.step(now, received_snapshot_input(leader, term, 100, Limits::default()), host);
+    let (replica, effects) = &mut cluster.nodes[follower];
+    replica.step(now, received_snapshot_input(leader, term, 120, Limits::default()), effects);
+    replica.step(now, received_snapshot_input(leader, term, 100, Limits::default()), effects);
     assert_eq!(
-        replica.advance(now, host).expect("the older snapshot is discarded"),
+        replica.advance(now, effects).expect("the older snapshot is discarded"),
         ReplicaAdvanceOutcome::Done
     );
     assert_eq!(replica.map().applied().index, Index(120));
     // Dropping a large map is slow, so a job does it.
     assert!(
-        matches!(host.jobs.as_slice(), [BackgroundJob::DropMap { .. }, BackgroundJob::DropMap { .. }]),
+        matches!(effects.jobs.as_slice(), [BackgroundJob::DropMap { .. }, BackgroundJob::DropMap { .. }]),
         "{:?}",
-        host.jobs
+        effects.jobs
     );
 }
 
 /// A snapshot holds only committed entries, which no election undoes. A large one is costly to send again.
 #[test]
 fn a_snapshot_from_the_previous_terms_leader_is_installed_after_an_election() {
-    let (mut replica, mut host, from_leader) = restarted_follower();
+    let (mut replica, mut effects, from_leader) = restarted_follower();
     for input in [
         from_leader(MessageBody::Heartbeat { commit: Index(0), round: 0 }),
         received_snapshot_input(2, Term(1), 120, Limits::default()),
     ] {
-        replica.step(Duration::ZERO, input, &mut host);
-        let _wholly = replica.advance(Duration::ZERO, &mut host).expect("no disk");
+        replica.step(Duration::ZERO, input, &mut effects);
+        let _wholly = replica.advance(Duration::ZERO, &mut effects).expect("no disk");
     }
     assert_eq!((replica.soft_state().term, replica.map().applied().index), (Term(2), Index(120)));
 }
@@ -310,19 +310,19 @@ fn a_snapshot_beyond_the_commit_index_and_of_an_earlier_term_stops_the_node() {
     let after = (0..3).find(|at| *at != before && cluster.nodes[*at].0.soft_state().role == RoleKind::Leader);
     let follower = 3 - before - after.expect("another leader");
     let now = cluster.now;
-    let (replica, host) = &mut cluster.nodes[follower];
-    replica.step(now, received_snapshot_input(before, term, 120, Limits::default()), host);
-    let fault = replica.advance(now, host).expect_err("two histories");
+    let (replica, effects) = &mut cluster.nodes[follower];
+    replica.step(now, received_snapshot_input(before, term, 120, Limits::default()), effects);
+    let fault = replica.advance(now, effects).expect_err("two histories");
     assert!(fault.to_string().contains("which is committed"), "{fault}");
     assert!(replica.map().applied().index < Index(120));
 }
 
 #[test]
 fn a_snapshot_received_without_a_leader_is_installed_under_the_next_leader() {
-    let (mut replica, mut host, from_leader) = restarted_follower();
+    let (mut replica, mut effects, from_leader) = restarted_follower();
     let mut hear = |input| {
-        replica.step(Duration::ZERO, input, &mut host);
-        let _wholly = replica.advance(Duration::ZERO, &mut host).expect("no disk");
+        replica.step(Duration::ZERO, input, &mut effects);
+        let _wholly = replica.advance(Duration::ZERO, &mut effects).expect("no disk");
         (replica.map().applied().index, replica.held_counts().received_snapshots)
     };
     hear(from_leader(MessageBody::Vote { last: Position::new(200, 1), transfer: false }));

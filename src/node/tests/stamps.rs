@@ -94,9 +94,9 @@ fn a_stamp_is_withdrawn_before_its_follower_speaks_in_a_later_term() {
     cluster.send_request(leader, RequestBody::AdminRequest(transfer));
     let mut has_voted = false;
     while (0..3).any(|at| {
-        let host = &cluster.nodes[follower].1;
-        let is_in_later_term = host.sent.iter().any(|outbound| outbound.message.term > stamp.term);
-        assert!(!is_in_later_term || host.stamp != Some(stamp));
+        let effects = &cluster.nodes[follower].1;
+        let is_in_later_term = effects.sent.iter().any(|outbound| outbound.message.term > stamp.term);
+        assert!(!is_in_later_term || effects.stamp != Some(stamp));
         has_voted |= is_in_later_term;
         cluster.deliver_message(at) || cluster.complete_sync(at)
     }) {}
@@ -107,13 +107,13 @@ fn a_stamp_is_withdrawn_before_its_follower_speaks_in_a_later_term() {
 #[test]
 fn a_node_that_stops_or_fails_withdraws_its_stamp() {
     let (mut cluster, leader, follower, _) = cluster_with_stamp();
-    let (replica, host) = &mut cluster.nodes[follower];
-    replica.step(cluster.now, ReplicaInput::Stop, host);
-    assert_eq!(host.stamp, None);
+    let (replica, effects) = &mut cluster.nodes[follower];
+    replica.step(cluster.now, ReplicaInput::Stop, effects);
+    assert_eq!(effects.stamp, None);
 
-    let (replica, host) = &mut cluster.nodes[(leader + 2) % 3];
-    assert!(host.stamp.is_some());
-    replica.step(cluster.now, ReplicaInput::Failed(StopReason::Storage("a sync".into())), host);
-    assert!(replica.advance(cluster.now, host).is_err());
-    assert_eq!(host.stamp, None);
+    let (replica, effects) = &mut cluster.nodes[(leader + 2) % 3];
+    assert!(effects.stamp.is_some());
+    replica.step(cluster.now, ReplicaInput::Failed(StopReason::Storage("a sync".into())), effects);
+    assert!(replica.advance(cluster.now, effects).is_err());
+    assert_eq!(effects.stamp, None);
 }

@@ -178,7 +178,7 @@ fn a_snapshot_with_too_many_voters_is_dropped() {
     }
 }
 
-/// The host may still be sending a file to a node that was removed.
+/// The driver may still be sending a file to a node that was removed.
 #[test]
 fn a_snapshot_transfer_result_for_a_non_member_is_ignored() {
     let mut raft = leader_of_two();

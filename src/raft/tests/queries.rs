@@ -1,4 +1,4 @@
-//! What the host can ask a core: about its log, its leader, its next tick and its pending work.
+//! What the driver can ask a core: about its log, its leader, its next tick and its pending work.
 
 use std::sync::Arc;
 

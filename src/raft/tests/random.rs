@@ -217,7 +217,7 @@ fn seal(cluster: &mut Cluster, id: NodeId) {
     }
 }
 
-/// Plays the hosts' part: sends the requested snapshots after a random delay.
+/// Plays the drivers' part: sends the requested snapshots after a random delay.
 fn transfer_snapshots(cluster: &mut Cluster, rng: &mut Lcg) {
     let Some(from) = cluster.leader() else { return };
     let Some(raft) = cluster.raft(from) else { return };

@@ -337,7 +337,7 @@ fn the_acknowledgement_of_a_sent_snapshot_is_awaited_until_a_timeout() {
     let mut peer = FollowerProgress::new(Index(9), limits(8, 1_000), 0);
     assert!(!peer.awaits_snapshot(0, 50));
     peer.on_snapshot_requested(Index(0));
-    assert!(peer.awaits_snapshot(1_000, 50), "the host will report the result");
+    assert!(peer.awaits_snapshot(1_000, 50), "the driver will report the result");
     peer.on_snapshot_result(Ok(Index(5)), 100);
     assert!(peer.awaits_snapshot(150, 50));
     assert!(!peer.awaits_snapshot(151, 50));

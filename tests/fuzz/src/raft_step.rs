@@ -31,7 +31,7 @@ const LOG_BYTES: u64 = 4000;
 
 /// Input: the limits, then for each call a byte that selects it and some bytes for its arguments.
 pub(crate) fn raft_step(data: &[u8]) {
-    memory::within(MEMORY, "a core and its host", || run_calls(Input::new(data)));
+    memory::within(MEMORY, "a core and its driver", || run_calls(Input::new(data)));
 }
 
 fn run_calls(mut input: Input<'_>) {

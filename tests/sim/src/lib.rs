@@ -40,7 +40,7 @@ pub mod node;
 pub mod operator;
 pub mod peer_connections;
 pub mod peer_messages;
-pub mod private_host;
+pub mod private_effects;
 pub mod probes;
 pub mod progress;
 pub mod queue;

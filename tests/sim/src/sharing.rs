@@ -24,7 +24,7 @@ use raftmap::wire::client::{Request, Response, ResponseBody};
 use raftmap::{Condition, OpenOptions, Transaction};
 
 use crate::node::CLUSTER;
-use crate::private_host::Effects;
+use crate::private_effects::Effects;
 use crate::rng::SimRng;
 use crate::wall_clocks::ClockError;
 

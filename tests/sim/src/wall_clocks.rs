@@ -25,7 +25,7 @@ use raftmap::node::io::ticker::Ticker;
 use raftmap::storage::model::ModelFs;
 
 pub use self::clock_error::ClockError;
-use crate::private_host::Effects;
+use crate::private_effects::Effects;
 use crate::rng::SimRng;
 
 /// The number of different marks that the worlds count.

@@ -32,7 +32,7 @@ use raftmap_storage::types::NodeId;
 
 use super::Membership;
 use super::admission::HandshakeRefusalCause;
-use crate::node::core::effects::{HostMeasurements, MembershipEffects};
+use crate::node::core::effects::{MeasurementEffects, MembershipEffects};
 use crate::node::core::stop::StopReason;
 use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::raft::{Raft, RoleKind};
@@ -201,7 +201,7 @@ impl Membership {
     pub(super) fn check_own_membership(
         &mut self,
         raft: &Raft,
-        effects: &mut (impl MembershipEffects + HostMeasurements),
+        effects: &mut (impl MembershipEffects + MeasurementEffects),
     ) {
         // A node that is limited to protocol 1 has fixed members, and never asks.
         if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
@@ -262,7 +262,7 @@ impl Membership {
     }
 
     /// Begins a join by asking for the member list, and advises the operator if no leader answers for a long time.
-    fn look_for_leader(&mut self, effects: &mut (impl MembershipEffects + HostMeasurements)) {
+    fn look_for_leader(&mut self, effects: &mut (impl MembershipEffects + MeasurementEffects)) {
         if self.join.leaderless_checks > 0 && effects.failed_handshakes().is_some() {
             // Failing handshakes show that other nodes are running, so the advice to bootstrap or restore would do
             // harm.

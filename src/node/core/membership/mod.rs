@@ -76,7 +76,7 @@ pub use self::repair::{MemberRecord, check_may_quarantine};
 pub use self::siblings::SiblingWait;
 use self::siblings::Siblings;
 use crate::kv::StateMachine;
-use crate::node::core::effects::{HostMeasurements, MembershipEffects};
+use crate::node::core::effects::{MeasurementEffects, MembershipEffects};
 use crate::node::core::stop::StopReason;
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
@@ -401,7 +401,7 @@ impl Membership {
     }
 
     /// Advances time by one tick, and runs the checks that are due.
-    pub fn tick(&mut self, raft: &mut Raft, effects: &mut (impl MembershipEffects + HostMeasurements)) {
+    pub fn tick(&mut self, raft: &mut Raft, effects: &mut (impl MembershipEffects + MeasurementEffects)) {
         if self.now_tick.is_multiple_of(MEMORY_CHECK_INTERVAL_TICKS) {
             self.set_own_memory_limit(effects.usable_memory(), effects);
         }

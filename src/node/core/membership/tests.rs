@@ -258,7 +258,7 @@ impl NodeSetup {
             raft.tick();
         }
         let membership = self.new_membership(&mut raft, &StateMachine::new(Limits::default()));
-        TestNode { membership, raft, host: RecordingHost::default() }
+        TestNode { membership, raft, effects: RecordingEffects::default() }
     }
 
     /// The admission with which this node starts.
@@ -272,9 +272,9 @@ impl NodeSetup {
     }
 }
 
-/// The effects that a node has requested from its host.
+/// The effects that a node has requested.
 #[derive(Default)]
-struct RecordingHost {
+struct RecordingEffects {
     files: Vec<StateFileWrite>,
     /// Why no file is written.
     store_error: Option<StateFileError>,
@@ -286,7 +286,7 @@ struct RecordingHost {
     names: Vec<ClusterId>,
 }
 
-impl MembershipEffects for RecordingHost {
+impl MembershipEffects for RecordingEffects {
     fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
         self.notes.push((to, note));
     }
@@ -323,12 +323,12 @@ impl MembershipEffects for RecordingHost {
     fn send_to_leader(&mut self, _question: RequestToLeader) {}
 }
 
-impl HostMeasurements for RecordingHost {}
+impl MeasurementEffects for RecordingEffects {}
 
 struct TestNode {
     membership: Membership,
     raft: Raft,
-    host: RecordingHost,
+    effects: RecordingEffects,
 }
 
 impl TestNode {
@@ -349,7 +349,7 @@ impl TestNode {
             event,
             &mut self.raft,
             &mut EvictedLogReader::new(Vec::new()),
-            &mut self.host,
+            &mut self.effects,
         );
     }
 
@@ -394,7 +394,7 @@ impl TestNode {
 
     /// Time passes for the membership alone: Raft keeps its leader.
     fn tick(&mut self, ticks: u64) {
-        (0..ticks).for_each(|_| self.membership.tick(&mut self.raft, &mut self.host));
+        (0..ticks).for_each(|_| self.membership.tick(&mut self.raft, &mut self.effects));
     }
 
     /// Before this, Raft hears nothing on a new connection.
@@ -411,20 +411,20 @@ impl TestNode {
         let message = heartbeat(self.raft.soft_state().term);
         self.receive_greeting(leader);
         self.raft.step(incarnation(leader), message);
-        self.membership.refresh_from_raft(&self.raft, &mut self.host);
+        self.membership.refresh_from_raft(&self.raft, &mut self.effects);
         assert!(self.admission().log.has_leader());
     }
 
     fn lose_leader(&mut self) {
         (0..2 * ELECTION_TICKS).for_each(|_| self.raft.tick());
-        self.membership.refresh_from_raft(&self.raft, &mut self.host);
+        self.membership.refresh_from_raft(&self.raft, &mut self.effects);
         assert!(!self.admission().log.has_leader());
     }
 
     /// Whether it has written `FENCED`. Then it stops, too.
     #[track_caller]
     fn is_fenced(&self) -> bool {
-        let is_fenced = self.host.files.iter().any(|file| matches!(file, StateFileWrite::Fenced(_)));
+        let is_fenced = self.effects.files.iter().any(|file| matches!(file, StateFileWrite::Fenced(_)));
         assert_eq!(self.membership.stop_reason().is_some(), is_fenced, "{:?}", self.membership.stop_reason());
         is_fenced
     }

@@ -35,7 +35,7 @@ use self::responses::ResponseBatcher;
 use super::pending::PendingRequests;
 use super::reads::watches::Watches;
 use super::writes::stages::WriteLatencies;
-use super::{BackgroundJob, Replica, ReplicaHost};
+use super::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::kv::{ApplyOutcome, KeyEffect};
 use crate::node::core::stop::{StopReason, chain};
 use crate::node::core::tables::damage::TableDamage;
@@ -104,13 +104,13 @@ struct UnsentResponses {
 
 /// Passes the results of writes on to watches and clients. It borrows single parts of the replica, so that the map can
 /// be changed at the same time.
-struct WriteResultDispatcher<'a, H> {
+struct WriteResultDispatcher<'a, E> {
     now: Duration,
     watches: &'a mut Watches,
     pending: &'a mut PendingRequests,
     write_latencies: &'a mut WriteLatencies,
     unsent: &'a mut UnsentResponses,
-    effects: &'a mut H,
+    effects: &'a mut E,
 }
 
 impl Replica {
@@ -119,7 +119,7 @@ impl Replica {
         &mut self,
         now: Duration,
         committed: Vec<Entry>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last() else { return Ok(()) };
         self.write_latencies.on_committed(last.position.index, now);
@@ -137,7 +137,7 @@ impl Replica {
     pub(super) fn apply_backlog(
         &mut self,
         now: Duration,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
             // Nothing waits. Pause only if the map is damaged, and awaits a leader's copy.
@@ -193,7 +193,11 @@ impl Replica {
     }
 
     /// Applies the first entries of the backlog, or gives them to a job if they need the disk.
-    fn apply_next_batch(&mut self, now: Duration, effects: &mut impl ReplicaHost) -> Result<(), StopReason> {
+    fn apply_next_batch(
+        &mut self,
+        now: Duration,
+        effects: &mut impl ReplicaEnvironment,
+    ) -> Result<(), StopReason> {
         // A batch holds only client commands. Raft's own entries read no table, and are applied in place.
         let commands = self.backlog.entries.iter().take_while(|entry| holds_commands(entry));
         let starts_with_raft_entry = commands.clone().next().is_none();
@@ -225,7 +229,7 @@ impl Replica {
         &mut self,
         now: Duration,
         result: Result<AppliedEntryBatch, ApplyBatchError>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
         match result {
             Ok(applied) if applied.base == self.map.applied() && !self.tables.awaits_repair() => {
@@ -257,7 +261,7 @@ impl Replica {
         &mut self,
         now: Duration,
         applied: AppliedEntryBatch,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
         // Membership looks for the entry that gives the cluster its id.
@@ -293,7 +297,7 @@ impl Replica {
         &mut self,
         now: Duration,
         entries: &[Entry],
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
         self.withdraw_lent_map(effects);
         let mut unsent = UnsentResponses::new(effects);
@@ -311,7 +315,7 @@ impl Replica {
     }
 
     /// Tells the rest of the replica that `entries` are applied.
-    fn after_apply(&mut self, entries: &[Entry], effects: &mut impl ReplicaHost) {
+    fn after_apply(&mut self, entries: &[Entry], effects: &mut impl ReplicaEnvironment) {
         let Some(last) = entries.last() else { return };
         self.raft.on_applied(last.position.index);
         if self.process.is_divided() {
@@ -336,7 +340,7 @@ impl Replica {
         &mut self,
         now: Duration,
         entry: &Entry,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
         unsent: &mut UnsentResponses,
     ) -> Result<(), StopReason> {
         let position = entry.position;
@@ -388,7 +392,7 @@ fn holds_commands(entry: &Entry) -> bool {
     matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span))
 }
 
-impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
+impl<E: ReplicaEnvironment> WriteObserver for WriteResultDispatcher<'_, E> {
     fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
         self.watches.on_key_changed(index, key, effect);
     }
@@ -410,12 +414,12 @@ impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
 }
 
 impl UnsentResponses {
-    fn new(effects: &impl ReplicaHost) -> Self {
+    fn new(effects: &impl ReplicaEnvironment) -> Self {
         Self { responses: ResponseBatcher::default(), indexes: 0, since: effects.monotonic_time() }
     }
 
     /// Sends the collected responses, and records how long applying and sending took.
-    fn send(&mut self, latencies: &mut WriteLatencies, effects: &mut impl ReplicaHost) {
+    fn send(&mut self, latencies: &mut WriteLatencies, effects: &mut impl ReplicaEnvironment) {
         let ResponseBatcher { list, request_count } = std::mem::take(&mut self.responses);
 
         let done = effects.monotonic_time();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::{Replica, ReplicaHost};
+use super::{Replica, ReplicaEnvironment};
 use crate::wire::client::Refusal;
 
 /// How long requests wait for a free descriptor before they are refused.
@@ -25,7 +25,7 @@ pub(super) struct DescriptorWatch {
 
 impl Replica {
     /// Refuses the waiting requests if a lack of descriptors has blocked them for too long. Called at each tick.
-    pub(super) fn watch_descriptors(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn watch_descriptors(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         let applied = self.map.applied_index();
         let is_waiting =
             applied < self.raft.last_index() || !self.raft.has_room_for_entries() || self.shutdown.is_some();

@@ -26,7 +26,7 @@ use raftmap_storage::types::Position;
 
 use super::private_time::PrivateMapClocks;
 use super::wall_clock::WallClockMapping;
-use super::{Replica, ReplicaHost};
+use super::{Replica, ReplicaEnvironment};
 use crate::kv::{
     Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
@@ -116,7 +116,11 @@ impl Replica {
 
     /// Proposes the next round of the cleanup once the previous round is applied. Returns whether the replica has more
     /// work as a result.
-    pub(super) fn advance_startup_cleanup(&mut self, now: Duration, effects: &mut impl ReplicaHost) -> bool {
+    pub(super) fn advance_startup_cleanup(
+        &mut self,
+        now: Duration,
+        effects: &mut impl ReplicaEnvironment,
+    ) -> bool {
         let last_before = self.raft.last_index();
         let may_begin_round = self.cleanup.is_some()
             && self.is_leader()

@@ -20,7 +20,9 @@ use raftmap_storage::types::Entry;
 
 use super::Replica;
 use super::leaving::ShutdownTimers;
-use crate::node::core::effects::{BackgroundJob, LatencyKind, LogSyncReport, ReplicaHost, ReplicaInput};
+use crate::node::core::effects::{
+    BackgroundJob, LatencyKind, LogSyncReport, ReplicaEnvironment, ReplicaInput,
+};
 use crate::node::core::log::evicted::UnreadableEntry;
 use crate::node::core::membership::PeerEvent;
 use crate::node::core::stop::{StopReason, chain};
@@ -30,7 +32,7 @@ use crate::wire::handshake::PeerNote;
 
 impl Replica {
     /// Handles one input. `now` is the driver's monotonic clock. Raft's timeouts count ticks, and do not depend on it.
-    pub fn step(&mut self, now: Duration, input: ReplicaInput, effects: &mut impl ReplicaHost) {
+    pub fn step(&mut self, now: Duration, input: ReplicaInput, effects: &mut impl ReplicaEnvironment) {
         match input {
             ReplicaInput::Tick => self.tick(now, effects),
 
@@ -96,7 +98,7 @@ impl Replica {
     }
 
     /// Takes back what lets the in-process client read by itself, and responds to every request that still waits.
-    fn stop(&mut self, effects: &mut impl ReplicaHost) {
+    fn stop(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.withdraw_lent_map(effects);
         self.withdraw_read_stamp(effects);
         self.membership.sync_commit_mark(&self.raft, effects);
@@ -123,7 +125,7 @@ impl Replica {
     }
 
     /// Handles a new connection to a peer, the end of a connection, or a note from a peer.
-    fn on_peer_event(&mut self, event: PeerEvent, effects: &mut impl ReplicaHost) {
+    fn on_peer_event(&mut self, event: PeerEvent, effects: &mut impl ReplicaEnvironment) {
         let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
         let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
 
@@ -148,7 +150,7 @@ impl Replica {
     }
 
     /// Handles the log writer's report that a sync has finished.
-    fn on_log_synced(&mut self, now: Duration, report: LogSyncReport, effects: &mut impl ReplicaHost) {
+    fn on_log_synced(&mut self, now: Duration, report: LogSyncReport, effects: &mut impl ReplicaEnvironment) {
         effects.record_latency(LatencyKind::Sync, report.sync_duration);
 
         // A full disk keeps the log from recording the snapshot that a compaction waits for.
@@ -211,7 +213,7 @@ impl Replica {
     fn on_evicted_read(
         &mut self,
         entries: Result<Vec<Entry>, EvictedReadError>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         match self.evicted.on_read_finished(entries) {
             Ok(()) => {}
@@ -233,14 +235,14 @@ impl Replica {
     }
 
     /// Starts the next job that reads entries back from the disk, if one is waiting.
-    fn start_next_evicted_read(&mut self, effects: &mut impl ReplicaHost) {
+    fn start_next_evicted_read(&mut self, effects: &mut impl ReplicaEnvironment) {
         if let Some(read_job) = self.evicted.take_next_read() {
             effects.start_job(BackgroundJob::ReadEvicted(read_job));
         }
     }
 
     /// Advances all timers by one tick, and proposes the entries that have become due.
-    pub(super) fn tick(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn tick(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         // Raft's timeouts stand still while a starting node has found another process that runs from a copy of its data
         // directory.
         let is_held = self.membership.is_held_at_startup(&self.raft);

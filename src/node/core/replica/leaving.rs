@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use super::{Replica, ReplicaHost};
+use super::{Replica, ReplicaEnvironment};
 use crate::raft::RoleKind;
 
 /// The most ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
@@ -41,7 +41,7 @@ impl ShutdownTimers {
 
 impl Replica {
     /// Begins the orderly stop. Writes that are already queued are proposed first.
-    pub(super) fn begin_shutdown(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn begin_shutdown(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         self.begin_write_round(now, effects);
         self.shutdown = Some(ShutdownTimers::INITIAL);
         self.transfer_leadership_if_stopping(now);
@@ -53,7 +53,7 @@ impl Replica {
     /// over to one of them. A node that shuts down refuses writes, so it finishes its work first: otherwise the guests
     /// would have to wait for that work.
     #[inline]
-    pub(super) fn advance_hand_over(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn advance_hand_over(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         if !self.tables.is_handing_over() || self.shutdown.is_some() {
             return;
         }

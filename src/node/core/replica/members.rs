@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::{Replica, ReplicaHost, Requester};
+use super::{Replica, ReplicaEnvironment, Requester};
 use crate::node::core::cluster_view::ClusterView;
 use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, RaftStatus, RoleKind, ToleratedVoterFailures, VoterLivenessCheck};
@@ -39,7 +39,7 @@ impl MemberListRequests {
         self.queued.len() + self.running.iter().map(|(_, requesters)| requesters.len()).sum::<usize>()
     }
 
-    pub(super) fn refuse_all(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
+    pub(super) fn refuse_all(&mut self, refusal: &Refusal, effects: &mut impl ReplicaEnvironment) {
         let running = self.running.drain(..).flat_map(|(_, requesters)| requesters);
         for requester in running.chain(self.queued.drain(..)) {
             requester.reply(Err(refusal.clone()), effects);
@@ -49,7 +49,11 @@ impl MemberListRequests {
 
 impl Replica {
     /// Answers a request for the member list, or queues it for the next liveness check if this node leads.
-    pub(super) fn handle_members_request(&mut self, requester: Requester, effects: &mut impl ReplicaHost) {
+    pub(super) fn handle_members_request(
+        &mut self,
+        requester: Requester,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         if self.raft.soft_state().role != RoleKind::Leader {
             self.reply_members(&[requester], None, effects);
         } else if self.member_requests.len() >= self.config.pending_max {
@@ -61,7 +65,7 @@ impl Replica {
 
     /// Begins a check for the queued requests, and answers the requests whose check has ended. The heartbeats of a new
     /// check are sent with the next `Ready`.
-    pub(super) fn answer_members_requests(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn answer_members_requests(&mut self, effects: &mut impl ReplicaEnvironment) {
         if !self.member_requests.queued.is_empty() {
             self.begin_liveness_check(effects);
         }
@@ -85,7 +89,7 @@ impl Replica {
     }
 
     /// Begins a check for the queued requests, unless one has already begun in this tick.
-    fn begin_liveness_check(&mut self, effects: &mut impl ReplicaHost) {
+    fn begin_liveness_check(&mut self, effects: &mut impl ReplicaEnvironment) {
         let requests = &mut self.member_requests;
         if let Some(latest) = &requests.latest_check
             && self.raft.is_check_from_this_tick(latest)
@@ -118,7 +122,7 @@ impl Replica {
         &self,
         requesters: &[Requester],
         tolerates: Option<u32>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
         let knows_commit = self.is_leader() && self.has_applied_current_term();

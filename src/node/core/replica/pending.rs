@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Index, Position};
 
-use super::{ClientId, LatencyKind, ReplicaHost, Requester};
+use super::{ClientId, LatencyKind, ReplicaEnvironment, Requester};
 use crate::kv::{SessionId, SessionOwner, WriteFingerprint};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
@@ -181,12 +181,12 @@ impl PendingRequests {
     /// Removes and returns the requests that wait for the entry that was just applied at `position`.
     ///
     /// A write that was proposed at the same index in another term has lost its entry, and is refused.
-    pub fn take_requesters_at<H: ReplicaHost>(
+    pub fn take_requesters_at<E: ReplicaEnvironment>(
         &mut self,
         now: Duration,
         position: Position,
-        effects: &mut H,
-    ) -> impl Iterator<Item = Requester> + use<H> {
+        effects: &mut E,
+    ) -> impl Iterator<Item = Requester> + use<E> {
         let is_awaited = self.writes.front().is_some_and(|waiter| waiter.position.index == position.index);
         let waiter = if is_awaited { self.writes.pop_front() } else { None };
         let (applied, lost) = match waiter {
@@ -214,14 +214,14 @@ impl PendingRequests {
     }
 
     /// Refuses the writes at index `from` and above as lost, for example because their entries were truncated.
-    pub fn fail_writes_from(&mut self, from: Index, effects: &mut impl ReplicaHost) {
+    pub fn fail_writes_from(&mut self, from: Index, effects: &mut impl ReplicaEnvironment) {
         let lost = self.writes.split_off(self.write_count_before_index(from));
         self.refuse_writes(lost, &Refusal::Lost, effects);
     }
 
     /// Refuses the writes up to index `through` as lost. A snapshot has replaced their entries, so their outcome is
     /// unknown.
-    pub fn fail_writes_through(&mut self, through: Index, effects: &mut impl ReplicaHost) {
+    pub fn fail_writes_through(&mut self, through: Index, effects: &mut impl ReplicaEnvironment) {
         let kept = self.writes.split_off(self.write_count_before_index(through.next()));
         let lost = std::mem::replace(&mut self.writes, kept);
         self.refuse_writes(lost, &Refusal::Lost, effects);
@@ -289,7 +289,7 @@ impl PendingRequests {
 
     /// Refuses the reads that wait for the log recovered at startup, when no leader has said in time how much of it is
     /// committed.
-    pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
+    pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, effects: &mut impl ReplicaEnvironment) {
         let reads = std::mem::take(&mut self.reads_awaiting_replay);
         self.refuse_reads(reads, refusal, effects);
     }
@@ -336,14 +336,19 @@ impl PendingRequests {
     }
 
     /// Refuses the reads that wait for entries to be applied.
-    pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
+    pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, effects: &mut impl ReplicaEnvironment) {
         let mut reads = std::mem::take(&mut self.reads_awaiting_replay);
         reads.extend(std::mem::take(&mut self.confirmed_reads).into_values().flatten());
         self.refuse_reads(reads, refusal, effects);
     }
 
     /// Refuses the reads of the rounds `ids`, which this node will never confirm.
-    pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, effects: &mut impl ReplicaHost) {
+    pub fn fail_read_rounds(
+        &mut self,
+        ids: &[ReadId],
+        refusal: &Refusal,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         for id in ids {
             if let Some(reads) = self.take_read_round(*id) {
                 self.refuse_reads(reads, refusal, effects);
@@ -352,13 +357,13 @@ impl PendingRequests {
     }
 
     /// Refuses the reads that wait for a round, when this node cannot begin one.
-    pub fn fail_queued_reads(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
+    pub fn fail_queued_reads(&mut self, refusal: &Refusal, effects: &mut impl ReplicaEnvironment) {
         let reads = std::mem::take(&mut self.queued_reads);
         self.refuse_reads(reads, refusal, effects);
     }
 
     /// Refuses all pending writes with `writes`, and all pending reads with `reads`.
-    pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, effects: &mut impl ReplicaHost) {
+    pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, effects: &mut impl ReplicaEnvironment) {
         let lost = std::mem::take(&mut self.writes);
         self.refuse_writes(lost, writes, effects);
 
@@ -375,7 +380,7 @@ impl PendingRequests {
         &mut self,
         writes: impl IntoIterator<Item = WriteWaiter>,
         refusal: &Refusal,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         for waiter in writes {
             let requesters = self.remove_write(waiter);
@@ -385,7 +390,12 @@ impl PendingRequests {
         }
     }
 
-    fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, effects: &mut impl ReplicaHost) {
+    fn refuse_reads(
+        &mut self,
+        reads: Vec<ReadWaiter>,
+        refusal: &Refusal,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         self.read_count -= reads.len();
         self.read_bytes -= reads.iter().map(|read| read.query.memory_bytes()).sum::<usize>();
         for read in reads {
@@ -394,14 +404,14 @@ impl PendingRequests {
     }
 }
 
-fn refuse_request(client: ClientId, id: u64, refusal: &Refusal, effects: &mut impl ReplicaHost) {
+fn refuse_request(client: ClientId, id: u64, refusal: &Refusal, effects: &mut impl ReplicaEnvironment) {
     effects.reply(client, Response { id, body: Err(refusal.clone()) });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::tests::RecordingHost;
+    use crate::node::tests::RecordingEffects;
 
     fn requester(client: u64, id: u64) -> Requester {
         Requester { client: ClientId(client), id }
@@ -414,7 +424,7 @@ mod tests {
     #[test]
     fn a_pending_write_is_refused_as_lost_if_another_terms_entry_takes_its_index() {
         let mut waiting = PendingRequests::new(2);
-        let mut effects = RecordingHost::default();
+        let mut effects = RecordingEffects::default();
         waiting.add_write(Position::new(5, 2), None, unbatched_origin(1, 10));
         assert_eq!(waiting.take_requesters_at(Duration::ZERO, Position::new(5, 3), &mut effects).count(), 0);
         assert_eq!(effects.replies, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
@@ -430,7 +440,7 @@ mod tests {
     #[test]
     fn pending_writes_below_a_snapshot_or_above_a_truncation_are_refused_as_lost() {
         let mut waiting = PendingRequests::new(9);
-        let mut effects = RecordingHost::default();
+        let mut effects = RecordingEffects::default();
         for index in 1..=6 {
             waiting.add_write(Position::new(index, 1), None, unbatched_origin(1, index));
         }
@@ -448,7 +458,7 @@ mod tests {
     #[test]
     fn a_retry_of_a_pending_write_waits_for_the_same_entry_and_gets_the_same_response() {
         let mut waiting = PendingRequests::new(9);
-        let mut effects = RecordingHost::default();
+        let mut effects = RecordingEffects::default();
         let write = |sequence| (SessionId(7), sequence, SessionOwner([1; 16]), WriteFingerprint(5));
         waiting.add_write(Position::new(1, 1), Some(write(1)), unbatched_origin(1, 10));
         waiting.add_write(Position::new(2, 1), Some(write(2)), unbatched_origin(1, 11));

@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
 use super::wall_clock::{ClockReading, LogProgress, WallClockMapping};
-use super::{Replica, ReplicaHost};
+use super::{Replica, ReplicaEnvironment};
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
 use crate::raft::RoleKind;
 use crate::wire::client::Refusal;
@@ -73,7 +73,7 @@ impl Replica {
     ///
     /// If the replica has missed the end of a TTL, a cleanup begins, and requests wait until the expired keys are
     /// removed.
-    pub(super) fn update_private_time(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn update_private_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         let Some(clocks) = &mut self.private_time else { return };
 
         // Log time is known only once the entries of earlier terms are applied.
@@ -105,7 +105,7 @@ impl Replica {
         &mut self,
         now: Duration,
         reading: ClockReading,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let Some(PrivateMapClocks { wall_clock: Some(mapping), .. }) = &mut self.private_time else { return };
         let log = LogProgress {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{Replica, ReplicaHost};
+use super::{Replica, ReplicaEnvironment};
 use crate::kv::Request;
 use crate::node::core::effects::UsageResponse;
 use crate::node::core::stop::StopReason;
@@ -49,7 +49,7 @@ impl ProcessShareState {
 impl Replica {
     /// Reports the map's usage and adopts the resulting share, if either may have changed.
     #[inline]
-    pub(super) fn report_usage(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn report_usage(&mut self, effects: &mut impl ReplicaEnvironment) {
         let usage = self.tables.usage(&self.map, self.process.reported.peak_bytes);
         if usage != self.process.reported || !self.process.is_current {
             self.process.reported = usage;

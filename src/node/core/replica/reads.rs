@@ -34,7 +34,7 @@ use raftmap_storage::types::Index;
 
 use self::watches::WatchContext;
 use super::pending::ReadWaiter;
-use super::{ClientId, LatencyKind, Replica, ReplicaHost, Requester};
+use super::{ClientId, LatencyKind, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{
     KEYS_PER_PREFETCH_MAX, LogTime, MirrorLoadProgress, ReadResult, ReadSnapshotRequest, SCAN_PAGE_BYTES_MAX,
 };
@@ -51,7 +51,11 @@ const COLD_READ_COST: usize = 4;
 
 impl Replica {
     /// Queues a read for the next round of heartbeats, or refuses it if this node does not lead or is overloaded.
-    pub(super) fn queue_linearizable_read(&mut self, read: ReadWaiter, effects: &mut impl ReplicaHost) {
+    pub(super) fn queue_linearizable_read(
+        &mut self,
+        read: ReadWaiter,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let refusal = if !self.is_leader() || !self.is_in_serving_cluster() {
             self.not_leader_refusal()
         } else if self.pending.is_full_of_reads() {
@@ -66,7 +70,11 @@ impl Replica {
     ///
     /// A sole member has acknowledged and shown only what it has applied. So its reads do not wait for committed
     /// entries that are held up by the disk.
-    pub(super) fn handle_linearizable_read(&mut self, read: ReadWaiter, effects: &mut impl ReplicaHost) {
+    pub(super) fn handle_linearizable_read(
+        &mut self,
+        read: ReadWaiter,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let may_skip_round = !self.backlog.is_empty()
             && self.applied_state_is_linearizable()
             && !self.pending.is_full_of_reads();
@@ -79,7 +87,7 @@ impl Replica {
 
     /// Handles a read that accepts any state of this node's map, as long as the log recovered at startup is applied.
     #[inline]
-    pub(super) fn handle_stale_read(&mut self, read: ReadWaiter, effects: &mut impl ReplicaHost) {
+    pub(super) fn handle_stale_read(&mut self, read: ReadWaiter, effects: &mut impl ReplicaEnvironment) {
         if self.pending.is_full_of_reads() {
             read.requester().reply(Err(Refusal::Busy), effects);
         } else if self.has_replayed_log() {
@@ -100,7 +108,7 @@ impl Replica {
         &mut self,
         at_least: Index,
         read: ReadWaiter,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let applied = self.map.applied().index;
         let requester = read.requester();
@@ -140,7 +148,7 @@ impl Replica {
         &mut self,
         at_least: Index,
         read: ReadWaiter,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let is_current =
             self.is_leader() && self.has_applied_current_term() && self.map.applied_index() >= at_least;
@@ -167,7 +175,7 @@ impl Replica {
     }
 
     /// Begins a round of heartbeats for all reads that have arrived since the last round.
-    pub(super) fn start_read_round(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn start_read_round(&mut self, effects: &mut impl ReplicaEnvironment) {
         if !self.pending.has_queued_reads() {
             return;
         }
@@ -189,7 +197,7 @@ impl Replica {
     }
 
     /// Answers a batch of the reads that are ready, and of the watches that were woken.
-    pub(super) fn answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         self.read_snapshots.enforce_memory_limit(&mut self.map);
         self.pending.release_reads_through(self.map.applied_index());
         if self.has_replayed_log() {
@@ -213,7 +221,7 @@ impl Replica {
     fn execute_ready_reads(
         &mut self,
         now: Duration,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Vec<(ClientId, Response)> {
         // A read that needs no confirmation is ready at once, but must not see keys that a cleanup is about to remove.
         let budget = if self.awaits_cleanup() { 0 } else { READ_BATCH_COST_MAX };
@@ -238,7 +246,7 @@ impl Replica {
 
     /// Answers woken watches. They have a budget of their own, so that reads and watches cannot starve each other.
     #[inline]
-    fn answer_woken_watches(&mut self, effects: &mut impl ReplicaHost) {
+    fn answer_woken_watches(&mut self, effects: &mut impl ReplicaEnvironment) {
         let context =
             WatchContext { map: &self.map, is_leader: self.is_leader(), redirect: self.not_leader_refusal() };
 
@@ -263,7 +271,7 @@ impl Replica {
         &mut self,
         now: Duration,
         read: ReadWaiter,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
         responses: &mut Vec<(ClientId, Response)>,
     ) -> usize {
         let ReadWaiter { client, id, arrived_at, .. } = read;

@@ -19,7 +19,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Batch, Index};
 
 use super::Replica;
-use crate::node::core::effects::{BackgroundJob, ReplicaHost};
+use crate::node::core::effects::{BackgroundJob, ReplicaEnvironment};
 use crate::node::core::stop::{StopReason, chain};
 use crate::raft::{
     BatchNumber, FollowerLogRegression, LeaderLacksEntries, Outbound, Ready, RoleKind, SoftState,
@@ -52,7 +52,7 @@ impl Replica {
     pub fn advance(
         &mut self,
         now: Duration,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
         let outcome = self.process_ready_work(now, effects);
         if outcome.is_ok() {
@@ -69,7 +69,7 @@ impl Replica {
     fn process_ready_work(
         &mut self,
         now: Duration,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
         // Catch up with the surroundings: the time that has passed, and the memory that other maps have left.
         self.update_private_time(now, effects);
@@ -111,7 +111,7 @@ impl Replica {
 
     /// Gives the queued client requests to the Raft core, so that their messages leave with the next `Ready`.
     #[inline]
-    fn submit_queued_requests(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    fn submit_queued_requests(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         self.answer_members_requests(effects);
         self.start_read_round(effects);
 
@@ -125,7 +125,7 @@ impl Replica {
 
     /// Starts the snapshot and the jobs on tables that are due, and answers a batch of reads.
     #[inline]
-    fn start_jobs_and_answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    fn start_jobs_and_answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         self.maybe_snapshot(effects);
         self.maintain_tables(effects);
         self.answer_reads(now, effects);
@@ -149,7 +149,7 @@ impl Replica {
         &mut self,
         now: Duration,
         ready: Ready,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
         // In-process reads must stop relying on the old role before any peer hears of the new one.
         self.withdraw_outdated_loan(effects);
@@ -229,7 +229,7 @@ impl Replica {
 
     /// Sends Raft messages to peers.
     #[inline]
-    fn send_messages(&self, messages: Vec<Outbound>, effects: &mut impl ReplicaHost) {
+    fn send_messages(&self, messages: Vec<Outbound>, effects: &mut impl ReplicaEnvironment) {
         for outbound in messages {
             // A leader sends nothing to a data directory that has been replaced. That node would otherwise keep
             // following, and never learn of its replacement.
@@ -248,7 +248,7 @@ impl Replica {
         now: Duration,
         number: BatchNumber,
         batch: Batch,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let last = batch.entries.last().map(|entry| entry.position.index);
         if self.may_sync_inline(&batch) {
@@ -285,7 +285,7 @@ impl Replica {
     }
 
     /// Handles a change of this node's role, its term, or the known leader.
-    fn on_role_changed(&mut self, now: Duration, state: SoftState, effects: &mut impl ReplicaHost) {
+    fn on_role_changed(&mut self, now: Duration, state: SoftState, effects: &mut impl ReplicaEnvironment) {
         let was_leader = self.is_leader();
         let is_new = (state.term, state.leader) != (self.soft_state.term, self.soft_state.leader);
         if is_new && state.leader.is_some() {
@@ -327,7 +327,7 @@ fn describe_contradiction(LeaderLacksEntries { leader, committed, shown }: Leade
 }
 
 /// Marks the data directory as stale, so that the next start rebuilds it, and returns the reason to stop.
-fn record_stale_directory(report: StaleDirectoryReport, effects: &mut impl ReplicaHost) -> StopReason {
+fn record_stale_directory(report: StaleDirectoryReport, effects: &mut impl ReplicaEnvironment) -> StopReason {
     let StaleDirectoryReport { by, loss } = report;
     let why = format!("a stale copy, or has lost synced data: {loss}, as node {by} remembers");
     effects.record_stale_directory(&why);

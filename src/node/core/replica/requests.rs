@@ -18,7 +18,7 @@ use raftmap_storage::types::Index;
 
 use super::pending::{ReadWaiter, WriteOrigin};
 use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
-use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaHost, Requester};
+use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
 use crate::raft::Version;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
@@ -32,7 +32,7 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.counters.count_request(&request.body);
 
@@ -85,7 +85,7 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let id = request.id;
         let requester = Requester { client, id };
@@ -204,7 +204,7 @@ impl Replica {
         origin: WriteOrigin,
         writes: QueuedWrites,
         bytes: usize,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.rounds.push(QueuedWriteRequest { origin, writes }, bytes);
 
@@ -222,7 +222,7 @@ impl Replica {
         owner: SessionOwner,
         transact: &Transact,
         bytes: usize,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         if let Err(error) = transact.transaction.check(self.map.limits()) {
             return origin.requester.reply(Err(Refusal::TooLarge { what: error.to_string() }), effects);
@@ -234,7 +234,12 @@ impl Replica {
 
     /// Has a job hold a point-in-time image of the map, which the client then fetches in parts. Refuses the request
     /// until the index `at_least` is applied.
-    fn hold_image_for_backup(&self, requester: Requester, at_least: Index, effects: &mut impl ReplicaHost) {
+    fn hold_image_for_backup(
+        &self,
+        requester: Requester,
+        at_least: Index,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         if self.map.applied_index() < at_least {
             return requester.reply(Err(Refusal::Busy), effects);
         }
@@ -266,7 +271,7 @@ impl Replica {
         &mut self,
         now: Duration,
         admin_request: &AdminRequest,
-        effects: &impl ReplicaHost,
+        effects: &impl ReplicaEnvironment,
     ) -> Result<ResponseBody, Refusal> {
         // Write down the clock for TTLs before a change of leader, so that the successor continues from it.
         if matches!(admin_request, AdminRequest::Lead(to) if *to != self.soft_state.leader) {

@@ -32,7 +32,7 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::Table;
 use raftmap_storage::types::{Index, SnapshotId};
 
-use super::{BackgroundJob, LogGrowthPolicy, Replica, ReplicaHost};
+use super::{BackgroundJob, LogGrowthPolicy, Replica, ReplicaEnvironment};
 use crate::kv::SnapshotImage;
 use crate::node::core::stop::chain;
 use crate::node::core::tables::budget::LOG_PEAK_RATIO;
@@ -243,7 +243,7 @@ impl Replica {
     }
 
     /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node.
-    pub(super) fn maybe_snapshot(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn maybe_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.grow_log_bound();
         self.advance_space_reclaiming_compaction(effects);
 
@@ -266,7 +266,7 @@ impl Replica {
 
     /// Starts the job that writes the waiting image, once all of its entries are durable on this node.
     #[inline]
-    fn write_snapshot_if_durable(&mut self, effects: &mut impl ReplicaHost) {
+    fn write_snapshot_if_durable(&mut self, effects: &mut impl ReplicaEnvironment) {
         let Some((image, _)) = &self.snapshot.awaiting_durable_log else { return };
         let index = image.applied().index;
         if index > self.raft.durable_index() {
@@ -294,7 +294,7 @@ impl Replica {
 
     /// Takes the image for the next snapshot, and freezes the tree if the snapshot writes a table. Takes none while
     /// that freeze must wait.
-    fn take_snapshot(&mut self, effects: &mut impl ReplicaHost) {
+    fn take_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
         // The tree cannot be frozen while a job applies entries to a clone of it, or while the flush must wait for
         // merges.
         let may_freeze =
@@ -337,7 +337,7 @@ impl Replica {
 
     /// Slows the snapshot that is being written in favour of client writes, as long as the log is below its bound and
     /// no member waits for the snapshot.
-    pub(super) fn throttle_snapshot_writing(&self, effects: &mut impl ReplicaHost) {
+    pub(super) fn throttle_snapshot_writing(&self, effects: &mut impl ReplicaEnvironment) {
         if !self.snapshot.is_writing_file || !self.tables.may_throttle_snapshot(&self.map) {
             return;
         }
@@ -481,7 +481,7 @@ impl Replica {
     pub(super) fn on_snapshot_written(
         &mut self,
         result: Result<SnapshotId, SnapshotError>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.snapshot.is_writing_file = false;
 

@@ -11,7 +11,7 @@
 
 use raftmap_storage::types::Index;
 
-use super::{Replica, ReplicaHost};
+use super::{Replica, ReplicaEnvironment};
 use crate::config::RAFT_TICK;
 use crate::kv::FrozenTree;
 
@@ -61,7 +61,7 @@ pub(super) struct StallWatch {
 
 impl Replica {
     /// Counts a tick without progress, or resets the count. Logs a warning when the node has just stalled.
-    pub(super) fn watch_for_stall(&mut self, effects: &impl ReplicaHost) {
+    pub(super) fn watch_for_stall(&mut self, effects: &impl ReplicaEnvironment) {
         let applied = self.map.applied_index();
         if !self.has_waiting_entries(effects) || applied != self.stall_watch.applied {
             self.stall_watch = StallWatch { applied, ..StallWatch::default() };
@@ -78,7 +78,7 @@ impl Replica {
     }
 
     /// Returns whether entries wait for this node, either to be applied or to be appended.
-    fn has_waiting_entries(&self, effects: &impl ReplicaHost) -> bool {
+    fn has_waiting_entries(&self, effects: &impl ReplicaEnvironment) -> bool {
         let applied = self.map.applied_index();
         if applied < self.raft.commit_index() {
             return true;
@@ -104,7 +104,7 @@ impl Replica {
     }
 
     /// Returns the most likely reason why entries wait.
-    fn cause_of_waiting(&self, effects: &impl ReplicaHost) -> StallCause {
+    fn cause_of_waiting(&self, effects: &impl ReplicaEnvironment) -> StallCause {
         if self.is_disk_full() {
             StallCause::Space
         } else if effects.lacks_descriptors() {
@@ -132,7 +132,7 @@ impl Replica {
 
     /// Describes why this node applies no entries, with the figures and the remedy. Returns `None` if it has not
     /// stalled.
-    pub(super) fn stall_message(&self, effects: &impl ReplicaHost) -> Option<String> {
+    pub(super) fn stall_message(&self, effects: &impl ReplicaEnvironment) -> Option<String> {
         if let Some(message) = self.tables_wait_message() {
             return Some(message);
         }

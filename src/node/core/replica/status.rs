@@ -8,7 +8,7 @@
 //!
 //! Nothing in this module affects the replica's decisions.
 
-use super::{ReceivedSnapshot, Replica, ReplicaHost};
+use super::{ReceivedSnapshot, Replica, ReplicaEnvironment};
 use crate::node::core::tables;
 use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
@@ -124,7 +124,7 @@ impl Replica {
     }
 
     /// Returns the node info that the effects provide, completed with what the replica knows.
-    pub(super) fn node_info(&self, effects: &impl ReplicaHost) -> NodeInfo {
+    pub(super) fn node_info(&self, effects: &impl ReplicaEnvironment) -> NodeInfo {
         let configuration = self.raft.configuration();
         let from_effects = effects.node_info();
         NodeInfo {
@@ -137,7 +137,7 @@ impl Replica {
     }
 
     /// Describes the most important thing that this node waits for, or returns `None` if it is ready.
-    fn describe_wait(&self, effects: &impl ReplicaHost) -> Option<String> {
+    fn describe_wait(&self, effects: &impl ReplicaEnvironment) -> Option<String> {
         // A stall comes first. A joining node that cannot apply entries is not let in, so the stall causes its other
         // waits.
         if let Some(stall) = self.stall_message(effects) {
@@ -176,7 +176,7 @@ impl Replica {
     }
 
     /// Returns this node's metrics. A new counter of the replica is added here. Other components have their own lists.
-    pub(super) fn metrics(&self, effects: &impl ReplicaHost) -> Metrics {
+    pub(super) fn metrics(&self, effects: &impl ReplicaEnvironment) -> Metrics {
         let quota = self.quota();
         let tables = TableStatus {
             cold_reads: self.counters.cold_reads,

@@ -17,7 +17,7 @@ use std::time::Duration;
 use raftmap_storage::table::{Table, TableError};
 use raftmap_storage::types::NodeId;
 
-use super::{BackgroundJob, Replica, ReplicaHost};
+use super::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::node::core::membership::Membership;
 use crate::node::core::membership::files::StateFileWrite;
 use crate::node::core::stop::StopReason;
@@ -94,7 +94,7 @@ impl Replica {
     }
 
     /// Advances the timers of tables, repairs and transfers by one tick.
-    pub(super) fn tick_tables(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn tick_tables(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         // A leader that awaits repair leads only until another voter has its log.
         if self.tables.awaits_repair() && self.is_leader() {
             sometimes!("a damaged leader began a leadership transfer");
@@ -118,7 +118,7 @@ impl Replica {
 
     /// Starts the merges and the sweep that are due.
     #[inline]
-    pub(super) fn maintain_tables(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn maintain_tables(&mut self, effects: &mut impl ReplicaEnvironment) {
         if !self.tables.needs_maintenance() {
             return;
         }
@@ -150,7 +150,7 @@ impl Replica {
         &mut self,
         now: Duration,
         event: TableEvent,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         match event {
             TableEvent::Flushed(table) => self.on_flushed(table, effects),
@@ -185,7 +185,12 @@ impl Replica {
 
     /// Replaces the `inputs` of a merge by its result, in the map and in the snapshots that wait to be written.
     /// `merged` is `None` if the merge has produced no table.
-    fn on_merged(&mut self, inputs: Vec<Table>, merged: Option<Table>, effects: &mut impl ReplicaHost) {
+    fn on_merged(
+        &mut self,
+        inputs: Vec<Table>,
+        merged: Option<Table>,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         if merged.is_some() {
             self.withdraw_lent_map(effects);
         }
@@ -199,7 +204,7 @@ impl Replica {
     }
 
     /// Updates the quota and the limit on the log to a new measurement of the disk, and tells the peers.
-    fn on_disk_measured(&mut self, effects: &mut impl ReplicaHost) {
+    fn on_disk_measured(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.update_quota();
         if self.tables.log_bound(&self.map).is_some() {
             self.update_log_bound();
@@ -212,7 +217,11 @@ impl Replica {
     ///
     /// As a last resort, the node drops its own tables to make space. It does so only if it is behind or damaged
     /// anyway, and the other voters can rebuild it.
-    pub(super) fn on_snapshot_refused(&mut self, refused: RefusedSnapshot, effects: &mut impl ReplicaHost) {
+    pub(super) fn on_snapshot_refused(
+        &mut self,
+        refused: RefusedSnapshot,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         // This node is *outrun* if a quorum without it has committed entries beyond its log.
         let is_outrun = self.raft.is_outrun() || refused.index > self.raft.last_index();
         let is_dispensable = (is_outrun || self.tables.awaits_repair())
@@ -235,7 +244,7 @@ impl Replica {
     }
 
     /// Replaces the frozen tree by the `table` that it was written to, and frees the tree in the background.
-    fn on_flushed(&mut self, table: Table, effects: &mut impl ReplicaHost) {
+    fn on_flushed(&mut self, table: Table, effects: &mut impl ReplicaEnvironment) {
         // End the loan first. Otherwise the lent clone would be the last owner of the tree, and would free it on this
         // thread.
         self.withdraw_lent_map(effects);
@@ -247,7 +256,7 @@ impl Replica {
     }
 
     /// Handles the result of one step of the scrub.
-    fn on_scrubbed(&mut self, result: Result<(), TableError>, effects: &mut impl ReplicaHost) {
+    fn on_scrubbed(&mut self, result: Result<(), TableError>, effects: &mut impl ReplicaEnvironment) {
         match self.tables.on_scrubbed(&self.map, result) {
             Some(ScrubFinding::Damage(damage)) => {
                 self.record_damage(damage, effects);
@@ -259,14 +268,18 @@ impl Replica {
     }
 
     /// Saves how far the scrub has come, so that the next run can continue from there.
-    fn store_scrub_mark(&mut self, effects: &mut impl ReplicaHost) {
+    fn store_scrub_mark(&mut self, effects: &mut impl ReplicaEnvironment) {
         if let Some(mark) = self.tables.take_scrub_mark() {
             let _only_repeats_steps_if_lost = effects.store_state_file(StateFileWrite::Scrub(mark));
         }
     }
 
     /// Handles damage in a block that some work needed. Stops the node unless a repair can replace the block.
-    pub(super) fn on_needed_block_damaged(&mut self, damage: TableDamage, effects: &mut impl ReplicaHost) {
+    pub(super) fn on_needed_block_damaged(
+        &mut self,
+        damage: TableDamage,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let is_in_map = self.record_damage(damage, effects);
         if is_in_map && !self.tables.awaits_repair() {
             self.fault = self.tables.damage_message(self.view()).map(StopReason::Storage);
@@ -274,7 +287,7 @@ impl Replica {
     }
 
     /// Records damage to a table, and begins a repair if possible. Returns whether the table is still part of the map.
-    fn record_damage(&mut self, damage: TableDamage, effects: &mut impl ReplicaHost) -> bool {
+    fn record_damage(&mut self, damage: TableDamage, effects: &mut impl ReplicaEnvironment) -> bool {
         self.update_repair(effects);
         let is_unreadable = !damage.is_missing;
         let is_in_map = self.tables.on_damage(&self.map, self.view(), damage);
@@ -294,7 +307,7 @@ impl Replica {
     }
 
     /// Begins or ends the wait for a repair, if the damage, the map or the configuration has changed accordingly.
-    pub(super) fn update_repair(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn update_repair(&mut self, effects: &mut impl ReplicaEnvironment) {
         let view = self.view();
         let others =
             OtherVoters { raft: &self.raft, membership: &self.membership, transfers: &self.transfers };
@@ -312,7 +325,7 @@ impl Replica {
     }
 
     /// Sends all waiting clients to another member, and ends the loan and the read snapshots of the damaged map.
-    fn redirect_all_clients(&mut self, effects: &mut impl ReplicaHost) {
+    fn redirect_all_clients(&mut self, effects: &mut impl ReplicaEnvironment) {
         let redirect = self.not_leader_refusal();
         self.withdraw_lent_map(effects);
         self.read_snapshots.clear();

@@ -25,7 +25,7 @@ use bytes::Bytes;
 pub(super) use self::queue::TransactionTurnQueue;
 use self::queue::{HeldWrite, KeySet};
 use super::pending::ReadWaiter;
-use super::{ClientId, Replica, ReplicaHost, Requester};
+use super::{ClientId, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{
     ConditionalSelect, RequestId, SelectTarget, SessionOwner, TransactionWriteStep, pushed_keys_range,
 };
@@ -40,7 +40,7 @@ impl Replica {
         requester @ Requester { client, id }: Requester,
         owner: SessionOwner,
         request: TransactionTurnRequest,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         match request {
             TransactionTurnRequest::Take { .. } if !self.is_leader() || !self.is_in_serving_cluster() => {
@@ -81,7 +81,7 @@ impl Replica {
         &mut self,
         owner: SessionOwner,
         turn_id: TransactionTurnId,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> bool {
         let (had_begun, poll) = self.turns.end((owner, turn_id));
         if let Some(requester) = poll {
@@ -98,7 +98,7 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         if self.turns.has_locked_keys() {
             self.hold_or_dispatch(now, client, owner, request, effects);
@@ -115,7 +115,7 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         if let Some(newest) = request.body.first_write_id() {
             self.refuse_lagging_held_writes(owner, newest, effects);
@@ -152,7 +152,7 @@ impl Replica {
         &mut self,
         owner: SessionOwner,
         newest: RequestId,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let is_far_behind =
             |sequence: u64| newest.sequence.saturating_sub(sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX;
@@ -171,7 +171,7 @@ impl Replica {
     }
 
     /// Ends the turns whose time is over, proposes the writes that waited for them, and begins the next turns.
-    pub(super) fn advance_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn advance_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         if self.turns.entry_count() == 0 {
             return;
         }
@@ -195,7 +195,7 @@ impl Replica {
     }
 
     /// Begins the turns whose earlier writes are applied, and sends each client the values of its keys.
-    pub(super) fn grant_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn grant_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         let index = self.map.applied().index;
         let log_time = self.expiry.latest();
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
@@ -218,7 +218,7 @@ impl Replica {
     pub(super) fn refuse_transaction_turn_waiters(
         &mut self,
         refusal: &Refusal,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         for requester in self.turns.clear() {
             requester.reply(Err(refusal.clone()), effects);

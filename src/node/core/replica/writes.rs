@@ -35,7 +35,7 @@ use raftmap_storage::types::Position;
 
 use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
-use super::{Replica, ReplicaHost};
+use super::{Replica, ReplicaEnvironment};
 use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteOperation, WriteRef};
 use crate::node::core::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND_ENTRY_TAG;
@@ -45,7 +45,7 @@ use crate::wire::client::Refusal;
 
 impl Replica {
     /// Proposes or refuses each write that has been queued for this round.
-    pub(super) fn begin_write_round(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+    pub(super) fn begin_write_round(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         if self.rounds.queued_writes() == 0 {
             return;
         }
@@ -77,7 +77,7 @@ impl Replica {
         now: Duration,
         at: LogTime,
         queued: &QueuedWriteRequest,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         if let QueuedWrites::Session(request) = &queued.writes {
             let proposal = Proposal { at, request: request.clone() };
@@ -102,7 +102,7 @@ impl Replica {
         origin: WriteOrigin,
         request: kv::Request,
         growth: FootprintGrowth,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.update_private_time(now, effects);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
@@ -189,7 +189,7 @@ impl Replica {
         write: WriteRef<'_>,
         origin: WriteOrigin,
         measured: Option<FootprintGrowth>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
         self.check_operation(operation)?;
@@ -264,7 +264,7 @@ impl Replica {
         &mut self,
         proposal: Proposal,
         origin: WriteOrigin,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), Refusal> {
         self.check_resources_for_write()?;
         let position = self.append_entry(self.encode_proposal(&proposal)?, effects)?;

@@ -25,7 +25,7 @@ fn a_cold_read_that_hangs_delays_no_heartbeat_no_commit_and_no_other_read() {
 
 /// Sends gets of the keys `k01` and up, which reach the replica in one round.
 fn send_gets_together(cluster: &mut TableCluster, count: usize) -> Vec<u64> {
-    let (replica, host) = &mut cluster.cluster.nodes[cluster.leader];
+    let (replica, effects) = &mut cluster.cluster.nodes[cluster.leader];
     let ids = Vec::from_iter(1_000..1_000 + count as u64);
     for (number, id) in (1..).zip(&ids) {
         let body = RequestBody::Stale(Query::Get { key: format!("k{number:02}").into() });
@@ -33,7 +33,7 @@ fn send_gets_together(cluster: &mut TableCluster, count: usize) -> Vec<u64> {
         replica.step(
             cluster.cluster.now,
             ReplicaInput::Client { client: CLIENT, owner: OWNER, request },
-            host,
+            effects,
         );
     }
     cluster.cluster.run_ticks(1);

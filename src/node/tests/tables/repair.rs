@@ -111,9 +111,11 @@ fn a_member_that_cannot_be_repaired_stops_when_a_read_needs_a_damaged_block() {
     let Some(BackgroundJob::Tables(job)) = cluster.take_job(follower, is_read_job) else {
         panic!("the value is in the cache")
     };
-    let ((replica, host), now) = (&mut cluster.cluster.nodes[follower], cluster.cluster.now);
-    replica.step(now, job.run(&cluster.disks[follower].1, &NoReadAhead).unwrap(), host);
-    let Err(StopReason::Storage(why)) = replica.advance(now, host) else { panic!("the node still serves") };
+    let ((replica, effects), now) = (&mut cluster.cluster.nodes[follower], cluster.cluster.now);
+    replica.step(now, job.run(&cluster.disks[follower].1, &NoReadAhead).unwrap(), effects);
+    let Err(StopReason::Storage(why)) = replica.advance(now, effects) else {
+        panic!("the node still serves")
+    };
     assert!(why.ends_with("keep the directory, and replace this member"), "{why}");
 }
 

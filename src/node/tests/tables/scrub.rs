@@ -150,9 +150,11 @@ fn a_sole_node_reports_a_damaged_block_and_stops_only_when_a_read_needs_the_bloc
     let Some(BackgroundJob::Tables(job)) = cluster.take_job(0, is_read_job) else {
         panic!("the value is in the cache")
     };
-    let ((replica, host), now) = (&mut cluster.cluster.nodes[0], cluster.cluster.now);
-    replica.step(now, job.run(&cluster.disks[0].1, &NoReadAhead).unwrap(), host);
-    let Err(StopReason::Storage(why)) = replica.advance(now, host) else { panic!("the node still serves") };
+    let ((replica, effects), now) = (&mut cluster.cluster.nodes[0], cluster.cluster.now);
+    replica.step(now, job.run(&cluster.disks[0].1, &NoReadAhead).unwrap(), effects);
+    let Err(StopReason::Storage(why)) = replica.advance(now, effects) else {
+        panic!("the node still serves")
+    };
     assert!(why.starts_with("/d/table-") && why.ends_with("restore the map from a backup"), "{why}");
     let refusal = cluster.take_response(read);
     assert!(

@@ -2,7 +2,7 @@
 //!
 //! A script is blocks of commands, a line `----`, and the trace up to the next empty line. `#` begins a
 //! comment. A line of trace is a message that arrived (`->`) or was lost (`-x`), or something a core asked of
-//! its host.
+//! its driver.
 //!
 //! | command | does |
 //! |---|---|
@@ -36,7 +36,7 @@
 //! | `configuration n1` | shows the configuration |
 //! | `status n1`, `log n1`, `queue` | shows |
 //!
-//! A transfer can `fail`, arrive without an acknowledgement (`unheard`), or be acknowledged before the host's
+//! A transfer can `fail`, arrive without an acknowledgement (`unheard`), or be acknowledged before the driver's
 //! report of it (`early`).
 
 use std::collections::BTreeMap;

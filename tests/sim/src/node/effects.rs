@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use raftmap::clerk::machine::LentMap;
 use raftmap::node::core::cluster_view::ClusterView;
-use raftmap::node::core::effects::{HostMeasurements, MembershipEffects, ReplicaEffects};
+use raftmap::node::core::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects};
 use raftmap::node::core::membership::files::{StateFileError, StateFileWrite};
 use raftmap::node::core::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::core::replica::{BackgroundJob, ClientId, WallClockAnchor};
@@ -151,7 +151,7 @@ impl MembershipEffects for EffectBuffer {
     fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
 }
 
-impl HostMeasurements for EffectBuffer {
+impl MeasurementEffects for EffectBuffer {
     fn free_bytes(&self) -> Option<u64> {
         self.files.as_ref()?.free_bytes()
     }

@@ -17,7 +17,7 @@ use raftmap::{OpenOptions, Transaction};
 
 use super::{ExpectedKey, MINUTE, Run, WallClockWorld};
 use crate::node::CLUSTER;
-use crate::private_host::Effects;
+use crate::private_effects::Effects;
 
 impl WallClockWorld {
     pub(super) fn effects(&mut self) -> &mut Effects {

@@ -38,7 +38,7 @@ impl TestNode {
             peer.handshake(),
         );
         self.check_and_report(contact).unwrap();
-        self.membership.reprobe_peer(NodeId(peer.id), &mut self.host);
+        self.membership.reprobe_peer(NodeId(peer.id), &mut self.effects);
     }
 
     fn finish_probe(&mut self, at: &Address, by: Option<(u64, u8, ClusterUuid)>) {
@@ -48,7 +48,7 @@ impl TestNode {
                 cluster_id: Some(cluster),
             }
         });
-        self.membership.on_probe_finished(at.clone(), responder, &mut self.host);
+        self.membership.on_probe_finished(at.clone(), responder, &mut self.effects);
     }
 
     fn address_for_clients(&self, id: u64) -> Option<Address> {
@@ -69,7 +69,7 @@ fn an_address_that_matches_its_connection_needs_no_probe_and_a_host_name_needs_o
     assert_eq!(node.address_for_clients(3), Some(address(3)), "the name is only a claim so far");
     node.finish_probe(&parse_address("three:1"), Some((3, 3, CLUSTER_A)));
     node.tick(5_000);
-    assert_eq!((&node.host.probes[..], node.address_faults()), (&[parse_address("three:1")][..], vec![]));
+    assert_eq!((&node.effects.probes[..], node.address_faults()), (&[parse_address("three:1")][..], vec![]));
     assert_eq!(
         [1, 2, 3].map(|id| node.address_for_clients(id)),
         [address(1), address(2), parse_address("three:1")].map(Some)
@@ -101,9 +101,9 @@ fn a_host_name_counts_as_wrong_while_probes_find_another_node_or_no_node() {
         (None, Some(AddressFault::NoAnswer)),
         (Some((2, 2, CLUSTER_A)), None),
     ] {
-        node.host.probes.clear();
+        node.effects.probes.clear();
         node.tick(1_100);
-        assert!(node.host.probes.contains(&two), "{by:?}");
+        assert!(node.effects.probes.contains(&two), "{by:?}");
         node.finish_probe(&two, by);
         assert_eq!(
             node.address_for_clients(2),

@@ -45,9 +45,9 @@ fn a_peer_is_disconnected_when_its_updated_handshake_shows_another_cluster_id() 
     assert_eq!(node.accept(&NodeSetup::at_version_1(2).start()), None);
     let later = NodeSetup::at_version_1(2).with_cluster_id(CLUSTER_B).handshake();
     node.deliver_event(PeerEvent::Note(NodeId(2), PeerNote::Handshake(Box::new(later))));
-    assert_eq!(node.host.disconnected, [NodeId(2)]);
+    assert_eq!(node.effects.disconnected, [NodeId(2)]);
     assert_eq!(
-        node.membership.filter_message(incarnation(2), heartbeat(Term(1)), &mut node.host),
+        node.membership.filter_message(incarnation(2), heartbeat(Term(1)), &mut node.effects),
         None,
         "it was queued"
     );
@@ -176,7 +176,7 @@ fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
     let mut taken = node_connected_to(voter(2), &voter(1));
     assert_eq!(copy.accept(&free), None);
     assert_eq!(copy.accept(&taken), Some(HandshakeRefusalCause::SecondProcess));
-    assert_eq!(copy.host.disconnected, [NodeId(3)]);
+    assert_eq!(copy.effects.disconnected, [NodeId(3)]);
     assert_eq!(copy.accept(&free), Some(HandshakeRefusalCause::Suspended));
     assert!(!copy.membership.accepts_messages_from(NodeId(2)));
     assert!(copy.membership.reason_not_in_cluster(&copy.raft).unwrap().contains("runs twice"));
@@ -283,6 +283,6 @@ fn a_peer_of_protocol_2_is_disconnected_once_cluster_version_3_is_known_to_be_co
     let status = node.raft.status();
     let body = MessageBody::Heartbeat { commit: status.last.index, round: 1 };
     node.raft.step(incarnation(3), Message { term: status.term, body });
-    node.membership.refresh_from_raft(&node.raft, &mut node.host);
-    assert_eq!(node.host.disconnected, [NodeId(2)]);
+    node.membership.refresh_from_raft(&node.raft, &mut node.effects);
+    assert_eq!(node.effects.disconnected, [NodeId(2)]);
 }

@@ -217,7 +217,7 @@ fn an_empty_node_that_meets_a_cluster_records_the_cluster_and_waits_for_a_leader
             true => assert_eq!(node.dial(&other), None),
             false => assert_eq!(node.accept(&other), Some(HandshakeRefusalCause::Uninvited)),
         }
-        assert!(node.host.files.contains(&StateFileWrite::Cluster(ClusterRecord::default())));
+        assert!(node.effects.files.contains(&StateFileWrite::Cluster(ClusterRecord::default())));
         assert_eq!(node.membership.bootstrap_state(&node.raft), BootstrapState::AwaitsLeader);
     }
 }
@@ -257,7 +257,7 @@ fn quarantined_files_are_deleted_only_once_the_node_votes_in_the_same_cluster_ag
         }
         .start();
         node.tick(200);
-        assert_eq!(node.host.has_deleted_quarantine, is_deleted, "{cluster_id:?} {voters:?}");
+        assert_eq!(node.effects.has_deleted_quarantine, is_deleted, "{cluster_id:?} {voters:?}");
     };
     check(Some(CLUSTER_A), THREE_VOTERS, true);
     check(Some(CLUSTER_B), THREE_VOTERS, false);
@@ -275,7 +275,7 @@ fn init_request(members: &[(u64, u8)]) -> ClusterInitRequest {
 
 impl TestNode {
     fn request_init(&mut self, members: &[(u64, u8)]) -> Result<(), String> {
-        self.membership.handle_init_request(init_request(members), &mut self.raft, &mut self.host)
+        self.membership.handle_init_request(init_request(members), &mut self.raft, &mut self.effects)
     }
 }
 
@@ -286,7 +286,7 @@ fn a_refused_init_request_changes_no_state_and_writes_no_file() {
         let before = node.membership.bootstrap_state(&node.raft);
         let refusal = node.request_init(members).expect_err(text);
         assert!(refusal.contains(text), "{refusal}");
-        assert_eq!((node.membership.bootstrap_state(&node.raft), node.host.files), (before, Vec::new()));
+        assert_eq!((node.membership.bootstrap_state(&node.raft), node.effects.files), (before, Vec::new()));
     };
     check(NodeSetup::empty(1), THREE_VOTERS, "does not wait for init");
     check(NodeSetup { joins: true, ..NodeSetup::at_version_1(1) }, THREE_VOTERS, "does not wait for init");
@@ -309,7 +309,7 @@ fn init_bootstraps_no_log_unless_its_member_list_is_durable() {
         (StateFileError::Failed("bad disk".into()), "bad disk", true),
     ] {
         let mut node = NodeSetup::joiner(1).start();
-        node.host.store_error = Some(fails);
+        node.effects.store_error = Some(fails);
         assert!(node.request_init(THREE_VOTERS).expect_err(text).contains(text));
         node.tick(1);
         assert_eq!((node.raft.is_bootstrapped(), node.membership.stop_reason().is_some()), (false, stops));
@@ -321,7 +321,7 @@ fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     let record = ClusterRecord { init: Some(init_request(THREE_VOTERS)), ..ClusterRecord::default() };
     let mut asked = NodeSetup::joiner(1).start();
     assert_eq!(asked.request_init(THREE_VOTERS), Ok(()));
-    assert_eq!(asked.host.files, [StateFileWrite::Cluster(record.clone())]);
+    assert_eq!(asked.effects.files, [StateFileWrite::Cluster(record.clone())]);
     let mut restarted = NodeSetup {
         recovered: RecoveredMembership { cluster_record: Some(record), ..RecoveredMembership::default() },
         ..NodeSetup::joiner(1)

@@ -17,8 +17,8 @@ fn an_empty_node_takes_the_name_of_the_cluster_at_its_addresses_and_is_then_admi
 
         let mut first = member_of(1, OTHER_NAME, CLUSTER_A);
         assert_eq!(node.dial(&first), Some(HandshakeRefusalCause::Incompatible));
-        assert_eq!(node.host.names, [OTHER_NAME]);
-        assert_eq!(node.host.disconnected, [NodeId(3)], "that peer has the earlier name");
+        assert_eq!(node.effects.names, [OTHER_NAME]);
+        assert_eq!(node.effects.disconnected, [NodeId(3)], "that peer has the earlier name");
         assert_eq!(node.dial(&first), None);
         assert_eq!(first.accept(&node), None);
     }
@@ -41,11 +41,11 @@ fn no_name_is_taken_from_a_caller_an_empty_peer_or_an_unlisted_address_or_by_a_n
     joiner.accept(&first);
     joiner.dial(&NodeSetup { name: OTHER_NAME, ..NodeSetup::joiner(1) }.start());
     joiner.dial(&member_of(4, OTHER_NAME, CLUSTER_A));
-    assert_eq!(joiner.host.names, []);
+    assert_eq!(joiner.effects.names, []);
 
     let mut member = member_of(2, DEVELOPMENT_NAME, CLUSTER_B);
     member.dial(&first);
-    assert_eq!(member.host.names, []);
+    assert_eq!(member.effects.names, []);
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn an_empty_node_keeps_the_name_of_the_first_cluster_that_it_has_dialled() {
         let mut node = NodeSetup::joiner(2).start();
         node.dial(&member_of(1, name, CLUSTER_A));
         node.dial(&member_of(3, ClusterId([2; 16]), CLUSTER_B));
-        assert_eq!(node.host.names, expected);
+        assert_eq!(node.effects.names, expected);
     }
 }
 
@@ -62,12 +62,12 @@ fn an_empty_node_keeps_the_name_of_the_first_cluster_that_it_has_dialled() {
 fn a_name_that_cannot_be_stored_is_not_taken() {
     let first = member_of(1, OTHER_NAME, CLUSTER_A);
     let mut node = NodeSetup::joiner(2).start();
-    node.host.store_error = Some(StateFileError::NoSpace);
+    node.effects.store_error = Some(StateFileError::NoSpace);
     node.dial(&first);
     assert_eq!(node.dial(&first), Some(HandshakeRefusalCause::Incompatible));
     assert!(node.membership.stop_reason().is_none());
 
-    node.host.store_error = Some(StateFileError::Failed("broken".into()));
+    node.effects.store_error = Some(StateFileError::Failed("broken".into()));
     node.dial(&first);
     assert!(matches!(node.membership.stop_reason(), Some(StopReason::Storage(_))));
 }

@@ -38,7 +38,7 @@ impl TestNode {
 
     /// Whether Raft gets a heartbeat of node 2.
     fn accepts_heartbeat(&mut self) -> bool {
-        self.membership.filter_message(incarnation(2), heartbeat(Term(3)), &mut self.host).is_some()
+        self.membership.filter_message(incarnation(2), heartbeat(Term(3)), &mut self.effects).is_some()
     }
 }
 
@@ -49,7 +49,7 @@ fn a_peer_responds_to_a_commit_mark_with_whether_its_log_lacks_the_entry() {
         assert_eq!(node.accept(&voter(2).start()), None);
         node.receive_note(PeerNote::CompareMark(mark));
         assert_eq!(
-            node.host.notes.pop(),
+            node.effects.notes.pop(),
             Some((NodeId(2), PeerNote::MarkCompared { mark, is_absent, leader_term: None }))
         );
     };
@@ -96,11 +96,11 @@ fn a_leader_without_a_cluster_id_that_lacks_the_committed_entry_is_ignored_witho
 #[test]
 fn an_append_is_held_until_the_leader_confirms_the_commit_mark_and_a_vote_is_not() {
     let mut node = restarted_with_mark(voter(2).handshake());
-    assert!(node.host.notes.contains(&(NodeId(2), PeerNote::CompareMark(mark(7, 2)))));
+    assert!(node.effects.notes.contains(&(NodeId(2), PeerNote::CompareMark(mark(7, 2)))));
     node.receive_greeting(2);
     let mut passes = |body| {
         node.membership
-            .filter_message(incarnation(2), Message { term: Term(3), body }, &mut node.host)
+            .filter_message(incarnation(2), Message { term: Term(3), body }, &mut node.effects)
             .is_some()
     };
     assert!(passes(MessageBody::Vote { last: Position::new(7, 2), transfer: false }));
@@ -132,11 +132,11 @@ fn the_commit_mark_records_a_durable_entry_of_the_current_term_and_is_synced_at_
         let mut node = setup.start();
         node.membership.advance_commit_mark(&applied, Term(term));
         node.tick(30);
-        node.membership.sync_commit_mark(&node.raft, &mut node.host);
-        node.host.files.retain(|file| matches!(file, StateFileWrite::Commit { .. }));
+        node.membership.sync_commit_mark(&node.raft, &mut node.effects);
+        node.effects.files.retain(|file| matches!(file, StateFileWrite::Commit { .. }));
         let both = [false, true]
             .map(|sync| StateFileWrite::Commit { mark: CommittedEntryFingerprint::of(&applied), sync });
-        assert_eq!(node.host.files, if is_written { &both[..] } else { &[] });
+        assert_eq!(node.effects.files, if is_written { &both[..] } else { &[] });
     };
     check(voter(1), entry(7, 2), 2, true);
     check(voter(1), entry(7, 2), 3, false);

@@ -171,8 +171,8 @@ fn an_inbound_connection_from_another_cluster_neither_fences_nor_stops_a_member(
 #[test]
 fn a_fenced_node_stops_even_if_the_fenced_file_cannot_be_written() {
     let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
-    node.host.store_error = Some(StateFileError::NoSpace);
-    node.membership.fence("why", &mut node.host);
+    node.effects.store_error = Some(StateFileError::NoSpace);
+    node.membership.fence("why", &mut node.effects);
     let fault = node.membership.stop_reason().unwrap().to_string();
     assert!(fault.contains("do not start it again"), "{fault}");
 }

@@ -18,7 +18,7 @@ impl TestNode {
         let peers = |file: &StateFileWrite| {
             if let StateFileWrite::Peers(peers) = file { Some(peers.clone()) } else { None }
         };
-        self.host.files.iter().rev().find_map(peers).unwrap_or_default()
+        self.effects.files.iter().rev().find_map(peers).unwrap_or_default()
     }
 }
 

@@ -60,7 +60,7 @@ use SiblingOutcome::{IsFenced, Serves, Waits, Yields};
 fn outcome(node: &TestNode) -> SiblingOutcome {
     match (node.membership.stop_reason(), node.membership.why_not_serving(&node.raft)) {
         (Some(StopReason::GaveWay(_)), _) => {
-            assert!(matches!(node.host.files.last(), Some(StateFileWrite::Lineage(it)) if it.has_yielded));
+            assert!(matches!(node.effects.files.last(), Some(StateFileWrite::Lineage(it)) if it.has_yielded));
             Yields
         }
         _ if node.is_fenced() => IsFenced,
@@ -275,13 +275,13 @@ fn an_empty_node_prefers_the_cluster_that_it_dialled_to_any_inbound_peer() {
     );
     let mut node = NodeSetup::joiner(3).on_disk(9).start();
     assert_eq!(node.accept(&trial), Some(HandshakeRefusalCause::Uninvited));
-    assert!(node.host.files.is_empty());
+    assert!(node.effects.files.is_empty());
     assert_eq!(node.accept(&stranger.start()), None);
     assert_eq!(
         node.dial(&NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
         None
     );
-    assert_eq!(node.host.disconnected, [NodeId(1)]);
+    assert_eq!(node.effects.disconnected, [NodeId(1)]);
     assert_eq!(node.accept(&stranger.start()), Some(HandshakeRefusalCause::OtherCluster));
     assert_eq!(
         node.accept(&NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),

@@ -22,7 +22,7 @@ use raftmap_storage::table::TableError;
 use crate::clerk::machine::{LentClock, LentMap};
 use crate::kv::{self, FootprintGrowth, ReadResult, WatchResponse};
 use crate::node::core::replica::pending::{ReadWaiter, WriteOrigin};
-use crate::node::core::replica::{BackgroundJob, LatencyKind, Replica, ReplicaHost, Requester};
+use crate::node::core::replica::{BackgroundJob, LatencyKind, Replica, ReplicaEnvironment, Requester};
 use crate::node::core::stop::chain;
 use crate::node::core::tables::damage::TableDamage;
 use crate::node::core::tables::jobs::TableJob;
@@ -73,7 +73,7 @@ impl ColdReads {
     pub(in crate::node::core::replica) fn refuse_all(
         &mut self,
         refusal: &Refusal,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         for pending in std::mem::take(&mut self.running).into_values().flatten() {
             pending.requester().reply(Err(refusal.clone()), effects);
@@ -117,7 +117,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn start_cold_read(
         &mut self,
         read: ReadWaiter,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         if !self.has_reader_for(&read.query) {
             sometimes!("a cold read waited for a reader thread");
@@ -154,14 +154,18 @@ impl Replica {
     /// Starts the job for the gathered reads, if there are any.
     pub(in crate::node::core::replica) fn start_gathered_cold_reads(
         &mut self,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let reads = std::mem::take(&mut self.cold_reads.gathered);
         self.start_read_job(reads, effects);
     }
 
     /// Starts one job for `reads`, on a clone of the map's current state. Does nothing if `reads` is empty.
-    fn start_read_job(&mut self, reads: Vec<(PendingColdRequest, Query)>, effects: &mut impl ReplicaHost) {
+    fn start_read_job(
+        &mut self,
+        reads: Vec<(PendingColdRequest, Query)>,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let (pending, queries): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
         let Some(first) = queries.first() else { return };
         if queries.len() > 1 {
@@ -190,7 +194,7 @@ impl Replica {
         now: Duration,
         job_id: u64,
         outcomes: Vec<ReadOutcome>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let Some(requests) = self.cold_reads.running.remove(&job_id) else { return };
 
@@ -231,7 +235,7 @@ impl Replica {
         &mut self,
         origin: WriteOrigin,
         request: kv::Request,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), Refusal> {
         if !self.has_idle_disk_reader() {
             return Err(Refusal::Busy);
@@ -254,7 +258,7 @@ impl Replica {
         now: Duration,
         job_id: u64,
         result: ReadResult<FootprintGrowth>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let Some(mut requests) = self.cold_reads.running.remove(&job_id) else { return };
         let Some(PendingColdRequest::Write(origin, request)) = requests.pop() else { return };
@@ -267,7 +271,11 @@ impl Replica {
 
     /// Handles a failed read of a table, and returns the refusal for its client. A damaged table also starts a repair,
     /// or stops the node.
-    fn refusal_for_table_error(&mut self, error: &TableError, effects: &mut impl ReplicaHost) -> Refusal {
+    fn refusal_for_table_error(
+        &mut self,
+        error: &TableError,
+        effects: &mut impl ReplicaEnvironment,
+    ) -> Refusal {
         if let Some(damage) = TableDamage::from_read_error(error) {
             self.on_needed_block_damaged(damage, effects);
             sometimes!("a cold read hit a damaged table");

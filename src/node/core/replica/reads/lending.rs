@@ -23,7 +23,7 @@ use raftmap_storage::types::Index;
 use crate::clerk::machine::{LentClock, LentMap};
 use crate::kv::StateMachine;
 use crate::node::core::replica::expiry::LOG_CLOCK_STEP_MAX;
-use crate::node::core::replica::{Replica, ReplicaHost};
+use crate::node::core::replica::{Replica, ReplicaEnvironment};
 use crate::raft::RoleKind;
 
 /// Describes the current loan. The map is lent anew whenever any of this changes.
@@ -85,7 +85,7 @@ impl Replica {
     }
 
     /// Brings the loan up to date: lends the current map, or withdraws the loan if the map must not be lent.
-    pub(in crate::node::core::replica) fn lend_map(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn lend_map(&mut self, effects: &mut impl ReplicaEnvironment) {
         let clock = self.clock_for_loan();
         let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {
@@ -136,14 +136,20 @@ impl Replica {
     }
 
     /// Ends the loan, if there is one.
-    pub(in crate::node::core::replica) fn withdraw_lent_map(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn withdraw_lent_map(
+        &mut self,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         if self.map_loan.take().is_some() {
             effects.lend_map(None);
         }
     }
 
     /// Ends the loan if its conditions no longer hold.
-    pub(in crate::node::core::replica) fn withdraw_outdated_loan(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn withdraw_outdated_loan(
+        &mut self,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let Some(loan) = self.map_loan else { return };
         if Some(loan.conditions) != self.lent_map_conditions() {
             self.withdraw_lent_map(effects);

@@ -8,13 +8,16 @@
 //! This module holds both sides: publishing the stamp, and serving a read that carries one.
 
 use crate::node::core::replica::pending::ReadWaiter;
-use crate::node::core::replica::{Replica, ReplicaHost};
+use crate::node::core::replica::{Replica, ReplicaEnvironment};
 use crate::raft::ReadStamp;
 
 impl Replica {
     /// Brings the published stamp up to date. Must be called before any message of a `Ready` is sent, so that the stamp
     /// is gone before this node votes in a later term.
-    pub(in crate::node::core::replica) fn update_read_stamp(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn update_read_stamp(
+        &mut self,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let stamp = if self.hears_leader() { self.raft.read_stamp() } else { None };
         if stamp != self.read_stamp {
             self.read_stamp = stamp;
@@ -23,7 +26,10 @@ impl Replica {
     }
 
     /// Withdraws the published stamp, if there is one.
-    pub(in crate::node::core::replica) fn withdraw_read_stamp(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn withdraw_read_stamp(
+        &mut self,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         if self.read_stamp.take().is_some() {
             effects.publish_read_stamp(None);
         }
@@ -40,7 +46,7 @@ impl Replica {
         &mut self,
         stamp: ReadStamp,
         read: ReadWaiter,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let is_accepted = self.serves_as_leader()
             && self.membership.accepts_messages_from(stamp.voter.id)

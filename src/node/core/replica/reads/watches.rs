@@ -24,7 +24,7 @@ use crate::kv::{
     ChangeHistory, KeyEffect, MirrorLoadProgress, SCAN_PAGE_BYTES_MAX, StateMachine, WatchRequest,
     WatchResponse,
 };
-use crate::node::core::replica::{ReplicaHost, Requester};
+use crate::node::core::replica::{ReplicaEnvironment, Requester};
 use crate::wire::client::{Refusal, ResponseBody};
 
 /// The longest that a request waits for a change, in milliseconds.
@@ -122,7 +122,7 @@ impl Watches {
         requester: Requester,
         watch: Box<WatchRequest>,
         context: WatchContext<'_>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<usize, Box<WatchRequest>> {
         self.was_requested = true;
         self.history.set_bytes_max(self.history_bytes);
@@ -158,7 +158,7 @@ impl Watches {
         &mut self,
         requester: Requester,
         watch: Box<WatchRequest>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.park(requester, watch, WATCH_CATCH_UP_TIMEOUT_MS, effects);
     }
@@ -169,7 +169,7 @@ impl Watches {
         requester: Requester,
         watch: Box<WatchRequest>,
         wait_ms_max: u32,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let ticks = watch.wait_ms.min(wait_ms_max) / RAFT_TICK.as_millis() as u32;
         let is_parked = self.parked.park(requester, watch, ticks);
@@ -186,7 +186,7 @@ impl Watches {
     pub(super) fn answer_woken(
         &mut self,
         context: &WatchContext<'_>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Option<usize> {
         let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
 
@@ -216,7 +216,7 @@ impl Watches {
         &mut self,
         applied: u64,
         refusal: &Refusal,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.parked.wake_all(applied);
         while let Some(parked) = self.parked.next_woken() {
@@ -228,7 +228,7 @@ impl Watches {
 fn send_watch_response(
     requester: Requester,
     response: Result<WatchResponse, Refusal>,
-    effects: &mut impl ReplicaHost,
+    effects: &mut impl ReplicaEnvironment,
 ) {
     let body = response.map(|response| ResponseBody::WatchResponse(Box::new(response)));
     requester.reply(body, effects);

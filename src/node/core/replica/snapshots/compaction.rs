@@ -16,7 +16,7 @@ use raftmap_storage::types::Index;
 use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
 
 use crate::node::core::replica::{
-    BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaHost, Requester,
+    BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaEnvironment, Requester,
 };
 use crate::wire::client::{Refusal, ResponseBody};
 
@@ -77,7 +77,7 @@ impl CompactionState {
     pub(in crate::node::core::replica) fn finish(
         &mut self,
         body: &Result<ResponseBody, Refusal>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.stage = CompactionStage::Idle;
         for requester in self.current_requesters.drain(..) {
@@ -86,7 +86,7 @@ impl CompactionState {
     }
 
     /// Refuses all requests, because the node stops.
-    pub(in crate::node::core::replica) fn refuse_all(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn refuse_all(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.current_requesters.extend(self.queued_requests.drain(..).map(|(requester, _)| requester));
         self.finish(&Err(Refusal::Stopping), effects);
     }
@@ -98,7 +98,7 @@ impl Replica {
         &mut self,
         requester: Requester,
         condition: CompactCondition,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         if self.compaction.queued_requests.len() >= QUEUED_COMPACTION_REQUESTS_MAX {
             return requester.reply(Err(Refusal::Busy), effects);
@@ -112,7 +112,7 @@ impl Replica {
     }
 
     /// Begins a compaction if one is due, or moves the running compaction to its next stage.
-    pub(super) fn advance_space_reclaiming_compaction(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn advance_space_reclaiming_compaction(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.update_peak_map_size();
 
         match self.compaction.stage {
@@ -147,7 +147,7 @@ impl Replica {
 
     /// Begins a compaction if a request wants one or the map has shrunk. If the requests find nothing wasted, only
     /// unused files are deleted.
-    fn maybe_begin_compaction(&mut self, effects: &mut impl ReplicaHost) {
+    fn maybe_begin_compaction(&mut self, effects: &mut impl ReplicaEnvironment) {
         let is_wanted = self.compaction.queued_requests.iter().any(|(_, condition)| match condition {
             CompactCondition::Always => true,
             CompactCondition::IfWasteful => self.is_directory_wasteful(),
@@ -181,7 +181,7 @@ impl Replica {
         &mut self,
         outcome: SpaceReclaimOutcome,
         disk: &LogSyncReport,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.record_disk_usage(disk);
         self.raft.set_preallocated_bytes(disk.log_capacity_bytes, disk.expects_spare);
@@ -211,7 +211,7 @@ impl Replica {
     }
 
     /// Returns whether the disk is known to have less free space than the next snapshot takes at least.
-    fn lacks_space_for_snapshot(&self, effects: &impl ReplicaHost) -> bool {
+    fn lacks_space_for_snapshot(&self, effects: &impl ReplicaEnvironment) -> bool {
         let Some(free) = effects.free_bytes() else { return false };
         // A snapshot writes the whole map, or for a map with tables only the changes in memory.
         free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
@@ -227,7 +227,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn abort_compaction(
         &mut self,
         refusal: Refusal,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         if self.compaction.awaited_snapshot_index().is_some() {
             self.compaction.finish(&Err(refusal), effects);

@@ -13,7 +13,7 @@
 
 use raftmap_storage::types::{Position, SnapshotId};
 
-use crate::node::core::replica::{BackgroundJob, ReceivedSnapshot, Replica, ReplicaHost};
+use crate::node::core::replica::{BackgroundJob, ReceivedSnapshot, Replica, ReplicaEnvironment};
 use crate::node::core::stop::StopReason;
 use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::raft::{Incarnation, Message, MessageBody, RoleKind, SoftState};
@@ -23,7 +23,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn on_snapshot_received(
         &mut self,
         arrived: ReceivedSnapshot,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.tables.on_snapshot_received(&arrived.map);
 
@@ -81,7 +81,7 @@ impl Replica {
     /// next leader.
     pub(in crate::node::core::replica) fn discard_late_received_snapshots(
         &mut self,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         self.received_snapshots.sort_by_key(|arrived| arrived.snapshot.position.index);
         let kept = if self.raft.soft_state().leader.is_none() { self.received_snapshots.pop() } else { None };
@@ -93,7 +93,11 @@ impl Replica {
     }
 
     /// Drops a received snapshot's map in the background, because freeing a large map is slow.
-    fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, effects: &mut impl ReplicaHost) {
+    fn discard_received_snapshot(
+        &mut self,
+        arrived: ReceivedSnapshot,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         self.tables.on_snapshot_discarded(&arrived.map);
         effects.start_job(BackgroundJob::DropMap { map: arrived.map });
     }
@@ -102,7 +106,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn install_snapshot(
         &mut self,
         snapshot: SnapshotId,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
         let found = self.received_snapshots.iter().position(|arrived| {
             arrived.snapshot == snapshot && arrived.map.can_stack_on_tables_of(&self.map)

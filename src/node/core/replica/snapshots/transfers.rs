@@ -12,7 +12,7 @@
 
 use raftmap_storage::types::NodeId;
 
-use crate::node::core::replica::{BackgroundJob, Replica, ReplicaHost};
+use crate::node::core::replica::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::node::core::transfers::{Recipient, RepairStep, Transfer};
 use crate::raft::Incarnation;
 use crate::wire::handshake::PeerNote;
@@ -20,7 +20,10 @@ use crate::wire::table_report::MemberTableReport;
 
 impl Replica {
     /// Sends this node's table report to the connected members, if the report has changed.
-    pub(in crate::node::core::replica) fn broadcast_table_report(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn broadcast_table_report(
+        &mut self,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let report = self.tables.report(&self.map, self.view());
         let has_changed = self.transfers.set_own_report(report);
         if has_changed {
@@ -34,7 +37,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn reset_table_reports(
         &mut self,
         peer: NodeId,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         let is_connected = self.membership.accepts_table_reports(peer);
         // Only a peer with a memory limit is sure to send a report.
@@ -57,7 +60,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn send_snapshot(
         &mut self,
         peer: Incarnation,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         // An empty data directory that replaces a lost one must first be added to the configuration. If it got a log
         // before that, it would be mistaken for a former member, and be told that it was removed.
@@ -92,7 +95,12 @@ impl Replica {
     }
 
     /// Starts the job that sends `transfer` to `peer`.
-    fn start_transfer(&mut self, peer: Incarnation, transfer: Transfer, effects: &mut impl ReplicaHost) {
+    fn start_transfer(
+        &mut self,
+        peer: Incarnation,
+        transfer: Transfer,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         let Transfer { snapshot, configuration, tables, stream } = transfer;
         if self.transfers.is_repairing(peer) {
             self.raft.on_unrequested_snapshot_sent(peer.id, snapshot.position.index);
@@ -127,7 +135,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn resume_waiting_transfers(
         &mut self,
         is_written: bool,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) {
         for peer in self.transfers.take_waiting() {
             if is_written && self.is_leader() {
@@ -139,7 +147,7 @@ impl Replica {
     }
 
     /// Takes the next step for each member that awaits repair. Called at each tick.
-    pub(in crate::node::core::replica) fn serve_repairs(&mut self, effects: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn serve_repairs(&mut self, effects: &mut impl ReplicaEnvironment) {
         if !self.is_leader() || self.tables.awaits_repair() {
             return self.transfers.cancel_repairs();
         }

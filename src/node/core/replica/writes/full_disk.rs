@@ -10,7 +10,7 @@
 use raftmap_storage::types::Position;
 
 use crate::kv::{Request, WriteRef};
-use crate::node::core::replica::{Replica, ReplicaHost, Requester};
+use crate::node::core::replica::{Replica, ReplicaEnvironment, Requester};
 use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::wire::client::{Refusal, response_for_outcome};
@@ -31,7 +31,7 @@ impl Replica {
         &self,
         requester: Requester,
         request: &Request,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };
         sometimes!("a retry on a full disk was answered from its session");
@@ -43,7 +43,7 @@ impl Replica {
     pub(super) fn append_write_cancellation(
         &mut self,
         cancellation: WriteRef<'_>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<Position, Refusal> {
         if self.cancellations_on_full_disk >= WRITE_CANCELLATIONS_ON_FULL_DISK_MAX
             || self.pending.is_full_of_writes()

@@ -4,7 +4,7 @@
 //! files, so a large write often exceeds them. That write may wait for the next file, but only if the disk has space
 //! for the file. Otherwise it would wait until someone frees space, so it is refused.
 
-use crate::node::core::replica::{Replica, ReplicaHost};
+use crate::node::core::replica::{Replica, ReplicaEnvironment};
 use crate::wire::client::Refusal;
 
 impl Replica {
@@ -13,7 +13,7 @@ impl Replica {
     pub(super) fn reserve_entry_space(
         &mut self,
         payload_len: usize,
-        effects: &impl ReplicaHost,
+        effects: &impl ReplicaEnvironment,
     ) -> Result<(), Refusal> {
         let Some(first_segment_bytes) = self.config.first_segment_bytes else { return Ok(()) };
         if self.raft.has_disk_space_for(payload_len) {

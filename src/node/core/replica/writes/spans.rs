@@ -14,7 +14,7 @@ use bytes::Bytes;
 use raftmap_storage::types::{Index, Position, SPAN_MAX};
 
 use crate::kv::{LogTime, SpanBuilder, WriteOperation, WriteRef};
-use crate::node::core::replica::{Replica, ReplicaHost};
+use crate::node::core::replica::{Replica, ReplicaEnvironment};
 use crate::node::core::sizes::entry_payload_max;
 use crate::raft::entry::{self, COMMAND_ENTRY_TAG};
 use crate::wire::client::Refusal;
@@ -50,7 +50,7 @@ impl Replica {
         &mut self,
         at: LogTime,
         write: WriteRef<'_>,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
             || self.raft.newest_irrevocable_configuration().cluster_version.has_transaction_spans();
@@ -90,7 +90,7 @@ impl Replica {
     pub(super) fn append_entry(
         &mut self,
         payload: Bytes,
-        effects: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaEnvironment,
     ) -> Result<Position, Refusal> {
         self.propose_open_span(effects);
         self.reserve_entry_space(payload.len(), effects)?;
@@ -98,7 +98,7 @@ impl Replica {
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
-    pub(super) fn propose_open_span(&mut self, effects: &mut impl ReplicaHost) {
+    pub(super) fn propose_open_span(&mut self, effects: &mut impl ReplicaEnvironment) {
         let writes = &mut self.open_span.writes;
         let payload = match writes.single_write() {
             None if writes.count() == 0 => return,

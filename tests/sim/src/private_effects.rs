@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::clerk::machine::LentMap;
 use raftmap::cluster::ClusterView;
-use raftmap::node::core::effects::{BackgroundJob, HostMeasurements, MembershipEffects, ReplicaEffects};
+use raftmap::node::core::effects::{BackgroundJob, MeasurementEffects, MembershipEffects, ReplicaEffects};
 use raftmap::node::core::membership::files::{StateFileError, StateFileWrite};
 use raftmap::node::core::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::core::replica::{ClientId, ClockReading, ReplicaInput, WallClockAnchor};
@@ -106,7 +106,7 @@ impl MembershipEffects for Effects {
     fn delete_quarantine(&mut self) {}
 }
 
-impl HostMeasurements for Effects {
+impl MeasurementEffects for Effects {
     fn wall_clock_ms(&self) -> Option<u64> {
         Some(self.clocks.wall_ms)
     }
