@@ -345,9 +345,9 @@ impl Raft {
 
     /// Returns the payload size of the largest [span](entry) that [`Raft::propose`] would accept now. Returns 0 on a
     /// node that does not lead, and below cluster version 3.
-    pub fn span_room(&self) -> u64 {
+    pub fn free_span_bytes(&self) -> u64 {
         match &self.role {
-            RaftRole::Leader(leader) => leader.span_room(&self.core),
+            RaftRole::Leader(leader) => leader.free_span_bytes(&self.core),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => 0,
         }
     }
@@ -585,8 +585,8 @@ impl Raft {
     }
 
     /// Returns whether both the disk and the log's size limit allow more entries.
-    pub fn has_room_for_entries(&self) -> bool {
-        self.core.has_room_for_entries()
+    pub fn can_hold_more_entries(&self) -> bool {
+        self.core.can_hold_more_entries()
     }
 
     /// Reports that a local snapshot is durable under its final name. The next [`Ready`] records the snapshot in its

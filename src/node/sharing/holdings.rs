@@ -9,7 +9,7 @@
 //! - its *turns*, which give a transaction its keys to itself for a moment.
 //!
 //! Each kind has a limit far below the node's own, so that no guest can use up what all guests share. The host shows
-//! every request to [`Holdings::admit`], and every response to [`Holdings::on_response`]. When the guest has left,
+//! every request to [`Holdings::on_request`], and every response to [`Holdings::on_response`]. When the guest has left,
 //! [`Holdings::releases`] lists the requests that free the rest. This module performs no I/O.
 //!
 //! For example, a guest asks for a read snapshot and is killed before the response. The request is still *awaited*, so
@@ -106,7 +106,7 @@ impl Holdings {
     }
 
     /// Records a request that takes `bytes` of memory, unless the request would exceed a limit.
-    pub(super) fn admit(&mut self, request: &Request, bytes: usize) -> Verdict {
+    pub(super) fn on_request(&mut self, request: &Request, bytes: usize) -> Verdict {
         if request.response_ids().any(|id| self.awaited.contains_key(&id)) {
             return Verdict::RepeatedId;
         }
@@ -186,7 +186,7 @@ impl Holdings {
         true
     }
 
-    /// Records the response to an admitted request. If the guest has too many sessions as a result, returns the request
+    /// Records the response to a recorded request. If the guest has too many sessions as a result, returns the request
     /// that closes the oldest.
     pub(super) fn on_response(&mut self, response: &Response) -> Option<RequestBody> {
         // The response to a batch answers several consecutive request ids.
@@ -247,8 +247,8 @@ mod tests {
 
     use super::*;
 
-    fn admit(holdings: &mut Holdings, id: u64, body: RequestBody) -> Verdict {
-        holdings.admit(&Request { id, body }, 10)
+    fn request_with(holdings: &mut Holdings, id: u64, body: RequestBody) -> Verdict {
+        holdings.on_request(&Request { id, body }, 10)
     }
 
     fn open_snapshot(token: u64) -> RequestBody {
@@ -260,10 +260,10 @@ mod tests {
         let mut holdings = Holdings::default();
         for id in 0..4_096 {
             assert!(holdings.is_below_request_limit());
-            assert_eq!(admit(&mut holdings, id, RequestBody::Status), Verdict::Forward);
+            assert_eq!(request_with(&mut holdings, id, RequestBody::Status), Verdict::Forward);
         }
         assert!(!holdings.is_below_request_limit());
-        assert_eq!(admit(&mut holdings, 7, RequestBody::Status), Verdict::RepeatedId);
+        assert_eq!(request_with(&mut holdings, 7, RequestBody::Status), Verdict::RepeatedId);
         holdings.on_response(&Response { id: 7, body: Err(Refusal::Busy) });
         assert!(holdings.is_below_request_limit());
     }
@@ -278,15 +278,15 @@ mod tests {
             )
         };
         for id in 0..256 {
-            assert_eq!(admit(&mut holdings, id, take(id)), Verdict::Forward);
+            assert_eq!(request_with(&mut holdings, id, take(id)), Verdict::Forward);
         }
-        assert_eq!(admit(&mut holdings, 300, take(300)), Verdict::Answered(Err(Refusal::Busy)));
-        admit(
+        assert_eq!(request_with(&mut holdings, 300, take(300)), Verdict::Answered(Err(Refusal::Busy)));
+        request_with(
             &mut holdings,
             301,
             RequestBody::Turn(TransactionTurnRequest::End(TransactionTurnId(0)).into()),
         );
-        assert_eq!(admit(&mut holdings, 302, take(300)), Verdict::Forward);
+        assert_eq!(request_with(&mut holdings, 302, take(300)), Verdict::Forward);
     }
 
     #[test]
@@ -294,7 +294,7 @@ mod tests {
         let mut holdings = Holdings::default();
         let mut closed = Vec::new();
         for id in 1..=18 {
-            admit(&mut holdings, id, RequestBody::Open);
+            request_with(&mut holdings, id, RequestBody::Open);
             assert!(holdings.is_opening());
             let body = Ok(ResponseBody::Opened { session: SessionId(id) });
             closed.extend(holdings.on_response(&Response { id, body }));
@@ -307,14 +307,14 @@ mod tests {
     fn read_snapshots_are_bounded_and_released_with_the_turns() {
         let mut holdings = Holdings::default();
         for id in 0..1_024 {
-            assert_eq!(admit(&mut holdings, id, open_snapshot(id)), Verdict::Forward);
+            assert_eq!(request_with(&mut holdings, id, open_snapshot(id)), Verdict::Forward);
         }
-        assert!(matches!(admit(&mut holdings, 1_024, open_snapshot(0)), Verdict::Answered(_)));
+        assert!(matches!(request_with(&mut holdings, 1_024, open_snapshot(0)), Verdict::Answered(_)));
         let opened = ResponseBody::Snapshot { index: Index(3), response: ReadSnapshotResponse::Opened };
         holdings.on_response(&Response { id: 5, body: Ok(opened) });
         let turn_id = TransactionTurnId(9);
         let take = TransactionTurnRequest::Take { turn_id, keys: Default::default(), length_ms: 100 };
-        admit(&mut holdings, 2_000, RequestBody::Turn(take.into()));
+        request_with(&mut holdings, 2_000, RequestBody::Turn(take.into()));
         let close = ReadSnapshotRequest::Close(ReadSnapshotId { index: Index(3), token: 5 });
         assert_eq!(
             Vec::from_iter(holdings.releases()),

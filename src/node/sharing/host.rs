@@ -364,7 +364,7 @@ impl GuestConnection {
         let length = length.max(request.approximate_len());
         let verdict = match answer {
             Some(answer) => Verdict::Answered(answer),
-            None => lock(holdings).admit(&request, length),
+            None => lock(holdings).on_request(&request, length),
         };
 
         match verdict {

@@ -111,7 +111,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         let size = SnapshotSize {
             file_bytes: snapshot.length,
             loaded_bytes: footprint.bytes,
-            conversion_bytes: tables::room_to_convert_snapshot(&head, snapshot.length, format),
+            conversion_bytes: tables::bytes_needed_to_convert_snapshot(&head, snapshot.length, format),
         };
 
         // Case 2: the pairs are loaded into memory.

@@ -59,7 +59,7 @@ impl RaftCore {
     }
 
     /// Returns whether both the log's size limit and the disk allow more entries.
-    pub(in crate::raft) fn has_room_for_entries(&self) -> bool {
+    pub(in crate::raft) fn can_hold_more_entries(&self) -> bool {
         !self.no_space && self.reached_log_limit().is_none()
     }
 
@@ -116,7 +116,7 @@ impl RaftCore {
 
     /// Returns the payload size of the largest span that fits in the log and on the disk, and that every member
     /// accepts.
-    pub(in crate::raft) fn span_room(&self) -> u64 {
+    pub(in crate::raft) fn free_span_bytes(&self) -> u64 {
         let in_log = if self.reached_log_limit().is_some() { 0 } else { self.span_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
         frame.saturating_sub(FRAME_OVERHEAD_BYTES_MAX).min(self.config.payload_max as u64)
@@ -141,7 +141,7 @@ impl RaftCore {
             return false;
         }
 
-        self.has_room_for_entries() || self.accepts_when_full(entry, commit, fits_existing_files)
+        self.can_hold_more_entries() || self.accepts_when_full(entry, commit, fits_existing_files)
     }
 
     /// Returns whether a follower must accept `entry` although its log or its disk is full. `fits_existing_files` says

@@ -166,7 +166,7 @@ impl Follower {
         let Some(leader) = self.leader else {
             return;
         };
-        if !self.has_skipped_entries || !core.has_room_for_entries() {
+        if !self.has_skipped_entries || !core.can_hold_more_entries() {
             return;
         }
 

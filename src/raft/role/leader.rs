@@ -171,14 +171,14 @@ impl Leader {
     }
 
     /// Returns the payload size of the largest span that can be proposed now, or 0 if spans are refused. See
-    /// [`Raft::span_room`](crate::raft::Raft::span_room).
-    pub(in crate::raft) fn span_room(&self, core: &RaftCore) -> u64 {
+    /// [`Raft::free_span_bytes`](crate::raft::Raft::free_span_bytes).
+    pub(in crate::raft) fn free_span_bytes(&self, core: &RaftCore) -> u64 {
         if self.is_transferring_leadership() || !allows_multi_write_spans(core) {
             return 0;
         }
 
         let left_in_backlog = core.config.uncommitted_bytes_max.saturating_sub(self.backlog_bytes(core));
-        core.span_room().min(left_in_backlog)
+        core.free_span_bytes().min(left_in_backlog)
     }
 
     /// Queues a linearizable read. The next round of heartbeats for reads confirms it.
@@ -703,7 +703,7 @@ fn last_sendable_index(core: &RaftCore, peer: &FollowerProgress) -> Index {
 
 /// Probes the disk if writes may have stopped, because only a write reveals a hung disk.
 fn probe_disk_if_writes_stalled(core: &mut RaftCore) {
-    let is_full = !core.has_room_for_entries();
+    let is_full = !core.can_hold_more_entries();
     let awaits_commit = core.committed < core.log.last().index;
     let is_reading_back = core.awaits_evicted.is_some();
     if is_full || awaits_commit || is_reading_back {

@@ -199,7 +199,7 @@ fn propose(cluster: &mut Cluster, id: NodeId, step: usize, size: usize) {
     body.resize(body.len() + size, b'.');
     if let Some(raft) = cluster.raft(id) {
         let span = entry::multi_write_span_payload(2 + size % 3, &body);
-        if step.is_multiple_of(2) && span.len() as u64 <= raft.span_room() {
+        if step.is_multiple_of(2) && span.len() as u64 <= raft.free_span_bytes() {
             raft.propose(span).expect("there is room for it");
         } else {
             let _busy_or_follower = raft.propose(entry::command_payload(&body));

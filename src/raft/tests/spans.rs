@@ -50,7 +50,7 @@ fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait(
         run(cluster, ticks);
         let raft = leader(cluster);
         let version = raft.configuration().cluster_version;
-        assert_eq!(raft.span_room() > 0, version == Version::V3);
+        assert_eq!(raft.free_span_bytes() > 0, version == Version::V3);
         let refusal = raft.propose(entry::multi_write_span_payload(2, b"")).err();
         assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
         version
@@ -138,7 +138,9 @@ fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
     let mut cluster = three_members(Version::V3);
     let raft = leader(&mut cluster);
     raft.core.config.log_bytes_max = Some(4_000);
-    while let Some(body_len) = (raft.span_room() as usize).checked_sub(entry::MULTI_WRITE_SPAN_HEADER_BYTES) {
+    while let Some(body_len) =
+        (raft.free_span_bytes() as usize).checked_sub(entry::MULTI_WRITE_SPAN_HEADER_BYTES)
+    {
         raft.propose(entry::multi_write_span_payload(2, &vec![1; body_len])).unwrap();
     }
     assert!((3_500..=4_000).contains(&raft.raft_state_bytes()), "{}", raft.raft_state_bytes());

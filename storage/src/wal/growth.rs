@@ -8,7 +8,7 @@
 //! For example, a log that is opened with segments of 64 KiB and may grow to 1 MiB continues in segments of 128, 256
 //! and 512 KiB, and then stays at 1 MiB.
 //!
-//! The *active* segment is the one being written, and its *room* is the number of bytes that still fit into it. A
+//! The *active* segment is the one being written, and `Wal::room` returns its *free* bytes, which frames can fill. A
 //! *frame* is one record of the log. A *reclaim rotation* is a move to a new, small segment that the log's owner has
 //! requested in order to shrink the log ([`super::reclaim`]).
 
@@ -22,7 +22,7 @@ use crate::segment::{SEGMENT_CAPACITY_MIN, SEGMENT_HEADER_LEN};
 
 /// A growing log requests a spare at the latest when fewer than this many bytes are free in its active segment. That is
 /// twice the reserve for votes, so the request comes before entries are refused.
-const SPARE_TRIGGER_ROOM_BYTES: u64 = 2 * VOTE_RESERVE_BYTES;
+const SPARE_TRIGGER_FREE_BYTES: u64 = 2 * VOTE_RESERVE_BYTES;
 
 /// An upper bound on the bytes that an election writes: the term and vote, the leader's empty entry, and a
 /// configuration of one member, each followed by the frame that records its sync.
@@ -77,7 +77,7 @@ impl<F: Fs> Wal<F> {
         // Predict the coming writes from the past ones, and add the frames that are queued already.
         let recently_written = self.counters.bytes - since;
         let expected =
-            EXPECTED_WRITES_FACTOR * recently_written + self.queue.bytes() + SPARE_TRIGGER_ROOM_BYTES;
+            EXPECTED_WRITES_FACTOR * recently_written + self.queue.bytes() + SPARE_TRIGGER_FREE_BYTES;
         let is_about_to_fill = self.room() < expected;
 
         // Only the creation of a spare shows that a full disk has free space again.

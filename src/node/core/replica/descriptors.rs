@@ -28,7 +28,7 @@ impl Replica {
     pub(super) fn watch_descriptors(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         let applied = self.map.applied_index();
         let is_waiting =
-            applied < self.raft.last_index() || !self.raft.has_room_for_entries() || self.shutdown.is_some();
+            applied < self.raft.last_index() || !self.raft.can_hold_more_entries() || self.shutdown.is_some();
 
         // Restart the timer whenever an entry is applied or no work waits.
         let watch = &mut self.descriptors;

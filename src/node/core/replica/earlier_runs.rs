@@ -149,7 +149,7 @@ impl Replica {
         // If the log took no entry, the cleanup is stalled, and reads stop waiting. Only a full log gets some time
         // first, in which a snapshot may shorten it.
         let is_stalled = !has_proposed
-            && (self.raft.has_room_for_entries() || now >= began_at + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
+            && (self.raft.can_hold_more_entries() || now >= began_at + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
         self.cleanup = Some(StartupCleanup { started_at: Some((began_at, log_time)), is_stalled, ..cleanup });
 
         // A new stall is work too, because the waiting reads can now be answered.

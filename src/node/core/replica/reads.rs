@@ -118,7 +118,7 @@ impl Replica {
         match read.query {
             // A member that is partitioned, or accepts no entries, must not hold a watch. Its silence would look like
             // "nothing has changed".
-            Query::WatchRequest(_) if !has_leader || (is_follower && !self.raft.has_room_for_entries()) => {
+            Query::WatchRequest(_) if !has_leader || (is_follower && !self.raft.can_hold_more_entries()) => {
                 self.queue_linearizable_read(read, effects)
             }
             // The client has seen a later index than this follower, which learns of commits a little late. If the

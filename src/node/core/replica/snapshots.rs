@@ -287,7 +287,7 @@ impl Replica {
 
     /// Returns whether the node cannot go on without a snapshot, because its log or its memory is full.
     fn is_blocked_on_snapshot(&self) -> bool {
-        !self.raft.has_room_for_entries()
+        !self.raft.can_hold_more_entries()
             || self.tables.is_move_due(&self.map, self.view())
             || self.tables.apply_awaits_freeze(&self.map, self.view())
     }

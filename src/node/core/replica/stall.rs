@@ -95,7 +95,7 @@ impl Replica {
         }
 
         // A full log stalls this node only if a snapshot could shorten it. Otherwise the log waits for a quorum.
-        !self.raft.has_room_for_entries() && applied > self.raft.snapshot_index()
+        !self.raft.can_hold_more_entries() && applied > self.raft.snapshot_index()
     }
 
     /// Returns whether entries have waited for [`STALL_TICKS`].
@@ -122,11 +122,11 @@ impl Replica {
     /// neither.
     pub(super) fn tables_wait_message(&self) -> Option<String> {
         let damage = if self.tables.awaits_repair() { self.tables.damage_message(self.view()) } else { None };
-        let room = self.tables.room_message(&self.map, self.view());
+        let disk_wait = self.tables.disk_wait_message(&self.map, self.view());
 
-        match (damage, room) {
+        match (damage, disk_wait) {
             (Some(damage), Some(room)) => Some(format!("{damage}; {room}")),
-            (damage, room) => damage.or(room),
+            (damage, disk_wait) => damage.or(disk_wait),
         }
     }
 

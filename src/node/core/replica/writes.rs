@@ -234,7 +234,7 @@ impl Replica {
         self.check_resources_for_write()?;
         // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
         // returns through `propose_after_quota_check`.
-        let Some(reservation) = self.admit(now, write, measured)? else {
+        let Some(reservation) = self.check_bounds(now, write, measured)? else {
             return self.start_cold_quota_check(origin, write.into(), effects);
         };
 

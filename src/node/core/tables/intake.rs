@@ -189,13 +189,13 @@ impl Tables {
     }
 
     /// Returns whether this member cannot merge its tables on its disk, and should ask for the whole map instead.
-    /// `others_have_room` tells whether the other voters are a quorum that has the disk space to go on without this
+    /// `others_have_free_space` tells whether the other voters are a quorum that has the disk space to go on without this
     /// member.
     pub(super) fn is_stuck(
         &self,
         map: &StateMachine,
         view: ReplicaView,
-        others_have_room: impl FnOnce() -> bool,
+        others_have_free_space: impl FnOnce() -> bool,
     ) -> bool {
         let Some(budget) = self.budget(map, view) else { return false };
 
@@ -211,11 +211,11 @@ impl Tables {
         }
 
         // Otherwise, stop serving only if the whole map would fit on this disk, and the others can take the writes.
-        budget.holds_map(self.snapshots.recorded().live_bytes) && others_have_room()
+        budget.holds_map(self.snapshots.recorded().live_bytes) && others_have_free_space()
     }
 
     /// Returns a message for the operator if this member waits for disk space, and `None` otherwise.
-    pub fn room_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
+    pub fn disk_wait_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
         if let Some(refused) = self.refused_snapshot(map)
             && !self.intake.has_found_space
         {

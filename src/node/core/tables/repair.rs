@@ -188,17 +188,18 @@ impl Tables {
     /// Decides anew whether the node [awaits repair](Self::awaits_repair), and returns whether that has changed. No
     /// other method changes that state.
     ///
-    /// `others_have_room` tells whether the other voters are a quorum that has the disk space to go on without this
+    /// `others_have_free_space` tells whether the other voters are a quorum that has the disk space to go on without this
     /// member.
     pub fn update_repair(
         &mut self,
         map: &StateMachine,
         view: ReplicaView,
-        others_have_room: impl FnOnce() -> bool,
+        others_have_free_space: impl FnOnce() -> bool,
     ) -> bool {
         self.forget_replaced_damage(map);
 
-        let needs_whole_map = self.repair.damage.is_some() || self.is_stuck(map, view, others_have_room);
+        let needs_whole_map =
+            self.repair.damage.is_some() || self.is_stuck(map, view, others_have_free_space);
         let is_awaited = needs_whole_map && self.can_be_repaired(view);
         if is_awaited == self.repair.is_awaited {
             return false;

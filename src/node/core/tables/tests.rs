@@ -357,7 +357,7 @@ fn a_member_without_room_for_a_snapshot_merges_then_asks_for_the_whole_map_then_
 
     assert!(!member.refuse_snapshot(false));
     assert_eq!(member.tables.report(&member.map, member.view).base, 0);
-    assert!(member.tables.room_message(&member.map, member.view).unwrap().contains("waits for room"));
+    assert!(member.tables.disk_wait_message(&member.map, member.view).unwrap().contains("waits for room"));
 
     assert!(member.refuse_snapshot(true));
     member.tables.drop_all(&mut member.map);
@@ -375,9 +375,9 @@ fn a_member_that_is_too_full_to_merge_awaits_the_whole_map_only_while_the_others
     let mut member = Member::new();
     member.put_table(0..40);
     member.measure(file_bytes(member.map.tables()) * 5 / 4);
-    for others_have_room in [false, true, false] {
-        member.tables.update_repair(&member.map, member.view, || others_have_room);
-        assert_eq!(member.tables.awaits_repair(), others_have_room);
+    for others_have_free_space in [false, true, false] {
+        member.tables.update_repair(&member.map, member.view, || others_have_free_space);
+        assert_eq!(member.tables.awaits_repair(), others_have_free_space);
     }
 }
 

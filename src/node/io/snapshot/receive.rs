@@ -32,7 +32,7 @@ use raftmap_storage::types::{Index, NodeId, SnapshotId};
 use super::load::SnapshotMapBuilder;
 use super::load::{self, SnapshotLoadError};
 use super::stream::incoming::IncomingSnapshotStream;
-use super::tables::{TableConverter, room_to_convert_snapshot, table_format_at};
+use super::tables::{TableConverter, bytes_needed_to_convert_snapshot, table_format_at};
 use crate::kv::StateMachine;
 use crate::node::core::effects::{ReceivedSnapshot, ReplicaInput};
 use crate::node::core::stop::{StopReason, chain};
@@ -359,7 +359,7 @@ impl<F: Fs> SnapshotReceiver<F> {
 
         // The disk must hold the rest of the file, and the table beside it.
         let format = table_format_at(version);
-        let needed = length - file.offset() + room_to_convert_snapshot(start, length, format);
+        let needed = length - file.offset() + bytes_needed_to_convert_snapshot(start, length, format);
         self.check_free_space(SnapshotTransferId { snapshot, changes_after: None, length }, needed)?;
 
         let converter = TableConverter::new(&tables.dir, position.index.0, format);
@@ -369,7 +369,7 @@ impl<F: Fs> SnapshotReceiver<F> {
     /// Checks that the disk has space for a stream of changes, of which `offset` bytes have arrived. The space must
     /// also suffice to merge all tables later, which writes the map's `live_bytes` again, and for the log in the
     /// meantime. Without that check, this node could take changes that it can never merge.
-    fn check_room_for_merge(
+    fn check_free_space_for_merge(
         &self,
         transfer: SnapshotTransferId,
         offset: u64,
@@ -456,7 +456,11 @@ impl<F: Fs> IncomingSnapshot<F> {
                 if !self.transfer_id.is_whole()
                     && let Some(live_bytes) = incoming.take_live_bytes()
                 {
-                    self.receiver.check_room_for_merge(self.transfer_id, incoming.offset(), live_bytes)?;
+                    self.receiver.check_free_space_for_merge(
+                        self.transfer_id,
+                        incoming.offset(),
+                        live_bytes,
+                    )?;
                 }
             }
             PartialSnapshotTransfer::File(file, incoming_map) => {

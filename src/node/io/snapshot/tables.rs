@@ -49,7 +49,11 @@ pub(super) fn flush_frozen_memtable<F: Fs>(
 /// In the second table format, TTLs need extra space. A TTL has one record in the file, but two in the table and one
 /// more in a temporary sort. The overhead that the map's quota counts for TTLs serves as the estimate for those
 /// records.
-pub(in crate::node) fn room_to_convert_snapshot(start: &[u8], length: u64, format: TableFormat) -> u64 {
+pub(in crate::node) fn bytes_needed_to_convert_snapshot(
+    start: &[u8],
+    length: u64,
+    format: TableFormat,
+) -> u64 {
     let ttl_bytes = match format {
         TableFormat::First => 0,
         TableFormat::Second => SnapshotDecoder::estimate_footprint(start, length).ttl_bytes,

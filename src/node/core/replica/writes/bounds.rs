@@ -12,7 +12,7 @@
 //! disk.
 //!
 //! Only the leader checks them, before it proposes a write. So applying an entry never fails on a bound, and works
-//! alike in every release. [`Replica::admit`] takes these steps:
+//! alike in every release. [`Replica::check_bounds`] takes these steps:
 //!
 //! 1. It estimates the most that the write could add, without reading the map. Usually that fits, and the bytes are
 //!    *reserved* until the write is applied.
@@ -327,7 +327,7 @@ impl Replica {
     ///
     /// The caller must already have read the log time for the write's entry.
     #[inline]
-    pub(super) fn admit(
+    pub(super) fn check_bounds(
         &mut self,
         now: Duration,
         write: WriteRef<'_>,
@@ -367,16 +367,16 @@ impl Replica {
                 Ok(Some(Reservation::Growth { bytes, exemption: None }))
             }
             _ if !has_caught_up => Err(Refusal::Busy),
-            _ => self.admit_near_bounds(now, &write.into(), stores_values, near, bytes, measured),
+            _ => self.check_near_bounds(now, &write.into(), stores_values, near, bytes, measured),
         }
     }
 
-    /// Takes steps 2 to 4 for a write that is near a bound. The result is that of [`Self::admit`].
+    /// Takes steps 2 to 4 for a write that is near a bound. The result is that of [`Self::check_bounds`].
     ///
     /// `bytes` is the write's estimated size, and `near` has only the bounds that this estimate exceeds.
     /// `stores_values` is false for a write that only deletes keys or sets TTLs.
     #[cold]
-    fn admit_near_bounds(
+    fn check_near_bounds(
         &mut self,
         now: Duration,
         request: &Request,

@@ -63,7 +63,7 @@ impl Replica {
             self.propose_open_span(effects);
             // Keep within the map's limit on entries too. The Raft core of a node that began with an empty log accepts
             // any size, but that of a restarted follower does not.
-            let bytes_max = self.raft.span_room().min(entry_payload_max(self.map.limits()) as u64);
+            let bytes_max = self.raft.free_span_bytes().min(entry_payload_max(self.map.limits()) as u64);
             self.open_span.bytes_max = bytes_max;
             self.open_span.amplifying_writes_left = self.voter_limits.amplifying_writes;
         }
