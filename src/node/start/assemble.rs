@@ -21,6 +21,7 @@ use raftmap_net::{
     BoundPort, CertificateName, CertificateRole, ClientEndpoint, ClusterId, Identity, PeerConfig,
     PeerTransport,
 };
+use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
@@ -33,6 +34,7 @@ use super::preflight::DevNameRecord;
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
+use crate::node::core::cluster_view::ClusterView;
 use crate::node::core::membership::SiblingWait;
 use crate::node::core::replica::Replica;
 use crate::node::core::stop::StopReason;
@@ -85,6 +87,32 @@ struct RunningNetwork {
     prober: Option<Arc<AddressProber>>,
 }
 
+/// The results of steps 1 and 2 that the [`Node`] keeps: its own client, its runtime and its network.
+struct Connectivity {
+    // After an error, the fields are dropped in this order, the reverse of their start.
+    network: RunningNetwork,
+    /// The node's role, term and leader, as the replica publishes them.
+    soft_state: watch::Receiver<SoftState>,
+    runtime: NodeRuntime,
+    client: OwnClient,
+}
+
+/// The results of steps 1 and 2 that pass to the replica's effects and jobs.
+struct ReplicaLinks<F: Fs> {
+    soft_state_sender: watch::Sender<SoftState>,
+    snapshot_receiver: SnapshotReceiver<F>,
+    cluster_name: ClusterName,
+    /// Publishes the cluster name of a node without a configured identity. `None` for any other node.
+    dev_name_record: Option<DevNameRecord>,
+}
+
+/// The results of steps 3 and 4.
+struct RunningReplica<F: Fs> {
+    threads: NodeThreads<F>,
+    /// The leader and the members, as the replica publishes them.
+    views: watch::Receiver<ClusterView>,
+}
+
 /// Starts the threads of an opened node, and its network. `network` is `None` for a private map.
 pub(in crate::node) fn start_node<F: Fs>(
     fs: F,
@@ -104,80 +132,125 @@ pub(in crate::node) fn start_node<F: Fs>(
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
 
     // After an error, closing the inbox stops the threads that were already started.
-    assemble_node(fs, options, network, opened, &shared).inspect_err(|_| shared.close())
+    let dir_guard = opened.wal.guard();
+    assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())
 }
 
 /// Starts the parts of the node, in the order that the module's documentation lists.
+///
+/// Whatever writes to the directory gets a clone of `dir_guard`, which keeps the directory locked. The guard is
+/// declared before `opened`, so that after an early error the lock outlasts the open files.
 fn assemble_node<F: Fs>(
     fs: F,
     options: NodeOptions,
     network: Option<BoundNetwork>,
+    dir_guard: DirGuard<F>,
     opened: OpenedNode<F>,
     shared: &Arc<SharedNodeState>,
 ) -> Result<Node, StartError> {
-    let OpenedNode { wal, replica, hello, files, memory, tables, table_sizes, registration } = opened;
     // Let the other maps of this process wake this node when its share of their memory changes.
-    if let Some(registration) = &registration {
+    if let Some(registration) = &opened.registration {
         registration.attach(shared);
     }
 
     // The open may have raised the protocol version to what the log needs.
-    let options = options.max_protocol(hello.protocol_max.0);
+    let options = options.max_protocol(opened.hello.protocol_max.0);
+
+    // Steps 1 to 4.
+    let (connectivity, links) = start_connectivity(&fs, &options, network, &dir_guard, &opened, shared)?;
+    let RunningReplica { threads, views } =
+        start_replica(fs, &options, dir_guard, opened, links, &connectivity, shared)?;
+
+    // 5. The supervisor. The node also stops if the caller's runtime ends.
+    let peers = connectivity.network.peers.clone();
+    let runtime = connectivity.runtime.clone();
+    let has_stopped = supervise_threads(threads, peers, shared.clone(), runtime, options.thread_policy())
+        .map_err(|source| StartError::Io { path: options.config.dir.clone(), source })?;
+    tokio::spawn(stop_node_with_runtime(shared.clone(), has_stopped.clone()));
+
+    Ok(gather_handles(options, connectivity, views, has_stopped, shared))
+}
+
+/// Takes steps 1 and 2: starts the node's own client, its runtime and its network.
+fn start_connectivity<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    network: Option<BoundNetwork>,
+    dir_guard: &DirGuard<F>,
+    opened: &OpenedNode<F>,
+    shared: &Arc<SharedNodeState>,
+) -> Result<(Connectivity, ReplicaLinks<F>), StartError> {
+    let OpenedNode { replica, hello, tables, table_sizes, .. } = opened;
     let dir = &options.config.dir;
-    let threading = options.thread_policy();
     let io_error = |source| StartError::Io { path: dir.clone(), source };
 
     // A node without a configured identity publishes its cluster name, and may still learn another name from its peers.
     let dev_name_record =
-        network.as_ref().and_then(|network| DevNameRecord::new(&options, &network.identity, hello.cluster));
+        network.as_ref().and_then(|network| DevNameRecord::new(options, &network.identity, hello.cluster));
     let cluster_name = match dev_name_record {
         Some(_) => ClusterName::provisional(hello.cluster),
         None => hello.cluster.into(),
     };
-
-    // Whatever writes to the directory holds a clone of `dir_guard`, which keeps the directory locked.
-    let dir_guard = wal.guard();
 
     // Publish the admission, the rules by which the network accepts peers, before the network starts.
     let admission = replica.membership().admission().clone();
     shared.set_admission(&admission);
 
     // 1. The node's own client.
-    let OwnClient { endpoint, gateway, clerk } = connect_own_client(&fs, &options, network.as_ref(), shared)?;
+    let client = connect_own_client(fs, options, network.as_ref(), shared)?;
 
     // 2. The runtime and the network.
     let snapshot_receiver = SnapshotReceiver::new(fs.clone(), dir.clone(), cluster_name.clone())
         .with_guard(dir_guard.clone())
         .with_tables_above(tables.clone(), table_sizes.map_bytes);
-    let receive_progress = snapshot_receiver.progress();
     let runtime = NodeRuntime::start(options.private.is_none()).map_err(io_error)?;
     let (soft_state_sender, soft_state) = watch::channel(replica.soft_state());
-    let RunningNetwork { peers, identity_reloader, prober } = match (network, &endpoint) {
+    let network = match (network, &client.endpoint) {
         (Some(network), Some(endpoint)) => {
             let peer_handler = InboundPeerHandler {
                 shared: shared.clone(),
-                initial_admission: admission.clone(),
+                initial_admission: admission,
                 snapshot_receiver: snapshot_receiver.clone(),
                 guard: dir_guard.clone(),
             };
-            start_network(network, endpoint, &options, peer_handler, &replica, &soft_state, runtime.handle())?
+            start_network(network, endpoint, options, peer_handler, replica, &soft_state, runtime.handle())?
         }
         _ => RunningNetwork::default(),
     };
+
+    let links = ReplicaLinks { soft_state_sender, snapshot_receiver, cluster_name, dev_name_record };
+    Ok((Connectivity { network, soft_state, runtime, client }, links))
+}
+
+/// Takes steps 3 and 4: starts the threads for the log and for slow jobs, and then the replica's task.
+fn start_replica<F: Fs>(
+    fs: F,
+    options: &NodeOptions,
+    dir_guard: DirGuard<F>,
+    opened: OpenedNode<F>,
+    links: ReplicaLinks<F>,
+    connectivity: &Connectivity,
+    shared: &Arc<SharedNodeState>,
+) -> Result<RunningReplica<F>, StartError> {
+    let OpenedNode { wal, replica, hello, files, memory, tables, table_sizes, registration } = opened;
+    let Connectivity { network, runtime, client: OwnClient { clerk, .. }, .. } = connectivity;
+    let threading = options.thread_policy();
+    let io_error = |source| StartError::Io { path: options.config.dir.clone(), source };
+    let receive_progress = links.snapshot_receiver.progress();
 
     // 3. The threads for the log and for slow jobs.
     let (writer, writer_threads) =
         log_threads::start_log_writer(wal, shared.clone(), threading).map_err(io_error)?;
     let job_resources = JobResources {
         fs,
-        dir: dir.clone(),
-        cluster: cluster_name.clone(),
+        dir: options.config.dir.clone(),
+        cluster: links.cluster_name.clone(),
         shared: shared.clone(),
-        peers: peers.clone(),
+        peers: network.peers.clone(),
         guard: dir_guard,
         files: files.clone(),
         tables,
-        snapshot_receiver,
+        snapshot_receiver: links.snapshot_receiver,
         readers: table_sizes.readers,
     };
     let (jobs, job_workers) = job_resources.start_workers(threading).map_err(io_error)?;
@@ -186,34 +259,42 @@ fn assemble_node<F: Fs>(
     let leader_requests = leader_client::spawn_leader_request_task(clerk.clone(), shared.clone());
     let (view_sender, views) = watch::channel(replica.cluster_view());
     let replica_effects = ProductionEffects {
-        peers: peers.clone().map(|peers| PeerSender { peers }),
+        peers: network.peers.clone().map(|peers| PeerSender { peers }),
         writer,
         shared: shared.clone(),
         jobs,
-        soft_state: soft_state_sender,
+        soft_state: links.soft_state_sender,
         views: view_sender,
         free_space: options.private.is_none().then(|| FreeSpaceCache::new(files.free_bytes())),
         files,
         leader_requests,
-        reachability: prober,
+        reachability: network.prober.clone(),
         started: Instant::now(),
         hello,
-        cluster_name,
-        dev_name_record,
+        cluster_name: links.cluster_name,
+        dev_name_record: links.dev_name_record,
         receive_progress,
         memory: options.memory,
         memory_at_start: memory.into(),
         registration,
     };
-    let replica_task = spawn_replica(replica, replica_effects, &options, &clerk, shared, runtime.handle());
+    let replica_task = spawn_replica(replica, replica_effects, options, clerk, shared, runtime.handle());
 
-    // 5. The supervisor. The node also stops if the caller's runtime ends.
     let threads = NodeThreads { replica: replica_task, writer: writer_threads, jobs: job_workers };
-    let has_stopped = supervise_threads(threads, peers.clone(), shared.clone(), runtime.clone(), threading)
-        .map_err(io_error)?;
-    tokio::spawn(stop_node_with_runtime(shared.clone(), has_stopped.clone()));
+    Ok(RunningReplica { threads, views })
+}
 
-    // All parts run. Gather their handles for the application.
+/// Gathers the handles of the running parts into the [`Node`] for the application.
+fn gather_handles(
+    options: NodeOptions,
+    connectivity: Connectivity,
+    views: watch::Receiver<ClusterView>,
+    has_stopped: watch::Receiver<bool>,
+    shared: &Arc<SharedNodeState>,
+) -> Node {
+    let Connectivity { network, soft_state, runtime, client } = connectivity;
+    let OwnClient { clerk, gateway, endpoint } = client;
+
     let monitor = Monitor {
         clerk: clerk.clone(),
         clients: Some(gateway),
@@ -226,19 +307,19 @@ fn assemble_node<F: Fs>(
     };
     clerk.flush_local_batches_on(runtime.handle());
 
-    Ok(Node {
+    Node {
         clerk,
         monitor,
         shared: shared.clone(),
-        peers: Mutex::new(peers),
-        identity_reloader,
+        peers: Mutex::new(network.peers),
+        identity_reloader: network.identity_reloader,
         has_stopped,
         soft_state,
         is_private: false,
         sharing: None,
         options: Box::new(options),
         _runtime: runtime,
-    })
+    }
 }
 
 /// Creates the node's own client, and connects it to the replica's inbox in `shared`.

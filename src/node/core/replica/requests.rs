@@ -87,14 +87,67 @@ impl Replica {
         request: Request,
         effects: &mut impl ReplicaEnvironment,
     ) {
+        use RequestBody::*;
+
         let id = request.id;
         let requester = Requester { client, id };
+        if let Some(refusal) = self.refusal_before_dispatch(&request.body) {
+            return requester.reply(Err(refusal), effects);
+        }
+
         let bytes = request.approximate_len();
-        let is_batched = matches!(request.body, RequestBody::WriteBatch(_));
+        let is_batched = matches!(request.body, WriteBatch(_));
         let origin = WriteOrigin { requester, arrived_at: now, is_batched };
         let read = |query| ReadWaiter { client, id, query, arrived_at: now };
 
         match request.body {
+            // Writes.
+            Open => self.queue_session_change(origin, kv::Request::Open { owner }, bytes, effects),
+            Close { session } => {
+                self.queue_session_change(origin, kv::Request::Close { owner, session }, bytes, effects)
+            }
+            Write(write) => self.queue_writes(origin, QueuedWrites::Command(owner, write), bytes, effects),
+            WriteBatch(batch) => self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, effects),
+            Transact(transact) => self.queue_transaction(origin, owner, &transact, bytes, effects),
+            Turn(turn) => self.handle_transaction_turn_request(now, requester, owner, *turn, effects),
+
+            // Each kind of read has its own guarantee: see the table in `reads`.
+            Read(query) => self.handle_linearizable_read(read(query), effects),
+            StampedRead { stamp, query } => self.handle_stamped_read(stamp, read(query), effects),
+            ReadAt { at_least, query } => self.handle_read_at(at_least, read(query), effects),
+            ReadAtLeader { at_least, query } => self.handle_leader_local_read(at_least, read(query), effects),
+            Stale(query) => self.handle_stale_read(read(query), effects),
+
+            // Slow work, which is answered when it is done.
+            Image { at_least } => self.hold_image_for_backup(requester, at_least, effects),
+            Part { image, offset } => {
+                effects.start_job(BackgroundJob::SendImagePart { requester, image, offset })
+            }
+            Digest => self.start_digest(requester, effects),
+            Compact => self.queue_compaction_request(requester, CompactCondition::Always, effects),
+
+            // Reports.
+            Members => self.handle_members_request(requester, effects),
+            Status => requester.reply(Ok(ResponseBody::Status(Box::new(self.status()))), effects),
+            Metrics => requester.reply(Ok(ResponseBody::Metrics(self.metrics(effects))), effects),
+            Quota => requester.reply(Ok(ResponseBody::Quota(self.quota())), effects),
+            NodeInfo => requester.reply(Ok(self.node_info_response(effects)), effects),
+            ClusterInfo => requester.reply(Ok(self.cluster_info_response()), effects),
+            Addresses => requester.reply(Ok(self.addresses_response()), effects),
+
+            // Changes to the cluster.
+            Init(init) => {
+                let outcome = self.membership.handle_init_request(init, &mut self.raft, effects);
+                requester.reply(outcome.map(|()| ResponseBody::Granted).map_err(admin_refusal), effects);
+            }
+            AdminRequest(admin) => requester.reply(self.handle_admin_request(now, &admin, effects), effects),
+        }
+    }
+
+    /// Returns the refusal for a request that comes before this node has a cluster, or that reads too long a key.
+    #[inline]
+    fn refusal_before_dispatch(&self, body: &RequestBody) -> Option<Refusal> {
+        match body {
             // A node without a cluster would report an empty map, and does not know the cluster's limits.
             RequestBody::Write(_)
             | RequestBody::Transact(_)
@@ -102,31 +155,8 @@ impl Replica {
             | RequestBody::Image { .. }
                 if !self.is_in_serving_cluster() =>
             {
-                requester.reply(Err(self.not_leader_refusal()), effects);
+                Some(self.not_leader_refusal())
             }
-
-            // Writes.
-            RequestBody::Open => {
-                self.queue_writes(origin, QueuedWrites::Session(kv::Request::Open { owner }), bytes, effects);
-            }
-            RequestBody::Close { session } => {
-                let close = kv::Request::Close { owner, session };
-                self.queue_writes(origin, QueuedWrites::Session(close), bytes, effects);
-            }
-            RequestBody::Write(write) => {
-                self.queue_writes(origin, QueuedWrites::Command(owner, write), bytes, effects)
-            }
-            RequestBody::WriteBatch(batch) => {
-                self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, effects)
-            }
-            RequestBody::Transact(transact) => {
-                self.queue_transaction(origin, owner, &transact, bytes, effects)
-            }
-            RequestBody::Turn(turn) => {
-                self.handle_transaction_turn_request(now, requester, owner, *turn, effects)
-            }
-
-            // Reads.
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
@@ -134,66 +164,21 @@ impl Replica {
             | RequestBody::StampedRead { query, .. }
                 if query.longest_key_len() > KEY_BYTES_MAX as usize =>
             {
-                requester.reply(Err(key_too_long_refusal()), effects);
+                Some(key_too_long_refusal())
             }
-
-            // Each kind of read has its own guarantee: see the table in `reads`.
-            RequestBody::Read(query) => self.handle_linearizable_read(read(query), effects),
-            RequestBody::StampedRead { stamp, query } => {
-                self.handle_stamped_read(stamp, read(query), effects)
-            }
-            RequestBody::ReadAt { at_least, query } => self.handle_read_at(at_least, read(query), effects),
-            RequestBody::ReadAtLeader { at_least, query } => {
-                self.handle_leader_local_read(at_least, read(query), effects)
-            }
-            RequestBody::Stale(query) => self.handle_stale_read(read(query), effects),
-
-            // Slow work, which is answered when it is done.
-            RequestBody::Image { at_least } => self.hold_image_for_backup(requester, at_least, effects),
-            RequestBody::Part { image, offset } => {
-                effects.start_job(BackgroundJob::SendImagePart { requester, image, offset })
-            }
-            RequestBody::Digest => {
-                effects.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() })
-            }
-            RequestBody::Compact => {
-                self.queue_compaction_request(requester, CompactCondition::Always, effects)
-            }
-
-            // Reports.
-            RequestBody::Members => self.handle_members_request(requester, effects),
-            RequestBody::Status => {
-                requester.reply(Ok(ResponseBody::Status(Box::new(self.status()))), effects)
-            }
-            RequestBody::Metrics => {
-                requester.reply(Ok(ResponseBody::Metrics(self.metrics(effects))), effects)
-            }
-            RequestBody::Quota => requester.reply(Ok(ResponseBody::Quota(self.quota())), effects),
-            RequestBody::NodeInfo => {
-                requester.reply(Ok(ResponseBody::NodeInfo(Box::new(self.node_info(effects)))), effects)
-            }
-            RequestBody::ClusterInfo => {
-                let info = self.membership.cluster_info(&self.raft);
-                requester.reply(Ok(ResponseBody::ClusterInfo(info)), effects);
-            }
-            RequestBody::Addresses => {
-                let report = self.membership.address_report();
-                requester.reply(Ok(ResponseBody::Addresses(Box::new(report))), effects);
-            }
-
-            // Changes to the cluster.
-            RequestBody::Init(init) => {
-                let body = match self.membership.handle_init_request(init, &mut self.raft, effects) {
-                    Ok(()) => Ok(ResponseBody::Granted),
-                    Err(why) => Err(admin_refusal(why)),
-                };
-                requester.reply(body, effects);
-            }
-            RequestBody::AdminRequest(admin_request) => {
-                let body = self.handle_admin_request(now, &admin_request, effects);
-                requester.reply(body, effects);
-            }
+            _ => None,
         }
+    }
+
+    /// Queues the opening or closing of a session for the next replication round.
+    fn queue_session_change(
+        &mut self,
+        origin: WriteOrigin,
+        change: kv::Request,
+        bytes: usize,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        self.queue_writes(origin, QueuedWrites::Session(change), bytes, effects);
     }
 
     /// Queues the writes of a request of about `bytes` bytes for the next replication round. Begins that round at once
@@ -246,6 +231,24 @@ impl Replica {
 
         let (image, configuration) = self.image_with_configuration();
         effects.start_job(BackgroundJob::HoldImage { requester, image, configuration });
+    }
+
+    /// Has a job hash a point-in-time image of the map, and respond to `requester`.
+    fn start_digest(&mut self, requester: Requester, effects: &mut impl ReplicaEnvironment) {
+        let Requester { client, id } = requester;
+        effects.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() });
+    }
+
+    fn node_info_response(&self, effects: &impl ReplicaEnvironment) -> ResponseBody {
+        ResponseBody::NodeInfo(Box::new(self.node_info(effects)))
+    }
+
+    fn cluster_info_response(&self) -> ResponseBody {
+        ResponseBody::ClusterInfo(self.membership.cluster_info(&self.raft))
+    }
+
+    fn addresses_response(&self) -> ResponseBody {
+        ResponseBody::Addresses(Box::new(self.membership.address_report()))
     }
 
     /// Returns whether `joiner` must wait until the cluster version allows *tables*, the sorted files of a map that is

@@ -403,24 +403,44 @@ impl Replica {
             },
         };
 
-        // A write whose conditions fail adds nothing, unless an earlier write or an expiry could still make them hold.
-        // An outdated condition asks for a past version of a key, and can never hold.
-        let cannot_succeed = match growth.conditions {
-            WriteConditionState::Met => false,
-            WriteConditionState::Unmet => self.bounds.reservations.is_empty() && !self.is_key_expiry_due(),
-            WriteConditionState::Outdated => true,
-        };
-        if cannot_succeed {
+        // A write whose conditions fail adds nothing.
+        if self.conditions_must_fail(&growth) {
             return Ok(Some(Reservation::None));
         }
-
-        let share = HeadroomShare::of(request, &growth);
-        let has_unmet_conditions = growth.conditions == WriteConditionState::Unmet;
 
         // A write without values only sets TTLs. A renewal takes no disk space, but a key's first TTL does.
         let on_disk = |growth| if stores_values { bytes.merge } else { DiskBudget::cost_of_write(growth) };
         let gross = PerBound { quota: growth.gross, ttls: bytes.ttls, merge: on_disk(growth.gross) };
         let net = PerBound { quota: growth.net, ttls: growth.ttl_net, merge: on_disk(growth.net) };
+
+        let exemption = self.check_measured_growth(now, request, &growth, near, gross, net)?;
+        Ok(Some(Reservation::Growth { bytes, exemption }))
+    }
+
+    /// Returns whether the conditions of the write that was measured as `growth` are sure to fail.
+    fn conditions_must_fail(&self, growth: &FootprintGrowth) -> bool {
+        match growth.conditions {
+            WriteConditionState::Met => false,
+            // An earlier write or an expiry could still make the conditions hold.
+            WriteConditionState::Unmet => self.bounds.reservations.is_empty() && !self.is_key_expiry_due(),
+            // An outdated condition asks for a past version of a key, and can never hold.
+            WriteConditionState::Outdated => true,
+        }
+    }
+
+    /// Checks a write's `gross` and `net` growth against each bound in `near`. Returns the exemption that the write
+    /// needs, or `None` if it passes without one.
+    fn check_measured_growth(
+        &mut self,
+        now: Duration,
+        request: &Request,
+        growth: &FootprintGrowth,
+        near: PerBound<Option<Bound>>,
+        gross: PerBound<u64>,
+        net: PerBound<u64>,
+    ) -> Result<Option<Exemption>, Refusal> {
+        let share = HeadroomShare::of(request, growth);
+        let has_unmet_conditions = growth.conditions == WriteConditionState::Unmet;
 
         // The write must pass each bound that it is near. `expected` is the most that is used once all earlier writes
         // are applied.
@@ -456,7 +476,7 @@ impl Replica {
             }
         }
 
-        Ok(Some(Reservation::Growth { bytes, exemption }))
+        Ok(exemption)
     }
 
     /// Brings the headroom of one bound up to date, and checks whether `net` bytes fit into a write's `share` of it.
