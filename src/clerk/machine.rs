@@ -648,13 +648,13 @@ impl ClientMachine {
 
         // A server that has no cluster id yet may turn out to belong to another cluster. Do not trust a read of its
         // local state, but make the read linearizable.
-        let is_unidentified = self.has_unknown_cluster_id(server);
-        let body = if is_unidentified { cluster::as_linearizable_read(body) } else { body };
+        let may_be_foreign = self.has_unknown_cluster_id(server);
+        let body = if may_be_foreign { cluster::as_linearizable_read(body) } else { body };
 
         // Record the attempt. A call that goes to a server of the current cluster is *bound* to that cluster: a change
         // of cluster ends the call.
         let Some(call) = self.calls.get_mut(id) else { return };
-        if !is_unidentified {
+        if !may_be_foreign {
             call.is_bound = true;
         }
         call.record_attempt(request, &body);

@@ -147,7 +147,8 @@ impl PubSubSubscriptions {
 
         let mut confirmations = Vec::with_capacity(names.len());
         for name in names {
-            if self.topics.remove(&(topic, name.clone())).is_some() {
+            let was_subscribed = self.topics.remove(&(topic, name.clone())).is_some();
+            if was_subscribed {
                 self.subscriber_counts.remove_subscriber((topic, name.clone()));
             }
             if self.topics.is_empty() {

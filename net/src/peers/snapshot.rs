@@ -284,9 +284,8 @@ async fn send_body(
 
     while sent < body.length() {
         // When a piece is used up, take the next piece and begin to read the one after it.
-        if piece.is_empty()
-            && let Some(read) = next_read.take()
-        {
+        let due_read = if piece.is_empty() { next_read.take() } else { None };
+        if let Some(read) = due_read {
             piece = read.finish().await?;
             next_read = PieceRead::start(&body, sent + piece.len() as u64);
         }

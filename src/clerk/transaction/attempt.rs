@@ -151,7 +151,7 @@ struct TransactionAttemptState {
     /// at the first read from a server, which may see a later state.
     granted: BTreeMap<Bytes, Option<Versioned>>,
     /// Whether the read set still needs a quorum's confirmation.
-    is_unconfirmed: bool,
+    needs_confirmation: bool,
     /// Whether the latest read failed without an answer from the servers.
     is_unanswered: bool,
 }
@@ -228,7 +228,7 @@ impl TransactionAttemptState {
         if has_all {
             self.read.extend(keys.iter().filter_map(|key| self.granted.remove_entry(key)));
             // No quorum has confirmed the values of a turn.
-            self.is_unconfirmed |= !keys.is_empty();
+            self.needs_confirmation |= !keys.is_empty();
         }
         has_all
     }
@@ -410,7 +410,7 @@ impl Attempt {
         let LeaderRead { index, selected, is_confirmed } = read?;
 
         // This read has checked all earlier reads, so its confirmation covers them too.
-        state.is_unconfirmed = !is_confirmed;
+        state.needs_confirmation = !is_confirmed;
         // The turn's remaining values may be older than the state that was just read.
         state.granted = BTreeMap::new();
 
@@ -428,7 +428,7 @@ impl Attempt {
     /// Returns whether a quorum confirms that all reads are current. Also returns false if the reads are too many for
     /// one request.
     async fn confirm_reads(&self) -> Result<bool> {
-        if !self.lock_state().is_unconfirmed {
+        if !self.lock_state().needs_confirmation {
             return Ok(true);
         }
 

@@ -47,6 +47,11 @@ use crate::kv::snapshot::format::StoredPair;
 /// The maximum number of keys whose paths through the tree are prefetched together.
 pub const KEYS_PER_PREFETCH_MAX: usize = 16;
 
+/// A node is small enough to merge with a neighbour if its size is at most its limit divided by this number.
+const SMALL_NODE_DIVISOR: usize = 2;
+/// Two nodes are merged only if the result fills at most this many quarters of a node.
+const MERGED_NODE_QUARTERS_MAX: usize = 3;
+
 /// A pair, and the page that stores it.
 pub(in crate::kv) type Located<'a> = (&'a LeafPage, StoredPair<'a>);
 
@@ -467,12 +472,12 @@ impl TreeBranch {
             self.remove_child(at);
             return;
         }
-        if size > limit / 2 {
+        if size > limit / SMALL_NODE_DIVISOR {
             return;
         }
 
         // Prefer the left neighbour. A quarter of the merged node must stay free, or it might soon split again.
-        let merged_size_max = limit * 3 / 4;
+        let merged_size_max = limit * MERGED_NODE_QUARTERS_MAX / 4;
         let fits_with = |neighbour: usize| {
             self.children
                 .get(neighbour)

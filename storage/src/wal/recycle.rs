@@ -115,9 +115,9 @@ impl<F: Fs> SegmentRecyclePool<F> {
     pub(super) fn take_spare_source(&mut self, capacity: u64) -> SpareSegmentSource<F> {
         let usable =
             |kept: &RecyclableSegment<F>| kept.used.header.capacity == capacity && kept.used.is_unmapped();
-        if let Some(at) = self.kept.iter().position(usable)
-            && let Some(kept) = self.kept.remove(at)
-        {
+        let position = self.kept.iter().position(usable);
+        let recycled = position.and_then(|at| self.kept.remove(at));
+        if let Some(kept) = recycled {
             return SpareSegmentSource::Recycled(kept);
         }
 

@@ -32,8 +32,8 @@ use crate::{snapshot, stop_mark};
 pub(super) struct Upkeep {
     /// The snapshot whose file is held.
     snapshot: Option<SnapshotId>,
-    /// Whether a file is missing and could not be written again yet.
-    lacks_file: bool,
+    /// False while a file is missing and could not be written again yet.
+    has_all_files: bool,
 }
 
 /// Presents a sealed segment as a file that can be held. Holding the whole segment also keeps its file from being
@@ -60,7 +60,7 @@ impl<F: Fs> Wal<F> {
     /// `sealed` are the segments that opening the log has returned.
     #[doc(hidden)]
     pub fn hold_files(&mut self, sealed: &[Arc<SealedSegment>]) {
-        self.upkeep = Some(Upkeep { snapshot: None, lacks_file: false });
+        self.upkeep = Some(Upkeep { snapshot: None, has_all_files: true });
         // Hold the identity file NODE as recovery read it, but with any format upgrade since then.
         self.held.hold_node_file(self.node_at_open.with_format_at_least(self.format));
         for segment in sealed.iter() {
@@ -105,7 +105,12 @@ impl<F: Fs> Wal<F> {
     /// in the meantime.
     #[doc(hidden)]
     pub fn lacks_file(&self) -> bool {
-        self.upkeep.as_ref().is_some_and(|upkeep| upkeep.lacks_file)
+        !self.has_all_files()
+    }
+
+    /// Returns whether every held file was in place at the latest check.
+    fn has_all_files(&self) -> bool {
+        self.upkeep.as_ref().is_none_or(|upkeep| upkeep.has_all_files)
     }
 
     /// Writes again each held file that another program has deleted or replaced, including the directory's tables.
@@ -121,24 +126,24 @@ impl<F: Fs> Wal<F> {
             return Ok(());
         }
 
-        let lacks_file = match self.rewrite_lost_files() {
-            Ok(()) => false,
+        let has_all_files = match self.rewrite_lost_files() {
+            Ok(()) => true,
             Err(failed) if failed.lacks_space() || is_transient_shortage(&failed) => {
-                if !self.lacks_file() {
+                if self.has_all_files() {
                     tracing::error!(
                         path = %failed.path.display(), error = %failed.source,
                         "another program has deleted this file, and it cannot be written again yet: writes are refused; free some \
                          space, or take a backup, before this node is stopped"
                     );
                 }
-                true
+                false
             }
             Err(IoFailure { op, path, source, .. }) => return Err(self.latch.fail(op, &path, 0, source)),
         };
 
         // Remember the result, so that the log reports a full disk until the file is back.
         if let Some(upkeep) = &mut self.upkeep {
-            upkeep.lacks_file = lacks_file;
+            upkeep.has_all_files = has_all_files;
         }
         Ok(())
     }
@@ -147,7 +152,7 @@ impl<F: Fs> Wal<F> {
     fn rewrite_lost_files(&mut self) -> Result<(), IoFailure> {
         match self.held.check_same_directory(&self.fs, &self.dir, self.disk) {
             // No file is known to be lost, so leave the check to the next call.
-            Err(failed) if is_transient_shortage(&failed) && !self.lacks_file() => return Ok(()),
+            Err(failed) if is_transient_shortage(&failed) && self.has_all_files() => return Ok(()),
             checked => checked?,
         }
 

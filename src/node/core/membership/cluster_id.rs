@@ -46,7 +46,7 @@ impl Membership {
         effects: &mut impl MembershipEffects,
     ) {
         // A restored log needs to know when it gets its first write.
-        if self.admission.has_no_writes_since_restore() {
+        if !self.admission.may_have_writes_since_restore() {
             self.note_client_write(entry, map);
         }
 

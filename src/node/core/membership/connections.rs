@@ -272,7 +272,7 @@ impl Membership {
 
         let current = PeerStartRecord { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
         peer.last_start = Some(current);
-        peer.is_unconfirmed = !is_confirmed && (previous.is_none() || peer.is_unconfirmed);
+        peer.needs_confirmation = !is_confirmed && (previous.is_none() || peer.needs_confirmation);
         if previous == Some(current) {
             return;
         }

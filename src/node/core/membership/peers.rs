@@ -63,7 +63,7 @@ pub(super) struct Peer {
     pub(super) last_start: Option<PeerStartRecord>,
     /// Whether `last_start` was recorded before both sides had a cluster id, and so may yet turn out to belong to
     /// another cluster.
-    pub(super) is_unconfirmed: bool,
+    pub(super) needs_confirmation: bool,
     /// The latest handshake that was admitted in this run. It stays after the peer has disconnected.
     pub(super) contact: Option<PeerHandshake>,
     pub(super) connection: ConnectionState,

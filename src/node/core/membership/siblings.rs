@@ -280,7 +280,7 @@ impl PeerAdmission {
         let is_alone = self.is_only_voter();
         let stage = if newest.is_joint() || newest.voters().count() > 1 {
             RestoredClusterStage::Grown
-        } else if is_alone && !self.has_no_writes_since_restore() {
+        } else if is_alone && self.may_have_writes_since_restore() {
             RestoredClusterStage::Written
         } else if is_alone && newest.members.len() == 1 {
             RestoredClusterStage::Untouched
@@ -302,9 +302,9 @@ impl PeerAdmission {
         self.lineage
     }
 
-    /// Returns whether the log is known to hold no write since its restore.
-    pub(super) fn has_no_writes_since_restore(&self) -> bool {
-        self.lineage.is_some_and(|lineage| lineage.no_writes_through.is_some())
+    /// Returns whether the log may hold a write since its restore. Also returns true for a log without a lineage.
+    pub(super) fn may_have_writes_since_restore(&self) -> bool {
+        self.lineage.is_none_or(|lineage| lineage.no_writes_through.is_none())
     }
 
     /// Returns the peer's cluster id if the peer's cluster and this node's cluster were restored separately: both were
@@ -590,7 +590,7 @@ impl Membership {
             self.now_tick < caller.first_tick + SIBLING_CALLER_DIAL_BACK_TICKS
                 && sightings.values().all(|sighting| sighting.cluster != *cluster)
         };
-        self.admission.has_no_writes_since_restore() && callers.iter().any(is_new)
+        !self.admission.may_have_writes_since_restore() && callers.iter().any(is_new)
     }
 
     /// Returns whether a change of members must wait, because the change could make this node outrank a sibling that

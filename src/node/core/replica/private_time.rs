@@ -30,6 +30,9 @@ use crate::wire::client::Refusal;
 /// machine is suspended.
 const WALL_CLOCK_TTL_SLEEP_MAX: Duration = Duration::from_secs(60);
 
+/// A node of a cluster sleeps for at most this many tenths of `LOG_CLOCK_STEP_MAX`, which leaves time to wake up.
+const CLUSTER_SLEEP_TENTHS: u32 = 9;
+
 /// How long after the end of a TTL the replica may wake up and still serve requests while it removes the key. If it is
 /// later than that, requests wait for the removal.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_millis(250);
@@ -65,7 +68,7 @@ impl Replica {
             Some(PrivateMapClocks { wall_clock: None, .. }) => sleep,
             Some(PrivateMapClocks { wall_clock: Some(_), .. }) => sleep.min(WALL_CLOCK_TTL_SLEEP_MAX),
             // The leader of a cluster would take a gap beyond this limit for a pause of its process. Stay below it.
-            None => sleep.min(LOG_CLOCK_STEP_MAX * 9 / 10),
+            None => sleep.min(LOG_CLOCK_STEP_MAX * CLUSTER_SLEEP_TENTHS / 10),
         })
     }
 

@@ -64,6 +64,15 @@ pub(super) struct SnapshotState {
     freed_ticks: u32,
 }
 
+/// A snapshot is due when the log has reached this many quarters of its bound.
+const SNAPSHOT_DUE_QUARTERS: u64 = 3;
+/// While a snapshot is being sent, the next is due when the log exceeds its bound by the bound divided by this number.
+const SENDING_EXTENSION_DIVISOR: u64 = 2;
+/// On a full disk, a snapshot is due when the log has reached its base bound divided by this number.
+const FULL_DISK_THRESHOLD_DIVISOR: u64 = 4;
+/// For each byte by which the log bound grows with the map, the log on disk may take this many more bytes.
+const DISK_BYTES_PER_BOUND_GROWTH: u64 = 2;
+
 /// Members stagger their snapshots only if the log between two snapshots has at least this many bytes. A shorter log
 /// means small snapshots, which delay nothing.
 const SNAPSHOT_STAGGER_LOG_BYTES_MIN: u64 = 1 << 20;
@@ -169,7 +178,11 @@ impl SnapshotState {
 /// While a snapshot is being sent, the threshold is one and a half times `bound`. The receiver will need the log after
 /// that snapshot, which the next snapshot would compact.
 fn snapshot_threshold_bytes(bound: u64, is_sending: bool) -> u64 {
-    if is_sending { bound.saturating_add(bound / 2) } else { bound / 4 * 3 }
+    if is_sending {
+        bound.saturating_add(bound / SENDING_EXTENSION_DIVISOR)
+    } else {
+        bound / 4 * SNAPSHOT_DUE_QUARTERS
+    }
 }
 
 impl Replica {
@@ -437,14 +450,15 @@ impl Replica {
     fn is_log_near_bound(&self, bound: u64, base_bound: u64) -> bool {
         // On a full disk, a snapshot is worthwhile as soon as it lets a segment file go.
         let threshold = if self.raft.is_disk_full() {
-            base_bound / 4
+            base_bound / FULL_DISK_THRESHOLD_DIVISOR
         } else {
             self.staggered_snapshot_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()))
         };
 
         // The log on disk also holds records other than entries. Its limit grows with the bound.
         let growth = bound - base_bound;
-        let threshold_on_disk = self.config.log_bytes_max.saturating_add(growth.saturating_mul(2));
+        let threshold_on_disk =
+            self.config.log_bytes_max.saturating_add(growth.saturating_mul(DISK_BYTES_PER_BOUND_GROWTH));
         let is_near = self.raft.raft_state_bytes() >= threshold || self.disk.log_bytes >= threshold_on_disk;
 
         // Keep retrying after a snapshot that found the disk full, because nothing else shows that space is free again.

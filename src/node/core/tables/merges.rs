@@ -42,6 +42,8 @@ use crate::node::core::backoff::Backoff;
 const MERGE_TIER_SIZE_RATIO: u64 = 3;
 /// The ratio at which a tier is due even if the keys of its tables do not overlap.
 const DISJOINT_TABLES_MERGE_SIZE_RATIO: u64 = 24;
+/// From this many quarters of the limit on tables, the map is *crowded*, and tiers are due earlier.
+const CROWDED_QUARTERS: usize = 3;
 /// The most merges that run at once: a long merge, and a second that keeps the newer tables few meanwhile.
 const RUNNING_MERGES_MAX: usize = 2;
 /// The largest input of a merge that starts while another merge is running.
@@ -372,7 +374,7 @@ impl Tables {
         // Take the largest tier that is due. From three quarters of the limit on tables, tiers are due earlier.
         let table_count = map.tables().len();
         let tables_max = self.sizes().tables_max;
-        let is_crowded = table_count >= tables_max / 4 * 3;
+        let is_crowded = table_count >= tables_max / 4 * CROWDED_QUARTERS;
         if let Some(due) = fitting.clone().find(|tier| is_tier_due(tier, is_crowded)) {
             return Some(due);
         }

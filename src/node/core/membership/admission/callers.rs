@@ -39,8 +39,8 @@ impl PeerAdmission {
         // given the benefit of the doubt.
         let has_cluster = contact.hello().cluster_id_fingerprint().is_some();
         let omits_this_node = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
-        let is_uninvited = has_cluster && omits_this_node;
-        if !is_uninvited {
+        let is_stranger = has_cluster && omits_this_node;
+        if !is_stranger {
             return Ok(());
         }
 

@@ -134,7 +134,7 @@ impl PeerAdmission {
 
     /// Returns whether this node has ever met node `id` with a log that was confirmed to be of this cluster.
     fn has_met(&self, id: NodeId) -> bool {
-        self.peers.get(id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
+        self.peers.get(id).is_some_and(|peer| peer.last_start.is_some() && !peer.needs_confirmation)
     }
 
     /// Returns whether the peer shows case 4: this run has bootstrapped the log alone, although the peer's cluster

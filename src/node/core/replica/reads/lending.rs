@@ -140,7 +140,8 @@ impl Replica {
         &mut self,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        if self.map_loan.take().is_some() {
+        if self.map_loan.is_some() {
+            self.map_loan = None;
             effects.lend_map(None);
         }
     }

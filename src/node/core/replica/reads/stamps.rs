@@ -30,7 +30,8 @@ impl Replica {
         &mut self,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        if self.read_stamp.take().is_some() {
+        if self.read_stamp.is_some() {
+            self.read_stamp = None;
             effects.publish_read_stamp(None);
         }
     }

@@ -268,9 +268,8 @@ impl TransactionTurnQueue {
             }
 
             let is_poll_over = turn.polled_at + TRANSACTION_TURN_POLL_TIMEOUT <= now;
-            if (is_over || is_poll_over)
-                && let Some(requester) = turn.waiting_request.take()
-            {
+            let ended_poll = if is_over || is_poll_over { turn.waiting_request.take() } else { None };
+            if let Some(requester) = ended_poll {
                 to_answer.push(requester);
                 // A turn without a poll can be passed by later turns.
                 self.may_lock = true;
@@ -367,9 +366,9 @@ impl TransactionTurnQueue {
                 turn.state = TransactionTurnState::Active { until: now + turn.duration };
             }
 
-            if matches!(turn.state, TransactionTurnState::Active { .. })
-                && let Some(requester) = turn.waiting_request.take()
-            {
+            let is_active = matches!(turn.state, TransactionTurnState::Active { .. });
+            let granted_poll = if is_active { turn.waiting_request.take() } else { None };
+            if let Some(requester) = granted_poll {
                 granted.push((requester, turn.keys_to_read.clone()));
             }
         }

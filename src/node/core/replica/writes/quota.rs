@@ -33,6 +33,8 @@ const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
 const MAP_COPIES_BUDGETED_IN_MEMORY: u64 = 3;
 /// A map that exceeds the automatic quota by more than the quota divided by this number has its quota doubled.
 pub(super) const QUOTA_OVERRUN_DIVISOR: u64 = 8;
+/// A doubled quota ends when the map has shrunk to this many fifths of the automatic quota.
+const DOUBLED_QUOTA_END_FIFTHS: u64 = 4;
 
 /// Returns the default quota for a map in memory, on a node that may use `memory` bytes.
 pub fn automatic_quota(memory: u64) -> u64 {
@@ -173,7 +175,10 @@ impl Replica {
         self.double_quota_if_far_exceeded(view);
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
         let doubled_quota = match in_memory {
-            Some(quota) if self.voter_limits.is_quota_doubled && self.map.footprint() > quota / 5 * 4 => {
+            Some(quota)
+                if self.voter_limits.is_quota_doubled
+                    && self.map.footprint() > quota / 5 * DOUBLED_QUOTA_END_FIFTHS =>
+            {
                 quota * 2
             }
             _ => {
