@@ -125,7 +125,7 @@ impl Replica {
         let disk_wait = self.tables.disk_wait_message(&self.map, self.view());
 
         match (damage, disk_wait) {
-            (Some(damage), Some(room)) => Some(format!("{damage}; {room}")),
+            (Some(damage), Some(disk_wait)) => Some(format!("{damage}; {disk_wait}")),
             (damage, disk_wait) => damage.or(disk_wait),
         }
     }

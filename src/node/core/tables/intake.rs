@@ -189,8 +189,8 @@ impl Tables {
     }
 
     /// Returns whether this member cannot merge its tables on its disk, and should ask for the whole map instead.
-    /// `others_have_free_space` tells whether the other voters are a quorum that has the disk space to go on without this
-    /// member.
+    /// `others_have_free_space` tells whether the other voters are a quorum that has the disk space to go on
+    /// without this member.
     pub(super) fn is_stuck(
         &self,
         map: &StateMachine,

@@ -188,8 +188,8 @@ impl Tables {
     /// Decides anew whether the node [awaits repair](Self::awaits_repair), and returns whether that has changed. No
     /// other method changes that state.
     ///
-    /// `others_have_free_space` tells whether the other voters are a quorum that has the disk space to go on without this
-    /// member.
+    /// `others_have_free_space` tells whether the other voters are a quorum that has the disk space to go on
+    /// without this member.
     pub fn update_repair(
         &mut self,
         map: &StateMachine,
