@@ -7,6 +7,9 @@
 //! - the *embedded node*, if the map's node runs in this process, and
 //! - the *client's thread*, a [`TokioExecutor`] that runs the client's timers and background tasks.
 //!
+//! A *private map* is an embedded node without a network. A *shared map* is a private map that several processes have
+//! open, and that one of them runs.
+//!
 //! # Waiting
 //!
 //! A blocking call polls its future on the caller's own thread. Two questions decide which method it uses:
@@ -21,7 +24,19 @@
 //! | only waits               | `wait_without_timers`          | `wait_with_timers`                 |
 //! | may also run the replica | `wait_may_run_replica`         | `wait_with_timers_may_run_replica` |
 //!
-//! # Closing
+//! The methods of the second row do not run the replica themselves. They set a thread-local flag, through
+//! `inline::run_as_blocking_caller`. The client of a private map finds the flag when it sends the call's first request,
+//! and runs the replica if that is idle. `wait_with_timeout` and `wait_for_next` are shorthands built on the first row.
+//!
+//! # Ownership and closing
+//!
+//! ```text
+//! handle -> BlockingRuntime -+-> BlockingRuntimeInner -+- running (strong) ------> node, client's thread
+//!                            |            ^            +- node, executor (weak) -> the same two
+//!                            +-> OpenGuard+
+//! ```
+//!
+//! The handles share one `OpenGuard`, which is dropped with the last of them and then closes the map.
 //!
 //! Handles may outlive a close, but the node and the client's thread must not. So the only lasting strong references to
 //! those two are in `running`, which a close empties. A call upgrades a weak reference for as long as it runs.
@@ -52,7 +67,8 @@ const CLUSTER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A reference to the client, the node and the threads of one map. Every handle of the map holds a clone.
 #[derive(Clone, Debug)]
 pub(super) struct BlockingRuntime {
-    /// The shared state, which a forked child leaks instead of dropping.
+    /// The state of the map. `ForkGuarded` leaks it in a forked child, where its destructors would wait for threads
+    /// that do not exist.
     inner: ForkGuarded<Arc<BlockingRuntimeInner>>,
     /// Closes the map when its last clone is dropped. `None` in a handle that does not keep the map open.
     _open: Option<Arc<OpenGuard>>,
@@ -74,7 +90,8 @@ struct BlockingRuntimeInner {
     /// The result of the first close, which every later close returns too. A `Fault` says why the node had stopped by
     /// itself.
     closed: OnceCell<Result<(), Fault>>,
-    /// The executor that [`BlockingRuntime::block_on_application_future`] uses once the map is closed.
+    /// An executor for the application's own futures, which must still run after the close has ended the client's
+    /// thread. [`BlockingRuntime::block_on_application_future`] starts it on first use.
     spare: OnceLock<TokioExecutor>,
 }
 
@@ -88,7 +105,8 @@ type OpenedMap = (Clerk, Option<Node>);
 impl UnwindSafe for BlockingRuntimeInner {}
 impl RefUnwindSafe for BlockingRuntimeInner {}
 
-/// Closes the map when dropped. The runtime inside has no guard itself, or the two would keep each other alive.
+/// Closes the map when dropped. It holds a [`BlockingRuntime`] only to call `close`. That runtime's `_open` is `None`,
+/// or the guard would keep itself alive.
 #[derive(Debug)]
 struct OpenGuard(BlockingRuntime);
 

@@ -1,4 +1,5 @@
-//! Closing a client, for all its handles at once, and explaining why a client has stopped.
+//! Closes a client, for all its handles at once. Also tells callers whether a client can still work: why it has
+//! stopped, and whether a retry can help.
 //!
 //! A close has two steps:
 //!
@@ -7,8 +8,12 @@
 //! 2. [`Clerk::close`] ends the remaining writes with an unknown outcome, and drops the connections. Nothing is sent
 //!    afterwards.
 //!
-//! In a *shared map*, one process (the *host*) runs the node, and the other processes (*guests*) send it their
-//! requests. A guest waits less long in step 1, because its host may not be responding.
+//! A *private map* (`is_private`) is a single node without a network, which is its client's only server. In a *shared
+//! map*, one process (the *host*) runs that node, and the other processes (*guests*) send it their requests. A guest
+//! waits less long in step 1, because its host may not be responding.
+//!
+//! `self.shared.apply_input` is the way to reach the client's state machine under its lock, so it is also used here
+//! merely to read that state.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -89,7 +94,11 @@ impl Clerk {
     }
 
     /// Returns whether retrying after `error` cannot help. The retry loops of watches, locks and renewals end at such
-    /// an error.
+    /// an error. That is so in three cases:
+    ///
+    /// - The error itself is not temporary.
+    /// - The client could not connect, and every server has refused it for good.
+    /// - No server is left to ask: all are gone for good, the client is closed, or this process is a fork.
     pub(super) fn is_permanent_error(&self, error: &Error) -> bool {
         // These loops make only requests that are safe to repeat. So they also retry a renewal that has an unknown
         // outcome or has met the quota.
@@ -99,7 +108,9 @@ impl Clerk {
         !is_temporary || is_refused || self.shared.has_no_server_left()
     }
 
-    /// Returns whether a retry loop that can continue in a restored or new cluster must end after `error`.
+    /// Returns whether a retry loop must end after `error`, as [`is_permanent_error`](Self::is_permanent_error) does,
+    /// but with one exception. After [`Error::ClusterChanged`], a handle that is not tied to one cluster goes on in the
+    /// restored or new cluster.
     pub(super) fn must_give_up_after(&self, error: &Error) -> bool {
         !self.survives_cluster_change(error) && self.is_permanent_error(error)
     }
@@ -125,14 +136,16 @@ impl Clerk {
     pub(crate) async fn close_gracefully(&self, timeout: Duration) {
         self.shared.refuse_new_calls();
         let began = Instant::now();
-        // Returns the rest of `timeout`, limited to `as_guest` for a guest. The role is checked each time, because a
-        // guest may become the host meanwhile.
+        // Returns how much longer to wait: the rest of `timeout`, but for a guest at most `guest_time_left`. The role
+        // is checked each time, because a guest may become the host meanwhile.
         let time_left = |as_guest: Duration| {
             let is_guest = self.shared.apply_input(|state, _| state.machine.is_guest());
             let left = timeout.saturating_sub(began.elapsed());
             if is_guest { left.min(as_guest) } else { left }
         };
 
+        // Wait for the writes. Both `timeout` and the guest's limit count from `began`, so each is reduced by the time
+        // that has passed.
         while self.has_writes_in_flight() {
             if time_left(GUEST_WRITES_TIMEOUT.saturating_sub(began.elapsed())).is_zero() {
                 return;
@@ -148,6 +161,9 @@ impl Clerk {
                 state.callers.insert(id, sender);
             }
         });
+
+        // Wait for the response. The guest's limit for this step counts from here. If no request was made, `sender` has
+        // been dropped above, which ends the wait at once.
         let _expires_otherwise = tokio::time::timeout(time_left(GUEST_SESSION_TIMEOUT), closed).await;
     }
 

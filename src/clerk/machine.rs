@@ -19,14 +19,28 @@
 //! the same sequence number can show whether the write was applied; a timeout cannot. A write that is in doubt at its
 //! deadline ends as [`CallOutcome::Unknown`] and is *parked*: it keeps its number, so that the caller can resume it.
 //!
-//! Three more terms are used throughout:
+//! # States of a call
 //!
+//! | `CallState` | the call waits for               | and then becomes                                      |
+//! |-------------|----------------------------------|-------------------------------------------------------|
+//! | `Ready`     | a connection                     | `Sent`, or `Blocked` if it gets no sequence number    |
+//! | `Blocked`   | a session, or a free number      | `Ready`                                               |
+//! | `Sent`      | a response                       | finished, or `Ready` or `Pausing` for another attempt |
+//! | `Pausing`   | the end of a pause               | `Ready`                                               |
+//! | `Parked`    | its caller, to resume the write  | `Ready`, or finished if the outcome is settled        |
+//!
+//! # Terms
+//!
+//! - A *batch* is one request that carries several concurrent writes. To *split* a batch is to turn its writes into
+//!   ordinary calls, so that each can be retried or ended alone.
 //! - A *private map* is a single node without a network. A *guest* is the client of a private map that another process
 //!   runs.
 //! - A *change of cluster* happens when the client's addresses lead to a cluster that was restored or bootstrapped
-//!   again.
+//!   again. It ends the calls that are *bound* to the old cluster, for example by having been sent there.
 //! - A *release* is a version of this crate. Later releases have added requests, and a cluster may mix releases, so the
 //!   client tracks which requests each server can decode.
+//!
+//! # Submodules
 //!
 //! This file has the entry points, the timers and the sending of requests. The submodules have the rest:
 //!
@@ -196,7 +210,8 @@ pub struct ClientMachine {
     servers: ServerList,
     /// The cluster that this client currently uses.
     cluster: CurrentCluster,
-    /// The open session, if any, and its sequence numbers.
+    /// The open session, if any. It hands out the writes' sequence numbers, and tracks which of them have no outcome
+    /// yet.
     numbers: SequenceNumbers,
 
     /// Why the latest attempt to open a session was refused.
@@ -218,13 +233,14 @@ pub struct ClientMachine {
     member_refresh: MemberListRefresh,
     /// The server that holds each of this client's read snapshots.
     snapshot_holders: ReadSnapshotLocations,
-    /// The request id of the unanswered probe to each server, during a search for the leader.
+    /// The request id of the unanswered *probe* to each server. While the leader is silent, probes ask the other
+    /// servers who leads.
     probes: BTreeMap<ServerId, u64>,
     /// The call that each unanswered request belongs to, by request id.
     requests: IdMap<u64, CallId>,
 
     /// The highest log index known to this client: from its own responses, or passed on from another client through
-    /// `raise_seen_index`. Reads should not return an older state.
+    /// `raise_seen_index`. Reads should not return an older state. `reads.rs` maintains this field and the next four.
     seen: Index,
     /// The highest log index in this client's own responses. Never above `seen`.
     seen_in_responses: Index,
@@ -450,6 +466,7 @@ impl ClientMachine {
     /// Forgets a call that its caller has dropped. A write is not sent again, so it is executed at most once.
     pub fn forget_call(&mut self, now: Duration, call: CallId) {
         self.begin_input(now);
+        // A batched write must first become an ordinary call, so that it can be removed alone.
         self.split_batch_of_call(call);
         self.note_abandoned_request(call);
         self.remove_call(call);
@@ -556,8 +573,8 @@ impl ClientMachine {
         }
     }
 
-    /// Checks on a call whose request, sent to `server` at time `at`, has no response yet. The call either waits longer
-    /// or is retried at another server.
+    /// Checks on a call whose response from `server` has been due since `due_at`. The call either waits longer or is
+    /// retried at another server.
     fn check_attempt_timeout(&mut self, id: CallId, server: ServerId, at: Duration) {
         if let Some(check_at) = self.servers.next_attempt_check_at(self.now, server, at) {
             return self.calls.set_state(id, CallState::Sent { server, at, check_at });
@@ -578,7 +595,8 @@ impl ClientMachine {
     /// Resends the long polls that wait at a silent server. A long poll, such as a watch, lets the server hold back its
     /// response, so it would otherwise notice the silence only when that wait is over.
     fn resend_long_polls(&mut self, silent: ServerId) {
-        // `at` is the time from which a response is due. Only for a long poll is that in the future.
+        // A response is normally due as soon as the request is sent. Only for a long poll is `at`, the due time, in the
+        // future.
         let long_polls = self.calls.ids_where(|call| match *call.state() {
             CallState::Sent { server, at, .. } => server == silent && at > self.now,
             CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => false,
@@ -621,7 +639,8 @@ impl ClientMachine {
             return;
         }
 
-        // Let blocked writes take the sequence numbers that are free.
+        // Let blocked writes take the sequence numbers that are free. A guest first frees the numbers of parked writes
+        // that went to a process that has ended, and so will never be answered.
         self.abandon_stranded_writes();
         self.unblock_writes();
 
@@ -633,13 +652,17 @@ impl ClientMachine {
     }
 
     /// Sends the next attempt of a ready call. Afterwards the call is sent, blocked or finished, but never ready.
+    ///
+    /// It adapts the request to the chosen server, records the attempt so that the response finds its call, and starts
+    /// the timer that detects a silent server.
     fn send_call(&mut self, id: CallId) {
         let Some(body) = self.request_body_for(id) else { return };
         let server = self.choose_server(id);
         let request = self.next_request_id();
 
-        // Do not send a request that the server cannot decode. Its refusal would not name the request, and so would put
-        // other calls in doubt.
+        // If the server is too old for a newer kind of read, send a plain linearizable read. If it cannot decode the
+        // request even then, fail the call: the server's refusal would not name the request, and so would put other
+        // calls in doubt.
         let body = self.downgrade_request(server, body);
         if self.is_too_old_for(server, &body) {
             let refusal = Refusal::AdminRequest(AdminError::Older { ids: Vec::new() });
@@ -651,8 +674,7 @@ impl ClientMachine {
         let may_be_foreign = self.has_unknown_cluster_id(server);
         let body = if may_be_foreign { cluster::as_linearizable_read(body) } else { body };
 
-        // Record the attempt. A call that goes to a server of the current cluster is *bound* to that cluster: a change
-        // of cluster ends the call.
+        // Record the attempt. Sending it to a server of the current cluster binds the call to that cluster.
         let Some(call) = self.calls.get_mut(id) else { return };
         if !may_be_foreign {
             call.is_bound = true;
@@ -666,8 +688,8 @@ impl ClientMachine {
         let turn = if self.servers.supports_0_4(server) { call.turn } else { None };
         let body = turns::attach_turn(body, turn);
 
-        // Start the silence timer. The response is due from `at`: at once for most requests, and for a long poll only
-        // when its wait is over. A long poll therefore does not count as a request that the server owes a response to.
+        // Start the silence timer. Most responses are due at once. The response to a long poll, which the server may
+        // hold back, is due only when its wait is over, so the server does not owe that response yet.
         let at = self.now + call.kind.long_poll_wait();
         self.calls.set_state(id, CallState::Sent { server, at, check_at: self.first_silence_check_at(at) });
         if at == self.now {
@@ -689,7 +711,8 @@ impl ClientMachine {
     fn request_body_for(&mut self, id: CallId) -> Option<RequestBody> {
         match &self.calls.get(id)?.kind {
             CallKind::Write { .. } => self.request_for_write(id),
-            // A stamp lets the leader serve a linearizable read without a round of heartbeats.
+            // A *stamp* is the term and disk id of the follower in this process. It lets the leader serve a
+            // linearizable read without a round of heartbeats.
             CallKind::Read { query, stamp: Some(stamp), .. } => {
                 Some(RequestBody::StampedRead { stamp: *stamp, query: query.clone() })
             }

@@ -16,11 +16,19 @@
 //! - A *round* is one pass over all addresses, which ends at the first established connection.
 //! - A *hello* is the message with which a node introduces itself after the handshake. The other side may refuse it.
 //! - A *link* is the state and the task that serve the connections with one node. It gets each established connection.
-//! - The *handler* is the node's [`PeerHandler`](super::PeerHandler), which judges hellos and says whether the node
-//!   urgently needs peers.
+//! - The *handler* is the node's [`PeerHandler`](super::PeerHandler), which judges hellos. It also steers the dialling:
+//!   - `seeks_peers`: this node urgently needs peers, so discovery goes on even while a peer is connected.
+//!   - `doubts_connection`: the process that is connected under a node id may be keeping out the right process.
+//!   - `checks_all_discovery_addresses`: the handler wants the hello of every node that discovery finds.
 //! - `shared` is the state of this node's transport, and `shared.node` is this node's id.
 //! - A parameter `peer: Option<u64>` is the node that is expected to answer. It is `None` in discovery, which accepts
 //!   any other node.
+//!
+//! # Hellos on unwanted connections
+//!
+//! A hello also tells the handler about the other node's cluster. So in two cases the nodes exchange hellos although
+//! the connection is closed right afterwards: when discovery finds a node that is connected already, and when another
+//! node answers at a peer's address. Both need `supports_extended_hello`, which holds for nodes of 0.3.0 and later.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -186,12 +194,14 @@ impl RoundAnswers {
     fn record_error(&mut self, error: &DialError) {
         match error {
             DialError::Itself => self.found_own_id = true,
+            // A refused hello or a duplicate connection still proves that a node of this cluster is there.
             DialError::Connected
             | DialError::Greet(
                 PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_) | PeerHelloError::Connected,
             ) => self.found_node = true,
             // This node cannot send to that address at all.
             DialError::OutOfReach(_) | DialError::Connect(_) => {}
+            // These failures leave open who is there.
             DialError::Handshake(_)
             | DialError::Timeout(_)
             | DialError::Refused(_)
@@ -325,7 +335,8 @@ async fn dial(
     let remote = identify_node(shared, peer, address, &connection).await?;
     let limit = shared.limits.handshake;
 
-    // Discovery needs no second connection to a node, but the handler may want to see that node's hello.
+    // Discovery needs no second connection to a node. If the handler wants to see that node's hello, exchange hellos
+    // for that purpose alone, and then close the connection.
     let is_connected = shared.links.connected_process(remote.node).is_some();
     let is_discovery = peer.is_none();
     if is_discovery && is_connected && !shared.handler.doubts_connection(remote.node) {
@@ -375,15 +386,17 @@ async fn identify_node(
     address: &str,
     connection: &Connection,
 ) -> Result<RemotePeer, DialError> {
-    // The certificate must name this cluster, and a node rather than a client.
+    // The certificate must name this cluster, and a node rather than a client. With `None`, `require_node` accepts any
+    // node and returns its id, which is needed below even if it is the wrong one.
     let (alpn, certified) = tls::check_peer_handshake(connection, &shared.identity)
         .map_err(|refusal| refuse_node(shared, connection, refusal))?;
     let node =
         tls::require_node(&certified, None).map_err(|refusal| refuse_node(shared, connection, refusal))?;
     let remote = RemotePeer { node, alpn };
 
-    // Another node has the expected peer's address. The handler still gets to see its hello, because the node may
-    // belong to a cluster that was restored from a backup.
+    // The second check compares that id with `peer`, and fails if another node has the expected peer's address. Before
+    // refusing a trusted node, let the handler see its hello, because the node may belong to a cluster that was
+    // restored from a backup. The refusal does not depend on that exchange.
     if let Err(refusal) = tls::require_node(&certified, peer) {
         if remote.supports_extended_hello() && node != shared.node && shared.trust.check(connection).is_ok() {
             let exchange = greet::exchange_hellos(shared, remote, address, connection);

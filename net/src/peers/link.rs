@@ -12,8 +12,16 @@
 //! 4. Close the queues, stop the streams' tasks, and tell the handler.
 //!
 //! The other node is a *peer* if this node has listed it, and a *guest* if it has dialled in without being listed. A
-//! *process* is one running instance of that node. Two processes may claim the same node id, for example after a
-//! machine was cloned, and then replace each other's connections. `shared` is the state of this node's transport.
+//! *process* is one running instance of that node. `shared` is the state of this node's transport.
+//!
+//! # Replaced connections
+//!
+//! A second connection with the same node id normally replaces the first. There are three causes:
+//!
+//! - The peer has restarted or redialled. The newer connection is simply served next.
+//! - Both nodes have dialled at once. Both keep the connection that the node with the smaller id has dialled.
+//! - Two processes claim one node id, for example after a machine was cloned. These *rivals* keep replacing each
+//!   other's connections. The node in the middle reports them to its handler, and each rival slows its dialling.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -70,24 +78,31 @@ pub(crate) struct LinkToPeer {
     pub(crate) peer: u64,
     /// Whether the other node is wanted as a peer, and at which addresses. The link's task watches for changes.
     pub(super) target: watch::Sender<DesiredLinkState>,
+
     /// The queue of outgoing urgent frames, which is open only while there is a connection.
     urgent: SendQueue,
     /// The queue of outgoing log frames, which is open only while there is a connection.
     log: SendQueue,
+
     /// The connection that is being served, and the process at its other end.
     current: Mutex<Option<(Connection, PeerProcess)>>,
-    /// The peer's certificate on the latest connection, and when that connection ended, if it has.
+    /// The peer's certificate on the latest connection, paired with the time at which that connection ended. The time
+    /// is `None` while the connection lasts.
     latest_certificate: Mutex<Option<(MemberCertificate, Option<Instant>)>>,
+
     /// The sending end of the link's inbox. It takes every established connection that the link's task has not dialled
     /// in step 1.
     pub(super) accepted: mpsc::Sender<EstablishedPeerConnection>,
+
     /// Whether a snapshot is being sent to the peer. Only one transfer may run at a time.
     pub(super) sending_snapshot: AtomicBool,
-    /// The latest delivery of a snapshot: quinn's id of its connection, and when it finished. A snapshot that follows
-    /// soon after is sent without a rate limit.
+    /// The latest snapshot that was delivered to the peer, as a pair: the `stable_id` of the connection that carried
+    /// it, and the time at which the transfer finished. A snapshot that follows soon after is sent without a rate
+    /// limit.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
     /// The rate limit for log frames while the peer catches up after a snapshot, if one is in force.
     pub(super) log_pace: Mutex<Option<RateLimit>>,
+
     /// The connection errors logged since the last established connection.
     failures: Mutex<Vec<String>>,
     /// How many connections in a row have ended within [`SHORT_CONNECTION_DURATION`]. This only thins out the log.
@@ -285,13 +300,15 @@ pub(super) async fn run_peer_link(
         log_unlisted_address(&link, process.addr, &mut last_unlisted_ip);
         replacement = serve_connection(&shared, &link, established, &mut inbox).await;
 
-        // If the peer has replaced this connection with one that this process did not dial, a second process runs as
-        // this node. Keep backing off then, so that the two do not displace each other at full speed.
+        // Normally the next dial starts with the shortest pause again. But if the peer has closed this connection as
+        // replaced, a rival of this process may have connected to the peer. Let the pauses keep growing then, so that
+        // the two do not displace each other at full speed.
         if !stream::was_replaced(&connection) {
             pauses.reset();
         }
 
-        // Detect the reverse case: two processes that run as the peer.
+        // The peer may have a rival too. Tell the detector whether this connection has closed or was replaced. It
+        // returns the two processes once they should be reported.
         let Some(newer) = &replacement else {
             rivals.on_closed();
             continue;
@@ -391,13 +408,15 @@ async fn serve_connection(
 
     shared.handler.connected(peer, process.addr, hello);
 
-    // Serve the streams until something ends the connection.
+    // Serve the streams until the connection closes, a stream fails, a newer connection is accepted, the peer is
+    // removed, or its certificate is no longer trusted. Only the third case yields a connection.
     let mut streams = spawn_streams(shared, link, &connection, send, frames);
     let mut target = link.target.subscribe();
     let mut dialling = std::pin::pin!(dial::dial_while_in_doubt(shared, link));
     let newer = loop {
         tokio::select! {
-            // This future never finishes. What it finds arrives through the inbox.
+            // This arm never fires, and only keeps `dialling` running. If the handler suspects that the wrong process
+            // is connected, that future dials the peer's other addresses, and puts what it finds into the inbox.
             never = &mut dialling => match never {},
             _ = connection.closed() => break None,
             error = first_error(&mut streams) => {
@@ -437,6 +456,7 @@ async fn serve_connection(
         tracing::info!(peer, reason, "peer disconnected");
     }
     link.track_short_lived_connections(began.elapsed());
+    // The handler's result serves to refuse what the peer has sent. It means nothing for a disconnection.
     let _nothing_to_refuse = shared.handler.event(TransportEvent::Disconnected { peer });
 
     newer
@@ -455,12 +475,14 @@ fn check_may_replace_connection(
     // The handler answers `Ok(true)` for a different process, `Ok(false)` for the same process, and `Err` if it refuses
     // the newer process.
     match shared.handler.is_another(peer, current_process, &newer.process()) {
+        // The handler prefers the current process.
         Err(reason) => Err((CloseCode::Refused, reason)),
         // Both nodes have dialled at once. They may see the two connections in different orders, and must keep the same
         // connection.
         Ok(false) if dialled_by_smaller_id && !newer.dialled_by_smaller_id => {
             Err((CloseCode::Replaced, "both nodes dialled at once, and the other connection is kept".into()))
         }
+        // A different process has connected, or the same process has redialled.
         Ok(_) => Ok(()),
     }
 }

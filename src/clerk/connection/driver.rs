@@ -9,19 +9,33 @@
 //!    free by then, because a node in the same process may respond on the sending thread.
 //!
 //! A single background task fires the machine's timers. Connections report their events through a
-//! [`ConnectionEventForwarder`]. Each connection has a *generation* number, so that late events of a replaced
-//! connection are ignored.
+//! [`ConnectionEventForwarder`].
 //!
-//! The client of an embedded node, or of a *private map* without a network, has that node as its first server,
-//! `ServerId(0)`. If several processes share a private map, the first server is whichever process runs the map, the
-//! *host*. An in-process node also *lends* a clone of its map, which callers read without the lock and without a
-//! request (see `shelf.rs`).
+//! # Terms
+//!
+//! - The *core*, [`ClientCore`], is the state that all clones of one client share.
+//! - A *link*, [`ServerLink`], carries requests to one server. A [`Connection`] is a link with its *generation*, a
+//!   serial number by which late events of a replaced link are recognized and ignored.
+//! - The *in-process node* is a node that runs in the client's own process. It is always `ServerId(0)`. Its *replica*
+//!   is the part that serves requests.
+//! - A *private map* is a single node without a network. If several processes share it, `ServerId(0)` is whichever
+//!   process runs the node, the *host*.
+//! - The *lent map* is an immutable clone of the in-process node's map, which callers read without the lock and without
+//!   a request. A [`Loan`] holds that clone, and the *shelf* is the slot in which the node publishes the loan.
+//! - The *read floor* is the oldest state that a read may return, chiefly the highest log index that the client has
+//!   seen.
 //!
 //! # The order of requests
 //!
 //! Requests are sent outside the lock, but must leave in the order in which the machine made them. They therefore wait
-//! in one queue, and only one thread at a time sends. If thread B adds a request while thread A is sending, B returns
-//! at once, and A sends B's request after its own.
+//! in the queue `unsent`, and only the thread that has set `is_sending` sends:
+//!
+//! 1. In `take_requests_to_send`, thread A empties the queue and sets `is_sending`.
+//! 2. While A sends, thread B queues a request. B finds `is_sending` set, and returns without sending.
+//! 3. In `perform_io`, A clears the flag, goes back to step 1, and so sends B's request.
+//!
+//! A failed send or an immediate response makes A call `apply_input` again, from within `perform_io`. The nested call
+//! acts as thread B does: it queues its requests, and sends none. So the recursion ends there.
 //!
 //! # The end of a client
 //!
@@ -105,7 +119,8 @@ pub(in crate::clerk) struct ClientDriverState {
     outputs: Vec<ClientAction>,
     /// The time at which the timer task wakes next, or `None` if it waits for a notification.
     pub(in crate::clerk) timer_at: Option<Duration>,
-    /// The tasks that send the open write batch, in which the machine collects concurrent writes.
+    /// The tasks that send the *open write batch*: the concurrent writes that the machine is collecting for one
+    /// request.
     pub(super) flushers: BatchFlushTasks,
     /// The cached size limits of the cluster, with the client's count of cluster changes when they were fetched. A
     /// cluster's limits never change.
@@ -202,12 +217,15 @@ impl ClientCore {
         result
     }
 
-    /// Applies the input that starts a call without a deadline. If the caller is a blocking call on a private map, this
-    /// thread may then also run the replica to serve the call.
+    /// Applies the input that starts a call without a deadline.
+    ///
+    /// A blocking caller of a private map would only sleep until the node's thread has served the request. If the
+    /// replica is idle, this thread therefore runs the replica itself (*inline*), which saves a switch of threads.
     pub(in crate::clerk) fn apply_input_inline(
         self: &Arc<Self>,
         input: impl FnOnce(&mut ClientDriverState, Duration),
     ) {
+        // The blocking API gives its thread the permission to block, once per call. Async callers never have it.
         let replica = match self.replica.get() {
             Some(replica) if inline::take_block_permission() => replica.upgrade(),
             _ => None,
@@ -228,7 +246,8 @@ impl ClientCore {
     /// Applies `read` to the clone of its map that the in-process node has lent, if that is as fresh as `reads`
     /// requires. Returns `None` if the read must be sent as a request instead.
     ///
-    /// `bound` restricts the read to one cluster: see [`LentMapReader::read_if_fresh`].
+    /// A caller that must stay in one cluster passes, as `bound`, the value that `cluster_changes` had in that cluster.
+    /// If the value differs, the result is `None`.
     pub(in crate::clerk) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
@@ -256,7 +275,7 @@ impl ClientCore {
             self.connect(connect);
         }
 
-        // Keep sending until no other thread has added a request in the meantime.
+        // `work.sends` is non-empty only if this thread has set `is_sending`. Keep sending until the queue stays empty.
         let mut sends = work.sends;
         while !sends.is_empty() {
             // Send outside the lock, because the in-process node may respond synchronously.
@@ -270,7 +289,8 @@ impl ClientCore {
         }
     }
 
-    /// Passes a request to its connection, and tells the state machine if that fails.
+    /// Passes a request to its connection. A failure is a new input for the state machine, and so re-enters
+    /// `apply_input`, which is safe because the lock is free.
     fn send(self: &Arc<Self>, send: PendingSend) {
         let PendingSend { server, connection, request } = send;
         // A batch of writes has one id for each write.
@@ -531,8 +551,8 @@ impl ClientDriverState {
         }
     }
 
-    /// Takes the queued requests, and makes this thread responsible for sending them. Returns none while another thread
-    /// is sending.
+    /// Takes the queued requests and sets `is_sending`, which `perform_io` clears after sending them. Returns no
+    /// requests if `is_sending` is set already.
     fn take_requests_to_send(&mut self) -> SmallVec<[PendingSend; 1]> {
         if self.is_sending || self.unsent.is_empty() {
             return SmallVec::new();

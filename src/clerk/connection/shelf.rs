@@ -1,11 +1,17 @@
-//! The *shelf*, through which callers read the map of the node in their own process, on their own threads.
+//! Lets callers read the map of the node in their own process, on their own threads and without a request.
 //!
-//! The node *lends* an immutable clone of its map by putting it into a [`LentMapCell`], the shelf, and replaces or
-//! withdraws that *loan* as the map changes. A follower also puts its *read stamp* there: its term and disk id, with
-//! which the leader can serve a linearizable read without a round of heartbeats.
+//! | type              | called     | what it is                                                                |
+//! |-------------------|------------|---------------------------------------------------------------------------|
+//! | [`LentMap`]       | lent map   | an immutable clone of the node's map                                      |
+//! | [`Loan`]          | loan       | a lent map, with the time at which the node published it                  |
+//! | [`ReadStamp`]     | read stamp | a follower's term and disk id, which spare the leader a heartbeat round   |
+//! | [`LentMapCell`]   | shelf      | the slot in which the node publishes its latest loan and read stamp       |
+//! | [`LentMapReader`] | reader     | one client's access to the shelf                                          |
 //!
-//! Each client reads the shelf through a [`LentMapReader`]. A read takes no lock and normally writes to no cache line
-//! that another reader uses, so reads scale with the number of threads.
+//! The node replaces or withdraws the loan as its map changes. A read takes no lock and normally writes to no cache
+//! line that another thread uses, so reads scale with the number of threads.
+//!
+//! # Reads never go back in time
 //!
 //! A client must still never read an older state than it has seen before. Its state machine tracks the highest log
 //! index that it has seen, but is behind a lock. The reader therefore exchanges indexes with the machine through two
@@ -15,6 +21,13 @@
 //!   index 11 serves no read.
 //! - `unreported` goes from the readers to the machine. After a read from a loan at index 15, `unreported` is 15. The
 //!   machine learns that before its next input, and so asks no server for less.
+//!
+//! # Memory ordering
+//!
+//! `copy_read_floor_from` stores `seen`, `confirmed` and `cluster` in this order, with `Release`. `read_if_fresh` loads
+//! them in the opposite order, with `Acquire`. A thread that finds a new `confirmed` or `cluster` therefore also finds
+//! the `seen` that belongs to it, or a later one. `unreported` and `is_closed` use `SeqCst`. The counters of reads are
+//! only statistics, and use `Relaxed`.
 
 use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -129,14 +142,16 @@ impl LentMapCell {
 pub(in crate::clerk) struct LentMapReader {
     /// The shelf of the in-process node, if the client has such a node.
     shelf: OnceLock<Arc<LentMapCell>>,
-    /// How often the client has moved to a restored or new cluster, plus one. The value is 0 until the client is in its
-    /// own node's cluster, and the shelf serves no read until then. The client never leaves that cluster, so the count
-    /// is then final.
+    /// An `Option<u64>`, stored as 0 for `None` and `n + 1` for `Some(n)`.
+    ///
+    /// It is `None` until the in-process node has reported its cluster id, and the shelf serves no read until then.
+    /// Afterwards it is the number of times that the client had moved to a restored or new cluster. That number is
+    /// final, because a client stays in its own node's cluster.
     cluster: AtomicU64,
     /// The highest log index that the state machine knows: a copy of [`ReadFreshnessFloor::seen`].
     seen: AtomicU64,
-    /// When the client's latest linearizable read began, in nanoseconds plus one, or 0 if there was none: a copy of
-    /// [`ReadFreshnessFloor::confirmed`]. Reads with bounded staleness need it.
+    /// When the client's latest linearizable read began: a copy of [`ReadFreshnessFloor::confirmed`], for reads with
+    /// bounded staleness. Stored as 0 for `None`, and otherwise as nanoseconds plus one.
     confirmed: AtomicU64,
     /// The highest log index that a caller has read from the shelf and that the state machine does not know yet, or 0
     /// if there is none.
@@ -169,8 +184,8 @@ impl LentMapReader {
         }
     }
 
-    /// Copies what the state machine has seen. Call this under the client's lock, after each input and before any
-    /// caller learns its outcome.
+    /// Copies the state machine's *read floor*, `seen` and `confirmed`, which says how old a state a read may return.
+    /// Call this under the client's lock, after each input and before any caller learns its outcome.
     pub(super) fn copy_read_floor_from(&self, machine: &ClientMachine) {
         // Until the client knows its own node's cluster, its indexes may belong to another log.
         if !machine.has_local_cluster_id() {
@@ -206,11 +221,16 @@ impl LentMapReader {
         self.cluster.load(Ordering::Acquire).checked_sub(1)
     }
 
-    /// Applies `read` to the lent map, if that map is as fresh as `reads` requires. Returns `None` if the read must be
-    /// sent as a request instead.
+    /// Applies `read` to the loan. Returns `None` if the read must be sent as a request instead, because:
     ///
-    /// `bound` is set by a caller that must stay in one cluster. The read is then only served while the client's count
-    /// of cluster changes equals `bound`. `now` returns the state machine's time.
+    /// - there is no loan, or the node has stopped lending,
+    /// - the loan is older than the consistency level `reads` allows,
+    /// - the caller must stay in one cluster, and the client is in another,
+    /// - a key may have expired since the loan began, or
+    /// - `read` itself returns `None`.
+    ///
+    /// A caller that must stay in one cluster passes the client's count of cluster changes in that cluster as `bound`.
+    /// `now` returns the time since the client started, which is the clock of `confirmed`.
     pub(super) fn read_if_fresh<T>(
         &self,
         reads: Reads,
@@ -234,7 +254,8 @@ impl LentMapReader {
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
             return None;
         }
-        // Keys may have expired since the loan began.
+        // A private map with TTLs gives its loan a deadline, after which keys may have expired. The node sets that
+        // deadline, so it is in system uptime and not on the client's clock.
         if loan.lent.is_overdue(time_since_boot) {
             return None;
         }

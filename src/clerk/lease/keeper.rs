@@ -13,9 +13,15 @@
 //! The key and its version together are an *entry*, a [`LeasedKey`]. The version is the log index of the key's last
 //! change, and a renewal does not change it. Any other version therefore means that the key is no longer this lease's.
 //!
-//! A client *changes cluster* if its servers are restored or bootstrapped again, and its count of these changes
-//! identifies the cluster. A *bound* handle stores that count, and its calls fail instead of reaching another cluster.
-//! The keys of an earlier cluster are lost, but the lease stays usable.
+//! # Clusters and handles
+//!
+//! A client *changes cluster* if its servers are restored or bootstrapped again. Its count of these changes, a `u64`,
+//! identifies the cluster. The keys of an earlier cluster are lost, but the lease stays usable. Two kinds of [`Clerk`]
+//! handle appear here:
+//!
+//! - `LeaseKeeper::clerk` is *unbound*: it follows the client into a new cluster.
+//! - `with_one_cluster` and `bound_to_cluster` return a *bound* handle, whose calls fail after a change of cluster.
+//!   Each key is stored, renewed and removed through a bound handle, because its version is only valid in one cluster.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -82,13 +88,15 @@ pub(in crate::clerk) struct LeaseKeeper {
     /// The keys that are being renewed, each with its validity. A key is renewed for exactly as long as it is in this
     /// table.
     kept: Mutex<BTreeMap<RenewedKeyId, Arc<SharedLeaseValidity>>>,
-    /// Inserts and removals in flight hold the read lock, so taking the write lock waits for them.
+    /// A barrier, which protects no data. Each background insert or removal holds a read lock while it runs. Taking the
+    /// write lock therefore waits until all of them have finished.
     pub(super) in_flight: Arc<RwLock<()>>,
     /// The number of calls of [`Lease::release_all`] so far. A call that waits for a lock gives up when this number
     /// changes.
     releases: AtomicU64,
-    /// The task that runs [`renew_periodically`]. It is set after the keeper is created, because it refers to the
-    /// keeper.
+    /// The task that runs [`renew_periodically`], which is aborted when the keeper is dropped. The `OnceLock` is filled
+    /// after the keeper is created, because the task refers to the keeper. `ForkGuarded` skips the abort in a forked
+    /// child, where the task does not run.
     renewal: ForkGuarded<OnceLock<AbortOnDrop>>,
 }
 
@@ -105,7 +113,9 @@ impl Clerk {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         check_lease_ttl(ttl)?;
 
-        // Commit an empty transaction, to fail early if this client cannot use locks. Read the limits meanwhile.
+        // Commit an empty transaction, to fail early if this client cannot use locks. Read the limits meanwhile. The
+        // extra `Ok` hides their error from `try_join!`, so that an error of the commit takes precedence. `limits?`
+        // below reports the hidden error.
         let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
             Ok(self.cached_limits().await)
         })?;
@@ -268,8 +278,8 @@ impl LeaseKeeper {
         self.store_and_renew(insert, move |version| queue.contender_key_at_version(version)).await
     }
 
-    /// Commits the transaction `insert`, and starts renewing the key that it stores. `entry` returns that key, given
-    /// the version of the commit. Returns `None` if a condition of `insert` was not met.
+    /// Commits the transaction `insert`, and starts renewing the key that it stores. `entry_at_version` returns that
+    /// key, given the version of the commit. Returns `None` if a condition of `insert` was not met.
     pub(in crate::clerk) async fn store_and_renew(
         self: &Arc<Self>,
         insert: Transaction,
@@ -292,7 +302,8 @@ impl LeaseKeeper {
         let (sender, receiver) = oneshot::channel();
         self.runtime.spawn(async move {
             let stored = keeper.commit_and_track(insert, entry).await;
-            // If the caller is gone, `send` hands the result back.
+            // If the caller is gone, `send` hands `stored` back in an `Err`. `Ok(Some(_))` within it means that a key
+            // was stored, which now has no owner.
             if let Err(Ok(Some(unwanted))) = sender.send(stored) {
                 let _expires_otherwise = unwanted.remove().await;
             }
@@ -311,6 +322,9 @@ impl LeaseKeeper {
     ) -> Result<Option<LeasedKeyGuard>> {
         // The validity counts from before the first attempt, which may be the attempt that is applied.
         let sent = clock::time_since_boot();
+
+        // Repeat the commit until one cluster has given a result. Keep the handle that is bound to that cluster,
+        // because the key must be renewed and removed there.
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
             // The mark lets a map without a network remove the key when it is next opened, because the holder is gone

@@ -25,6 +25,22 @@
 //! | request 2, the write, is refused for the quota | 1                   |               | in doubt     |
 //! | request 3, the cancellation, is sent           | 1, 3                | 3             | in doubt     |
 //! | request 3 finds its condition unmet            |                     |               | not executed |
+//!
+//! # State
+//!
+//! `responses.rs` reports each refusal to this module, and `writes.rs` reads `is_due` to build the next attempt. These
+//! events change the two flags of a [`Cancellation`]:
+//!
+//! | event                                                | `is_due` | `was_rejected`               |
+//! |------------------------------------------------------|----------|------------------------------|
+//! | the write is refused, and the call goes on           | true     | false after "session gone"   |
+//! | a cancellation is sent                               |          | false                        |
+//! | a cancellation is refused as the write was           | false    | true if the leader is old    |
+//! | a cancellation gets "session gone"                   | false    | true                         |
+//! | the caller resumes the write after its deadline      | false    |                              |
+//!
+//! The call's own flag `is_in_doubt` is set when an attempt gets no response. `mark_attempt_never_executed` clears it
+//! once no attempt of the write itself is left.
 
 use smallvec::SmallVec;
 
@@ -38,12 +54,14 @@ use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 pub(super) struct Cancellation {
     /// The refusal of the write, with which the call ends if the cancellation succeeds.
     refusal: Refusal,
-    /// The request ids of the call's attempts that are cancellations.
+    /// The request ids of the cancellations: a subset of `ClientCall::attempts`, which also lists the write's own
+    /// attempts.
     attempts: SmallVec<[u64; 2]>,
     /// Whether the call's next attempt is a cancellation, instead of the write itself.
     pub(super) is_due: bool,
-    /// Whether the latest cancellation was rejected, so that it has not taken the sequence number. It found the number
-    /// taken, the session gone, or a leader that is too old to execute it.
+    /// Whether the latest cancellation is known not to hold the sequence number. The server found the number taken or
+    /// the session gone, or is too old to execute a cancellation. Other refusals, such as for a full disk, leave this
+    /// flag alone.
     was_rejected: bool,
 }
 
@@ -131,6 +149,9 @@ impl ClientMachine {
     /// continues to cancel the write if that can help.
     ///
     /// `was_cancellation` tells whether the refused attempt was a cancellation or the write itself.
+    ///
+    /// The first cancellation is sent at once, and a transaction that writes nothing ends at once. In every other case
+    /// the call pauses before its next attempt.
     pub(super) fn on_refusal_in_doubt(
         &mut self,
         server: ServerId,
@@ -158,6 +179,7 @@ impl ClientMachine {
             (None, _) if !self.servers.supports_0_3(server) => {}
             // Start to cancel the write, without a pause.
             (None, _) => {
+                // `sometimes!` only records, for the simulator's coverage check, that this branch was reached.
                 sometimes!("a cancellation was sent for a write in doubt");
                 let attempts = SmallVec::new();
                 call.cancellation =
@@ -166,6 +188,7 @@ impl ClientMachine {
             }
         }
 
+        // The refusal is unlikely to be lifted soon, so take the longest pause.
         self.pause_call(id, BUSY_BACKOFF_MAX);
     }
 
@@ -190,7 +213,8 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return false };
         let Some(cancellation) = &mut call.cancellation else { return false };
 
-        // A refusal of the write is worth a further attempt only if a cancellation may have taken its number.
+        // The write was refused. Try again only if a cancellation may have taken its number, and only at a server of
+        // release 0.3.0 or later, because older servers get no cancellations.
         if !was_cancellation {
             let took_no_number = cancellation.was_rejected || cancellation.attempts.is_empty();
             if took_no_number || !self.servers.supports_0_3(server) {

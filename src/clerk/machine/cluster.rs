@@ -5,23 +5,24 @@
 //! reports which cluster it belongs to: when a connection begins, and again before the first response after a change.
 //!
 //! - The *cluster id* is drawn at random at each bootstrap and each restore. An empty server has none yet.
-//! - The *restore epoch*, `era` in the code, counts the restores. It tells which of two clusters is the later one.
+//! - The *era*, which messages call the *restore epoch*, counts the restores. It tells which of two clusters is the
+//!   later one.
 //! - To *change cluster* is to drop the session and all known log indexes, and to end the calls that depend on the old
 //!   cluster.
 //! - A *pinned* client was given a cluster id by the application, and never changes cluster.
 //! - A *node's own client* is embedded in the same process as a node, its *own node*, and follows that node's cluster.
 //!
-//! For example, a client uses cluster A at epoch 0, and an operator restores a backup, which creates cluster B at
-//! epoch 1. The first server that reports B makes the client change cluster. If a forgotten server of A answers later,
-//! its epoch is the earlier one, and the client refuses it.
+//! For example, a client uses cluster A at era 0, and an operator restores a backup, which creates cluster B at era 1.
+//! The first server that reports B makes the client change cluster. If a forgotten server of A answers later, its era
+//! is the earlier one, and the client refuses it.
 //!
 //! These are all the cases:
 //!
 //! | the server has          | an ordinary client                     | a pinned client | a node's own client              |
 //! |-------------------------|----------------------------------------|-----------------|----------------------------------|
 //! | the client's id         | accepts                                | accepts         | accepts                          |
-//! | an earlier epoch        | refuses                                | refuses         | refuses                          |
-//! | a later epoch           | changes                                | refuses         | changes while its node is empty  |
+//! | an earlier era          | refuses                                | refuses         | refuses                          |
+//! | a later era             | changes                                | refuses         | changes while its node is empty  |
 //! | another id              | changes once its own cluster is silent | refuses         | changes while its node has no id |
 //! | no id yet               | accepts, but not for stale reads       | refuses         | as an ordinary client            |
 //! | version 0.2.0 or before | accepts                                | refuses         | accepts                          |
@@ -29,6 +30,15 @@
 //! An ordinary client cannot refuse a server without an id, because that server may lead the client's own cluster
 //! during a rolling upgrade. A write cannot take effect in another cluster through such a server, because its session
 //! is unknown there.
+//!
+//! # Refusing a server
+//!
+//! The client marks a refused server as *foreign*, which makes it ignore that server's late responses. It then records
+//! a failed connection, of one of these kinds:
+//!
+//! - `OtherCluster`: the server is in another cluster, to which the client may yet change.
+//! - `Stranger`: the server has another id than the pinned one. This failure is permanent.
+//! - `Refusal`: the server cannot show the pinned id, but may do so after it has joined or been upgraded.
 
 use std::time::Duration;
 
@@ -44,7 +54,7 @@ use crate::wire::members::Address;
 /// What a server reports about its cluster and its release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerClusterInfo {
-    /// The restore epoch: how often the server's log was restored. `None` for an in-process node that has no log.
+    /// How often the server's log was restored. `None` for an in-process node that has no log.
     pub era: Option<u32>,
     /// The server's cluster id.
     pub cluster: ReportedClusterId,
@@ -61,7 +71,7 @@ pub struct ServerClusterInfo {
 pub(super) struct CurrentCluster {
     /// The cluster id. `None` until a server has reported it.
     id: Option<ClusterUuid>,
-    /// The restore epoch.
+    /// How often the cluster was restored.
     era: u32,
     /// Whether `id` was given by the application, and never changes.
     is_pinned: bool,
@@ -119,10 +129,11 @@ impl ClientMachine {
     pub fn on_server_cluster_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
         self.begin_input(now);
 
-        // The in-process node is polled, so most of its reports are repeats and can be skipped. The exception is a map
-        // that several processes share: a new host, the process that runs the map, repeats the old host's report, and
-        // that report marks its connection as up.
+        // The driver polls the in-process node, so most of its reports are repeats and can be skipped.
         if self.is_own_node(server) {
+            // A repeat does count if the client is waiting for another process to take over a map that several
+            // processes share. That process repeats its predecessor's report, and the report marks its connection as
+            // up.
             let previous = self.cluster.own_node.replace(info);
             if previous == Some(info) && !self.awaits_host() {
                 return;
@@ -145,35 +156,38 @@ impl ClientMachine {
         self.servers.address(server).is_none()
     }
 
-    /// Decides whether to accept `server`, refuse it, or change to its cluster. See the table in the module docs.
+    /// Decides whether to accept `server`, refuse it, or change to its cluster. The comments name the rows of the table
+    /// in the module docs.
     fn judge_server_cluster(&self, server: ServerId, info: ServerClusterInfo) -> ServerClusterVerdict {
         let ours = &self.cluster;
         let their_id = info.cluster.id();
+
+        // Row "the client's id".
         if their_id.is_some() && their_id == ours.id {
             return ServerClusterVerdict::Accept;
         }
 
-        // A pinned client accepts nothing but its own id.
+        // Column "a pinned client": it accepts nothing but its own id.
         if let Some(pinned) = ours.id
             && ours.is_pinned
         {
             return refusal_by_pinned_client(pinned, info.cluster);
         }
 
-        // Accept a server whose report does not contradict what the client knows. An unknown epoch or id contradicts
-        // nothing.
+        // Rows "no id yet" and "version 0.2.0": accept a report that does not contradict what the client knows. An
+        // unknown era or id contradicts nothing. This also accepts a new client's first server at era 0.
         let era = info.era.unwrap_or(ours.era);
         let ids_conflict = their_id.is_some() && ours.id.is_some();
         if era == ours.era && !ids_conflict {
             return ServerClusterVerdict::Accept;
         }
 
-        // The client always follows its own node.
+        // The table is about remote servers. The client always follows its own node.
         if self.is_own_node(server) {
             return ServerClusterVerdict::Change;
         }
 
-        // Members from before a restore may still form a quorum, with a different history.
+        // Row "an earlier era": members from before a restore may still form a quorum, with a different history.
         if era < ours.era {
             let why = format!(
                 "has restore epoch {era}, and this client has seen a cluster with epoch {}: if that one was abandoned, \
@@ -183,7 +197,7 @@ impl ClientMachine {
             return ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
         }
 
-        // The server belongs to a later restore, or to an unrelated cluster of the same epoch.
+        // Rows "a later era" and "another id": the server belongs to a later restore, or to an unrelated cluster.
         if !self.must_stay_in_cluster(server, era) {
             return ServerClusterVerdict::Change;
         }
@@ -197,11 +211,13 @@ impl ClientMachine {
         ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why)
     }
 
-    /// Returns whether the client keeps its cluster although `server` belongs to another, whose restore epoch is `era`.
+    /// Returns whether the client keeps its cluster although `server` belongs to another. `era` is the server's era,
+    /// which is the client's or a later one.
     fn must_stay_in_cluster(&self, server: ServerId, era: u32) -> bool {
         let is_later_epoch = era > self.cluster.era;
         match self.cluster.own_node {
-            // A node's own client stays with that node, once the node has a cluster id or a log of an earlier epoch.
+            // A node's own client stays if the node has a cluster id. If the node has a log but no id, the client only
+            // refuses to follow a restore, which that log does not belong to.
             Some(own_node) => {
                 let has_log = own_node.era.is_some();
                 own_node.cluster.id().is_some() || (is_later_epoch && has_log)
@@ -271,7 +287,8 @@ impl ClientMachine {
         );
         self.cluster.changes += 1;
 
-        // End the calls and the session of the old cluster.
+        // End the calls and the session of the old cluster. Also forget a pending request to open a session
+        // (`opening`), and why the last such request was refused (`open_refusal`).
         for id in self.calls.ids() {
             self.detach_from_old_cluster(id);
         }
@@ -281,8 +298,8 @@ impl ClientMachine {
         self.opening = None;
         self.open_refusal = None;
 
-        // Log indexes of the old cluster mean nothing in the new one. Reset everything from which the client derives
-        // how fresh a read must be.
+        // Log indexes of the old cluster mean nothing in the new one. Reset what decides how fresh a read must be: the
+        // highest known indexes, the time of the latest linearizable read, and whether all servers lagged.
         self.seen = Index(0);
         self.seen_in_responses = Index(0);
         self.confirmed = None;
@@ -324,8 +341,8 @@ impl ClientMachine {
     /// Records what a successful response shows about the cluster. This must happen before the response's call handles
     /// it.
     pub(super) fn note_cluster_from_response(&mut self, server: ServerId, answer: &ResponseBody) {
-        // A server of 0.2.0 does not announce changes. If it was empty when the connection began, its restore epoch
-        // only shows in the list of members.
+        // A server of release 0.2.0 does not announce a change of cluster. If it was empty when the connection began,
+        // its era only shows in the list of members. Treat a later era there as that server's report.
         if let ResponseBody::Members(members) = answer
             && members.era > self.cluster.era
             && self.servers.reported_cluster_id(server) == ReportedClusterId::NotReported
@@ -356,8 +373,6 @@ impl ClientMachine {
 
 /// Returns the refusal of a server that has `reported` something other than the `pinned` cluster id.
 fn refusal_by_pinned_client(pinned: ClusterUuid, reported: ReportedClusterId) -> ServerClusterVerdict {
-    // `Stranger` is a permanent failure. After a `Refusal` the client tries again, because the server may get an id or
-    // be upgraded.
     let (cause, what) = match reported {
         ReportedClusterId::Id(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
         ReportedClusterId::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),

@@ -57,6 +57,9 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
 
         // *Park* a write in doubt: it keeps its sequence number, so that the caller can resume it.
+        //
+        // The field `is_in_doubt` covers only attempts that were given up. `is_write_in_doubt` also counts the attempt
+        // in flight. That attempt is given up here, so set the field.
         if call.is_write_in_doubt() {
             call.is_in_doubt = true;
             self.calls.set_state(id, CallState::Parked);
@@ -70,12 +73,14 @@ impl ClientMachine {
             return self.finish_call(id, CallOutcome::NotDone(refusal));
         }
 
+        // The call was not executed. A map without a network reports some refusals as mere slowness, and a stale read
+        // that ends here tells later stale reads not to wait for a fresher server.
         let outcome = self.outcome_for_private_map(self.why_not_executed(id));
         self.note_if_all_servers_lag(id, &outcome);
         self.finish_call(id, outcome);
     }
 
-    /// Returns why the leader cannot be reached at the address `leader`, or `None` if no problem is known.
+    /// Returns why the leader cannot be reached at `address`, or `None` if no problem is known.
     fn why_leader_unreachable(&self, leader: SocketAddr) -> Option<String> {
         if let Some(failure) = self.servers.connect_failure_at(leader) {
             return Some(failure.why.clone());
@@ -88,8 +93,8 @@ impl ClientMachine {
         None
     }
 
-    /// Returns the outcome of a call whose last response was a redirect. `leader` is the node that the redirect named,
-    /// if any.
+    /// Returns the outcome of a call whose last response was a redirect. `leader` is the id and the address of the node
+    /// that the redirect named, if any.
     fn why_no_leader_served(&self, leader: Option<(NodeId, SocketAddr)>) -> CallOutcome {
         // Prefer a node's own explanation, unless the client cannot even connect to the leader.
         let is_connect_failing =
@@ -100,6 +105,7 @@ impl ClientMachine {
             return CallOutcome::NotDone(Refusal::NotServing { leader, why: obstacle.why.clone() });
         }
 
+        // Either no server knows a leader, or the leader that was named has not served the call.
         let Some((leader, address)) = leader else {
             return CallOutcome::NotDone(Refusal::NotLeader { leader });
         };
@@ -109,33 +115,38 @@ impl ClientMachine {
         }
     }
 
-    /// Returns the outcome that best explains why a call was not executed.
+    /// Returns the outcome that best explains why a call was not executed. The numbers are those of the causes in the
+    /// module docs.
     fn why_not_executed(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
 
-        // A write may have waited in vain for a sequence number, behind too many other writes.
+        // 1. Sequence numbers may run only a limited *window* ahead of the oldest write without an outcome. This write
+        //    got no number, and the window is full.
         let is_blocked = call.is_some_and(ClientCall::awaits_sequence_number);
         if is_blocked && let Some(limit) = self.full_window_limit() {
             return CallOutcome::Full(limit);
         }
 
-        // Several processes share the map, and none of them has taken over running it.
+        // 2. `refusal_without_server` is `NotServing` only if several processes share the map, and none has taken over
+        //    running it for too long.
         if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {
             return CallOutcome::NotDone(hostless);
         }
 
-        // Use the latest refusal. For a write that waits for a session, that is the refusal to open the session.
+        // 3. Use the latest refusal. A write that waits for a session was never sent, so for that write it is
+        //    `open_refusal`, the refusal of the request to open the session.
         let fallback = match &self.open_refusal {
             Some(refusal) if is_blocked => Some(CallOutcome::NotDone(refusal.clone())),
             _ => call.and_then(|call| call.fallback.clone()),
         };
         match fallback {
             Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) => self.why_no_leader_served(leader),
+            // The last server was shutting down, which says little. Another node's explanation is more helpful.
             Some(CallOutcome::NotDone(Refusal::Stopping)) if self.obstacle.is_some() => {
                 self.why_no_leader_served(None)
             }
             Some(outcome) => outcome,
-            // If no server has responded, report why the connections have failed.
+            // 4 and 5. No server has responded. Report why the connections have failed, if they have.
             None => match self.servers.worst_connect_failure() {
                 Some(failure) => CallOutcome::Unreached(failure.why.clone()),
                 None => CallOutcome::NoAnswer,

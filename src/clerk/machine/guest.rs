@@ -1,8 +1,14 @@
 //! The special rules for the client of a shared map.
 //!
-//! A *shared map* is a private map, one without a network, that several processes on one machine have open. One of
-//! them, the *host*, runs the node, and the others are *guests* that send their requests to the host. When the host
-//! ends, a guest takes over.
+//! A *private map* is a single node without a network. A *shared map* is a private map that several processes on one
+//! machine have open. One of them, the *host*, runs the node, and the others are *guests* that send their requests to
+//! the host. When the host ends, a guest takes over.
+//!
+//! | the client belongs to       | `is_private` | `is_guest()` |
+//! |-----------------------------|--------------|--------------|
+//! | a cluster                   | no           | no           |
+//! | an unshared map, or a host  | yes          | no           |
+//! | a guest                     | yes          | yes          |
 //!
 //! A guest has a single server, which stands for whichever process is the host. Like the client of any private map, a
 //! guest does not treat silence as a failure. Unlike that client, it can lose its server. Its calls then wait for the
@@ -55,6 +61,7 @@ impl ClientMachine {
     pub fn on_host_overdue(&mut self, now: Duration, why: String) {
         self.begin_input(now);
         self.guest = GuestState::Hostless(why);
+        // This call finds no server, and so ends the waiting calls with the result of `refusal_without_server`.
         self.send_ready_calls();
     }
 
@@ -90,24 +97,28 @@ impl ClientMachine {
         self.is_private && !self.is_guest()
     }
 
-    /// Gives up on *stranded* writes while they keep new writes from getting a sequence number. New numbers must stay
-    /// within a window that starts at the oldest write without an outcome.
+    /// Gives up on *stranded* writes while they keep new writes from getting a sequence number. For example:
     ///
-    /// A write is stranded if it has ended as unknown and all its attempts went to earlier hosts. No response will ever
-    /// free its number, so writes without a deadline would wait for as long as its caller keeps the error. If that
-    /// caller resumes the write later, it ends as `Expired`.
+    /// 1. Write 7 is sent to a host, which dies. At its deadline the write ends as unknown, and is *parked*: it keeps
+    ///    its number in case its caller resumes it.
+    /// 2. The next host never got write 7, so no response will ever free that number. The write is stranded.
+    /// 3. Numbers may run only a limited distance ahead of the oldest write without an outcome. Later writes use up
+    ///    that distance, and would then wait for as long as the caller of write 7 keeps its error.
+    /// 4. This method frees number 7. If the caller resumes the write later, it ends as `Expired`.
     pub(super) fn abandon_stranded_writes(&mut self) {
+        // Do not test `is_guest`: a guest that has become the host may still have stranded writes.
         if !self.is_private {
             return;
         }
 
-        // It is always the oldest unresolved write that holds back new numbers.
+        // `numbers` hands out the session's sequence numbers. It is always the oldest unresolved write that holds back
+        // new numbers.
         while self.numbers.free_sequence_number_count() == 0 {
             let Some(id) = self.numbers.lowest_unresolved_call() else { return };
             let Some(call) = self.calls.get_mut(id) else { return };
 
-            // A parked write has ended as unknown. Request ids rise, and `first_request_to_server` is the first that
-            // went to the present host.
+            // `attempts` holds the ids of the write's requests. Ids rise, and those below `first_request_to_server`
+            // went to earlier hosts.
             let is_stranded = call.is_parked()
                 && call.attempts.iter().all(|attempt| *attempt < self.first_request_to_server);
             if !is_stranded {

@@ -6,8 +6,17 @@
 //! and are sent again. When no server can be reached any more, the waiting calls fail without waiting for their
 //! deadlines.
 //!
-//! A call is *unsent* while it waits for a connection or for a sequence number. Its *fallback* is the outcome that it
-//! reports if it ends without a result, usually its latest refusal. `end_without_response` ends a call in that way.
+//! # Terms
+//!
+//! - A call is *unsent* while it waits for a connection or for a sequence number.
+//! - A call's *fallback* is the outcome that it reports if it ends without a result, usually its latest refusal.
+//!   `end_without_response` ends a call in that way.
+//! - A *numbered write* has a sequence number, by which the map executes it only once however often it is sent.
+//! - A *batch* is one request with several writes. `split_all_batches` turns those writes into ordinary calls, which
+//!   can be retried one by one. `begin_input`, the first step of each event, sends the batch that is being collected
+//!   and advances `self.now`.
+//! - A *shared map* has no network, and is open in several processes. One of them, the *host*, is the server of the
+//!   others. When the host ends, another process becomes the host.
 
 use std::time::Duration;
 
@@ -68,9 +77,10 @@ impl ClientMachine {
             | Refusal::NotAllowed => None,
         };
 
-        // A server of release 0.2.0 reports no cluster id, and is assumed to be in this client's cluster. If it names
-        // the leader of another cluster, that assumption is wrong, and would keep the client from changing to the other
-        // cluster.
+        // A server of release 0.2.0 cannot report its cluster id, so the client assumes that it is in the client's own
+        // cluster. Suppose that it names a leader that the client has refused for being in another cluster. The old
+        // server is then in that other cluster too. Drop the assumption, because the client changes cluster only once
+        // no server of its own cluster responds.
         if let Some((_, address)) = leader
             && let Some(failure) = self.servers.connect_failure_at(address)
             && failure.cause == ConnectFailureKind::OtherCluster
@@ -87,7 +97,7 @@ impl ClientMachine {
     pub fn on_link_up(&mut self, now: Duration, server: ServerId) {
         self.begin_input(now);
         self.servers.mark_connected(server);
-        // If several processes share the map, the connection leads to the process that has taken it over.
+        // For a shared map, this connection leads to the new host, so calls need not fail for lack of one.
         self.on_host_found();
         self.refresh_members_soon();
         self.send_ready_calls();
@@ -106,6 +116,7 @@ impl ClientMachine {
     /// Fails the unsent calls, because no server accepts this client and none will before their deadlines. Writes in
     /// doubt keep waiting.
     fn fail_unsent_calls(&mut self) {
+        // Tell the retry loops of watches and locks to give up. The next server that accepts the client clears this.
         self.is_refused_by_all = true;
 
         for id in self.calls.unsent_ids() {
@@ -162,7 +173,8 @@ impl ClientMachine {
         self.requeue_calls_in_doubt(server);
         // A probe, which asks whether the server has become the leader, will get no response.
         self.probes.remove(&server);
-        // Mark where the requests on later connections begin.
+        // Requests with lower ids went out before this loss. The client of a shared map uses that to recognize the
+        // writes that only a former host could have answered.
         self.first_request_to_server = self.next_request;
         self.servers.mark_disconnected(self.now, server);
     }
@@ -171,6 +183,7 @@ impl ClientMachine {
     /// session there is given up.
     pub(super) fn requeue_calls_in_doubt(&mut self, server: ServerId) {
         self.split_all_batches();
+        // `opening` is the request to open a session, while one is in flight.
         if self.opening.is_some_and(|opening| opening.server == server) {
             self.opening = None;
         }
@@ -186,6 +199,7 @@ impl ClientMachine {
     /// Ends the unsent calls, because no server is left. If the map is shared, they keep waiting instead, until another
     /// process has taken it over.
     pub(super) fn fail_calls_without_server(&mut self) {
+        // `None` means that the map is shared, and that the calls wait for its next host.
         let Some(refusal) = self.refusal_without_server() else { return };
         for id in self.calls.unsent_ids() {
             if let Some(call) = self.calls.get_mut(id) {

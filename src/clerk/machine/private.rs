@@ -7,6 +7,9 @@
 //! A write with a deadline can still end with an unknown outcome. It is then *parked*: it keeps its sequence number so
 //! that the caller can resume it. The node's response is sure to arrive later, and this module stores it for that
 //! caller.
+//!
+//! Several processes may share a private map. The client is then a *guest* (`is_guest`) while another process runs the
+//! node, and that process can be replaced (see `guest.rs`).
 
 use std::time::Duration;
 
@@ -31,10 +34,20 @@ impl ClientMachine {
         !self.is_private || deadline != NO_DEADLINE
     }
 
-    /// Stores the late response to a parked write, and frees the write's sequence number.
+    /// Handles `body`, the late response to the request with the id `request`, which was sent for the parked write
+    /// `id`.
     ///
-    /// New sequence numbers must stay within a window that starts at the oldest write without an outcome. If the write
-    /// kept its number, a caller that never resumes it would block the writes without a deadline for ever.
+    /// Sequence numbers may run only a limited distance ahead of the oldest write without an outcome. A parked write
+    /// that is never resumed would thus block later writes for ever, so its number is freed as soon as that is safe.
+    ///
+    /// A write may have been sent several times, and each request is an *attempt*:
+    ///
+    /// | response                                  | stored outcome                    | sequence number |
+    /// |-------------------------------------------|-----------------------------------|-----------------|
+    /// | a result                                  | that result                       | freed           |
+    /// | `Lost`: the attempt may still be executed | none                              | kept            |
+    /// | a refusal, while another attempt is open  | none                              | kept            |
+    /// | a refusal of the last open attempt        | the refusal, if being cancelled   | freed           |
     pub(super) fn on_parked_response(
         &mut self,
         id: CallId,
@@ -46,15 +59,17 @@ impl ClientMachine {
 
         match body {
             Ok(answer) => {
-                // The response may be to a *cancellation*, a request that takes the write's sequence number to rule the
-                // write out.
+                // The client may have sent a *cancellation*: a transaction without effect that takes the number of a refused
+                // write, so that no earlier attempt can be executed. If this response shows that the cancellation has
+                // succeeded, the outcome is the write's original refusal.
                 let outcome = call.outcome_if_write_cancelled(&answer).unwrap_or(CallOutcome::Done(answer));
                 call.outcome = Some(Box::new(outcome));
             }
-            // The request has reached the log, and the write may still be executed.
+            // The request has reached the log, and the write may still be executed, so it keeps its number.
             Err(Refusal::Lost) => return,
             Err(_) => {
-                // This attempt was refused, but an earlier attempt may still be executed.
+                // This attempt was refused. `is_in_doubt` stays set if another attempt may still be executed, and the
+                // write then keeps its number.
                 call.mark_attempt_never_executed(request);
                 if call.is_in_doubt {
                     return;
@@ -82,8 +97,14 @@ impl ClientMachine {
         Some(*outcome)
     }
 
-    /// Adapts the outcome of a call that ends without a result. A private map that has not begun to serve, or that
-    /// another process is about to take over, is merely slow, so such a refusal is reported as `NoAnswer`.
+    /// Adapts the outcome of a call that ends without a result, such as at its deadline. The refusals below describe a
+    /// cluster, and would mislead the user of a private map, whose node is merely slow. They become `NoAnswer`:
+    ///
+    /// - `NotLeader`: the node has not begun to serve.
+    /// - `Lost`: the node cannot tell yet whether the request will be committed.
+    /// - `AdminRequest`: the node does not support the request yet. A final refusal of this kind ends its call at once,
+    ///   and does not get here.
+    /// - `Stopping`, for a guest: another process is about to take over the map.
     pub(super) fn outcome_for_private_map(&self, outcome: CallOutcome) -> CallOutcome {
         match outcome {
             CallOutcome::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))

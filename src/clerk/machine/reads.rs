@@ -51,11 +51,14 @@ pub enum Reads {
     /// Linearizable: sees every write that was acknowledged before the read began. Served by the leader, once a quorum
     /// has confirmed its leadership.
     ///
-    /// The leader's own client needs one round of heartbeats, which concurrent reads share. The client of a follower
-    /// among two or three voters needs one round trip to the leader, because those two nodes are already a quorum; the
-    /// leader's metric `node_stamped_reads` counts these reads. Any other client needs both the round trip and the
-    /// heartbeats, and so does a follower's client if the leader is of 0.4.0 or earlier. A member's Redis listener uses
-    /// that member's client.
+    /// The cost depends on where the client runs:
+    ///
+    /// - In the leader's process: one round of heartbeats, which concurrent reads share.
+    /// - In a follower's process, among two or three voters: one round trip to the leader, because those two nodes are
+    ///   already a quorum. This needs a leader later than 0.4.0, whose metric `node_stamped_reads` counts these reads.
+    /// - Anywhere else: both the round trip and the heartbeats.
+    ///
+    /// A member's Redis listener uses that member's client.
     #[default]
     Newest,
     /// Read-your-writes: sees nothing older than this client has written or read. The nearest up-to-date member serves it.
@@ -97,9 +100,12 @@ impl ClientMachine {
         reads: Reads,
         stamp: Option<ReadStamp>,
     ) -> CallKind {
+        // The first matching arm wins. The first two queries fix their own log index, whatever the level. For all
+        // others, the arms go from the strongest level to the weakest.
         match (&query, reads) {
-            // A watch, or a mirror that has loaded some keys, continues from its own index `watch.after`. The leader is
-            // the first to know of a change.
+            // A watch asks for the changes after the index `watch.after`, so any member that has applied that index can
+            // serve it. The leader is the first to know of a change. `through` is `Nothing` only for a mirror, a local
+            // copy of keys, that has loaded no key yet. That request is handled as a read, below.
             (Query::WatchRequest(watch), _) if watch.through != MirrorLoadProgress::Nothing => {
                 let first = if reads == Reads::Newest {
                     FirstServerChoice::Leader
@@ -114,8 +120,8 @@ impl ClientMachine {
                 CallKind::ReadAt { at_least: Index(0), query, first: FirstServerChoice::Leader }
             }
             (_, Reads::Newest) => CallKind::Read { query, begun: now, stamp },
-            // Only a linearizable read shows that `seen` covers the writes of other clients, and the latest such read
-            // began more than `age` ago.
+            // Only a linearizable read shows that `seen` covers the writes of other clients. The latest such read
+            // (`confirmed`) is missing or older than `age`, so make another.
             (_, Reads::Within(age)) if !self.read_floor().is_fresher_than(age, now) => {
                 CallKind::Read { query, begun: now, stamp }
             }
@@ -141,8 +147,9 @@ impl ClientMachine {
 
     /// Records that a response reflects the state at `index`.
     pub(super) fn record_response_index(&mut self, index: Index) {
-        // The response normally shows that some server is up to date, so that stale reads should wait for such a server
-        // again. It does not show that if it falls short of an index from another client.
+        // `found_no_fresh_server` keeps stale reads from waiting for a server to catch up. A response normally shows
+        // that some server is up to date, and so clears the flag. But if another client has passed on index 900, a
+        // response at index 42 shows no such thing, and the flag stays as it is.
         let is_seen_from_other_client = self.seen_in_responses < self.seen;
         let still_lags = is_seen_from_other_client && index < self.seen;
         self.found_no_fresh_server &= still_lags;
@@ -158,21 +165,24 @@ impl ClientMachine {
 
         match self.calls.get(id).map(|call| &call.kind) {
             Some(CallKind::Read { begun, .. }) => {
+                // `None` is less than any time, so the first linearizable read always sets `confirmed`.
                 self.confirmed = self.confirmed.max(Some(*begun));
 
-                // A linearizable read covers all that any client saw before the read began. If the other client's index
-                // was passed on before then, and is higher still, it came from another log.
+                // This read reflects every write that was committed before it began. If another client's index was
+                // passed on before then, and is valid, `seen_in_responses` has now reached it. Anything higher came
+                // from another log, so drop it.
                 if id >= self.first_call_after_raise {
                     self.seen = self.seen_in_responses;
                     self.found_no_fresh_server = false;
                 }
             }
-            // A member that has not applied `at_least` treats the read as linearizable. A response from an earlier
-            // state therefore comes from a confirmed leader, and shows that `at_least` is an index of another log.
+            // The read asked for index 900, say, and was answered at 42. A member that has not applied 900 treats the
+            // read as linearizable, so 42 comes from a confirmed leader, and 900 is an index of another log. Lower
+            // `seen`, unless it has changed since the read began.
             Some(CallKind::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
-                // If the wrong index came from another client, go back to this client's own responses, which may
-                // include a write that was acknowledged meanwhile. Otherwise those responses came from the other log
-                // too.
+                // If another client supplied the 900, go back to this client's own highest response, which may be a
+                // write that was acknowledged meanwhile. If this client's own responses reached 900, they came from the
+                // other log too, so start again from 42.
                 let is_from_other_client = self.seen_in_responses < *at_least;
                 self.seen = if is_from_other_client { self.seen_in_responses } else { index };
                 self.seen_in_responses = self.seen;
@@ -188,8 +198,8 @@ impl ClientMachine {
     pub(super) fn retry_stale_read_elsewhere(&mut self, server: ServerId, id: CallId, older: ResponseBody) {
         let Some(call) = self.calls.get_mut(id) else { return };
 
-        // Keep the newest response as the call's fallback, with which it ends at its deadline. Remember that this
-        // server lags.
+        // Keep the newest response as the call's *fallback*, with which it ends at its deadline. `best_index` is `None`
+        // at the first response, and `None` is less than any index. Add the server to `behind`, the servers that lag.
         let best_index = call.stale_response().and_then(ResponseBody::index);
         if best_index <= older.index() {
             call.fallback = Some(CallOutcome::Done(older));
@@ -246,6 +256,7 @@ impl ClientMachine {
             && self.seen == *seen
         {
             self.found_no_fresh_server = true;
+            // The search may have ended at a server that is down. Go back to a connected server, if there is one.
             self.servers.switch_to_connected_except(self.now, &[]);
         }
     }
