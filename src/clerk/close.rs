@@ -138,10 +138,10 @@ impl Clerk {
         let began = Instant::now();
         // Returns how much longer to wait: the rest of `timeout`, but for a guest at most `guest_time_left`. The role
         // is checked each time, because a guest may become the host meanwhile.
-        let time_left = |as_guest: Duration| {
+        let time_left = |guest_time_left: Duration| {
             let is_guest = self.shared.apply_input(|state, _| state.machine.is_guest());
             let left = timeout.saturating_sub(began.elapsed());
-            if is_guest { left.min(as_guest) } else { left }
+            if is_guest { left.min(guest_time_left) } else { left }
         };
 
         // Wait for the writes. Both `timeout` and the guest's limit count from `began`, so each is reduced by the time

@@ -575,9 +575,9 @@ impl ClientMachine {
 
     /// Checks on a call whose response from `server` has been due since `due_at`. The call either waits longer or is
     /// retried at another server.
-    fn check_attempt_timeout(&mut self, id: CallId, server: ServerId, at: Duration) {
-        if let Some(check_at) = self.servers.next_attempt_check_at(self.now, server, at) {
-            return self.calls.set_state(id, CallState::Sent { server, at, check_at });
+    fn check_attempt_timeout(&mut self, id: CallId, server: ServerId, due_at: Duration) {
+        if let Some(check_at) = self.servers.next_attempt_check_at(self.now, server, due_at) {
+            return self.calls.set_state(id, CallState::Sent { server, at: due_at, check_at });
         }
 
         // Give up on this attempt. The server may still execute it.
@@ -690,9 +690,12 @@ impl ClientMachine {
 
         // Start the silence timer. Most responses are due at once. The response to a long poll, which the server may
         // hold back, is due only when its wait is over, so the server does not owe that response yet.
-        let at = self.now + call.kind.long_poll_wait();
-        self.calls.set_state(id, CallState::Sent { server, at, check_at: self.first_silence_check_at(at) });
-        if at == self.now {
+        let due_at = self.now + call.kind.long_poll_wait();
+        self.calls.set_state(
+            id,
+            CallState::Sent { server, at: due_at, check_at: self.first_silence_check_at(due_at) },
+        );
+        if due_at == self.now {
             self.servers.record_request(self.now, server);
         }
 

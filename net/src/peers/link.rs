@@ -106,7 +106,7 @@ pub(crate) struct LinkToPeer {
     /// The connection errors logged since the last established connection.
     failures: Mutex<Vec<String>>,
     /// How many connections in a row have ended within [`SHORT_CONNECTION_DURATION`]. This only thins out the log.
-    brief: AtomicU32,
+    short_connections: AtomicU32,
 }
 
 impl LinkToPeer {
@@ -132,7 +132,7 @@ impl LinkToPeer {
             delivered: Mutex::default(),
             log_pace: Mutex::default(),
             failures: Mutex::default(),
-            brief: AtomicU32::new(0),
+            short_connections: AtomicU32::new(0),
         };
 
         (Arc::new(link), inbox)
@@ -212,19 +212,19 @@ impl LinkToPeer {
     /// Returns whether to log that the peer has connected or disconnected. In a series of short-lived connections, this
     /// is true only after the 1st, 2nd, 4th, 8th ... of them.
     fn should_log_change(&self) -> bool {
-        let brief = self.brief.load(Ordering::Relaxed);
-        brief == 0 || brief.is_power_of_two()
+        let short_connections = self.short_connections.load(Ordering::Relaxed);
+        short_connections == 0 || short_connections.is_power_of_two()
     }
 
     /// Records that a connection has ended after `time`. A long-lived connection ends a series of short-lived
     /// connections.
     fn track_short_lived_connections(&self, time: Duration) {
-        let brief = if time < SHORT_CONNECTION_DURATION {
-            self.brief.load(Ordering::Relaxed).saturating_add(1)
+        let short_connections = if time < SHORT_CONNECTION_DURATION {
+            self.short_connections.load(Ordering::Relaxed).saturating_add(1)
         } else {
             0
         };
-        self.brief.store(brief, Ordering::Relaxed);
+        self.short_connections.store(short_connections, Ordering::Relaxed);
     }
 
     /// Records that `bytes` of log frames were sent, and returns how long to pause. Returns `None` if the log has no
@@ -457,7 +457,7 @@ async fn serve_connection(
     }
     link.track_short_lived_connections(began.elapsed());
     // The handler's result serves to refuse what the peer has sent. It means nothing for a disconnection.
-    let _nothing_to_refuse = shared.handler.event(TransportEvent::Disconnected { peer });
+    let _ignored = shared.handler.event(TransportEvent::Disconnected { peer });
 
     newer
 }

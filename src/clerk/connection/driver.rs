@@ -150,7 +150,7 @@ impl ClientCore {
         let timer = Arc::new(Notify::new());
         let started = clock::time_since_boot();
         let runtime = Handle::current();
-        let shared = Arc::new(Self {
+        let core = Arc::new(Self {
             state: Mutex::new(state),
             connector,
             started,
@@ -165,8 +165,8 @@ impl ClientCore {
             replica: OnceLock::new(),
         });
 
-        tokio::spawn(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&shared)), timer));
-        shared
+        tokio::spawn(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&core)), timer));
+        core
     }
 
     /// Attaches the in-process node, or the next host of a shared map, as the client's first server.
@@ -178,7 +178,7 @@ impl ClientCore {
     ) -> ConnectionEventForwarder {
         let server = ServerId(0);
         let generation = self.lock().next_connection_generation();
-        let events = ConnectionEventForwarder { shared: Arc::downgrade(self), server, generation };
+        let events = ConnectionEventForwarder { core: Arc::downgrade(self), server, generation };
 
         let link = ServerLink::Local(local(events.clone()));
         self.apply_input(|state, now| state.on_connected(now, server, Connection { link, generation }));
@@ -325,18 +325,18 @@ impl ClientCore {
         let connector = self.connector.clone();
 
         self.runtime.spawn(async move {
-            let events = ConnectionEventForwarder { shared: weak.clone(), server, generation };
+            let events = ConnectionEventForwarder { core: weak.clone(), server, generation };
             let link = connector.connect_by_name(&address, timeout, events).await;
 
-            let Some(shared) = weak.upgrade() else { return };
+            let Some(core) = weak.upgrade() else { return };
             match link {
-                Ok((link, resolved_address)) => shared.apply_input(|state, now| {
+                Ok((link, resolved_address)) => core.apply_input(|state, now| {
                     state.machine.set_resolved_address(server, resolved_address);
                     state.on_connected(now, server, Connection { link, generation });
                 }),
                 Err(error) => {
                     tracing::debug!(%address, error = error.why, "cannot connect");
-                    shared.apply_input(|state, now| state.machine.on_connect_failed(now, server, error));
+                    core.apply_input(|state, now| state.machine.on_connect_failed(now, server, error));
                 }
             }
         });
@@ -641,7 +641,7 @@ impl ClientDriverState {
 /// Passes the events of one connection to its client. Events that arrive after the client was dropped are ignored.
 #[derive(Clone)]
 pub(crate) struct ConnectionEventForwarder {
-    shared: Weak<ClientCore>,
+    core: Weak<ClientCore>,
     server: ServerId,
     generation: u64,
 }
@@ -649,8 +649,8 @@ pub(crate) struct ConnectionEventForwarder {
 impl ConnectionEventForwarder {
     /// Reports that the in-process node has stopped, after answering every request that it had accepted.
     pub(crate) fn on_node_stopped(&self) {
-        if let Some(shared) = self.shared.upgrade() {
-            shared.apply_input(|state, now| {
+        if let Some(core) = self.core.upgrade() {
+            core.apply_input(|state, now| {
                 let was_connected = state.take_connection(self.server).is_some();
                 if was_connected {
                     state.machine.on_link_closed_cleanly(now, self.server);
@@ -661,8 +661,8 @@ impl ConnectionEventForwarder {
 
     /// Passes several responses to the client, taking its lock only once.
     pub(crate) fn deliver_responses(&self, responses: impl IntoIterator<Item = Response>) {
-        if let Some(shared) = self.shared.upgrade() {
-            shared.apply_input(|state, now| {
+        if let Some(core) = self.core.upgrade() {
+            core.apply_input(|state, now| {
                 for response in responses {
                     state.on_response(now, self.server, self.generation, response);
                 }
@@ -684,8 +684,8 @@ impl ConnectionListener for ConnectionEventForwarder {
     }
 
     fn on_cluster_info_changed(&self) {
-        if let Some(shared) = self.shared.upgrade() {
-            shared.apply_input(|state, now| {
+        if let Some(core) = self.core.upgrade() {
+            core.apply_input(|state, now| {
                 // If the connection is not registered yet, `on_connected` will read the new cluster id.
                 if let Some(connection) = state.connection(self.server)
                     && connection.generation == self.generation
@@ -698,8 +698,8 @@ impl ConnectionListener for ConnectionEventForwarder {
     }
 
     fn on_closed(&self) {
-        if let Some(shared) = self.shared.upgrade() {
-            shared.apply_input(|state, now| state.on_link_lost(now, self.server, Some(self.generation)));
+        if let Some(core) = self.core.upgrade() {
+            core.apply_input(|state, now| state.on_link_lost(now, self.server, Some(self.generation)));
         }
     }
 }
@@ -739,8 +739,8 @@ struct TimerTaskGuard(Weak<ClientCore>);
 
 impl Drop for TimerTaskGuard {
     fn drop(&mut self) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.apply_input(|state, _| state.has_runtime_ended = true);
+        if let Some(core) = self.0.upgrade() {
+            core.apply_input(|state, _| state.has_runtime_ended = true);
         }
     }
 }
@@ -749,23 +749,23 @@ impl Drop for TimerTaskGuard {
 /// the next timer has moved.
 async fn run_client_timer_task(guard: TimerTaskGuard, timer: Arc<Notify>) {
     loop {
-        let Some(client) = guard.0.upgrade() else { return };
+        let Some(core) = guard.0.upgrade() else { return };
         let wait = {
-            let mut state = client.lock();
+            let mut state = core.lock();
             if state.is_shut_down {
                 return;
             }
             state.timer_at = state.machine.next_tick_at();
-            state.timer_at.map(|at| at.saturating_sub(client.now()))
+            state.timer_at.map(|at| at.saturating_sub(core.now()))
         };
 
         if wait == Some(Duration::ZERO) {
-            client.apply_input(|state, now| state.machine.tick(now));
+            core.apply_input(|state, now| state.machine.tick(now));
             continue;
         }
 
         // Hold only the weak reference while sleeping, so that the client can be dropped.
-        drop(client);
+        drop(core);
         match wait {
             // After a timeout and after a notification alike, check again.
             Some(wait) => drop(tokio::time::timeout(wait, timer.notified()).await),

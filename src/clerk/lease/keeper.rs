@@ -231,15 +231,15 @@ impl Lease {
         }
 
         // Create the guards first. If a release fails, dropping the other guards removes their keys in the background.
-        let held = |(entry, shared_validity)| {
+        let new_guard = |(entry, shared_validity)| {
             LeasedKeyGuard::new(self.keeper.clone(), clerk.clone(), entry, shared_validity)
         };
-        let all: Vec<LeasedKeyGuard> = kept.into_iter().map(held).collect();
+        let guards: Vec<LeasedKeyGuard> = kept.into_iter().map(new_guard).collect();
 
         // A lost claim is reported, but does not stop the other releases.
         let mut outcome = Ok(());
-        for held in &all {
-            match held.release().await {
+        for guard in &guards {
+            match guard.release().await {
                 lost @ Err(Error::ClaimLost { .. }) => outcome = lost,
                 released => released?,
             }
@@ -283,12 +283,12 @@ impl LeaseKeeper {
     pub(in crate::clerk) async fn store_and_renew(
         self: &Arc<Self>,
         insert: Transaction,
-        entry: impl Fn(u64) -> LeasedKey + Send + 'static,
+        entry_at_version: impl Fn(u64) -> LeasedKey + Send + 'static,
     ) -> Result<Option<LeasedKeyGuard>> {
         self.clerk.check_usable()?;
 
         // The version is not known yet, so check with the largest one.
-        self.clerk.check_renewal_fits(&entry(u64::MAX), self.ttl, &self.limits)?;
+        self.clerk.check_renewal_fits(&entry_at_version(u64::MAX), self.ttl, &self.limits)?;
         if self.lock_renewed_keys().len() >= KEYS_PER_LEASE_MAX {
             return Err(Error::TooLarge(format!(
                 "a lease keeps {KEYS_PER_LEASE_MAX} locks at most, make another one"
@@ -301,7 +301,7 @@ impl LeaseKeeper {
         let in_flight = self.in_flight.clone().read_owned().await;
         let (sender, receiver) = oneshot::channel();
         self.runtime.spawn(async move {
-            let stored = keeper.commit_and_track(insert, entry).await;
+            let stored = keeper.commit_and_track(insert, entry_at_version).await;
             // If the caller is gone, `send` hands `stored` back in an `Err`. `Ok(Some(_))` within it means that a key
             // was stored, which now has no owner.
             if let Err(Ok(Some(unwanted))) = sender.send(stored) {
@@ -318,7 +318,7 @@ impl LeaseKeeper {
     async fn commit_and_track(
         self: &Arc<Self>,
         insert: Transaction,
-        entry: impl FnOnce(u64) -> LeasedKey,
+        entry_at_version: impl FnOnce(u64) -> LeasedKey,
     ) -> Result<Option<LeasedKeyGuard>> {
         // The validity counts from before the first attempt, which may be the attempt that is applied.
         let sent = clock::time_since_boot();
@@ -339,7 +339,7 @@ impl LeaseKeeper {
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
 
-        let entry = entry(version);
+        let entry = entry_at_version(version);
         let shared_validity = Arc::new(SharedLeaseValidity::new(sent, self.ttl));
         self.lock_renewed_keys().insert((clerk.cluster_changes(), entry.clone()), shared_validity.clone());
         Ok(Some(LeasedKeyGuard::new(self.clone(), clerk, entry, shared_validity)))
@@ -351,9 +351,9 @@ impl LeaseKeeper {
         let changes = self.clerk.cluster_changes();
         let mut kept = self.lock_renewed_keys();
         // The first part of each id is the count of cluster changes.
-        kept.retain(|(cluster, _), _| *cluster >= changes);
+        kept.retain(|(key_changes, _), _| *key_changes >= changes);
 
-        let present = kept.iter().filter(|((cluster, _), _)| *cluster == changes);
+        let present = kept.iter().filter(|((key_changes, _), _)| *key_changes == changes);
         (
             self.clerk.bound_to_cluster(changes),
             present.map(|((_, entry), shared_validity)| (entry.clone(), shared_validity.clone())).collect(),

@@ -81,13 +81,13 @@ impl ClientMachine {
     }
 
     /// Returns why the leader cannot be reached at `address`, or `None` if no problem is known.
-    fn why_leader_unreachable(&self, leader: SocketAddr) -> Option<String> {
-        if let Some(failure) = self.servers.connect_failure_at(leader) {
+    fn why_leader_unreachable(&self, address: SocketAddr) -> Option<String> {
+        if let Some(failure) = self.servers.connect_failure_at(address) {
             return Some(failure.why.clone());
         }
 
         // Redirects to that address may have led only to further redirects.
-        if self.servers.is_redirect_loop(self.now, leader) {
+        if self.servers.is_redirect_loop(self.now, address) {
             return Some("the node that answers there does not lead".into());
         }
         None
