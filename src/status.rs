@@ -7,16 +7,22 @@
 //!
 //! These terms occur:
 //!
-//! - A node's *protocol version* is the newest that it supports. The *cluster version* is the one that all members have
-//!   agreed to use.
-//! - The *level* in [`Members`] is 1 while the membership is fixed, and 2 from cluster version 2 on. It is 0 in the
-//!   empty value that stands for a missing report.
+//! - A *release* is a version of the software, such as 0.5.0. A node's *protocol version* is the newest that its
+//!   release and settings support. The *cluster version* is the protocol version that all members have agreed to use.
+//! - [`Members`] is one node's report of the membership. Its field `members` is the list of the members.
+//! - The *level* in [`Members`] is a coarse form of the cluster version: 1 while the membership is fixed, and 2 from
+//!   cluster version 2 on. It is 0 in the empty value that stands for a missing report.
 //! - The *era* counts how often the cluster was restored from a backup.
 //! - A *disk id* identifies a data directory. A member that was given a new directory keeps its node id, but has a new
 //!   disk id.
 //! - A server's *counters* are its metrics by name. The name of a gauge ends in `_now`.
 //! - Only a leader reports how many failures the cluster *tolerates*, so that field also shows whether a report is from
 //!   a leader.
+//!
+//! A parameter `members` is the report that was chosen for the whole cluster, usually by [`newest_members`]. In
+//! contrast, `row.members` is what that row's node has reported, and may be older.
+//!
+//! The file has the row first, then the questions about the whole cluster, and from [`status_json`] on the JSON.
 
 #![allow(missing_docs, reason = "public only for the command")]
 
@@ -55,8 +61,8 @@ pub struct NodeStatusRow {
     pub about: Option<NodeInfo>,
     /// Which cluster the node belongs to. `None` for a node of release 0.2.0 or earlier.
     pub info: Option<ClusterInfo>,
-    /// The addresses that this node has found not to lead to their members. If this row's member was not asked because
-    /// its own address is wrong, holds only that address.
+    /// The addresses that this node has found not to lead to their members. A row from [`Self::at_wrong_address`] has
+    /// no answer, and holds only its own member's address here.
     pub wrong_addresses: Vec<WrongAddress>,
     /// Whether the server's report was rejected, because its cluster id differs from `--cluster-id`.
     pub is_refused: bool,
@@ -149,7 +155,8 @@ impl NodeStatusRow {
 
     /// Returns the id of the member that `members` lists at this row's address.
     pub fn configured_member_id(&self, members: &Members) -> Option<u64> {
-        // A row from `at_wrong_address` names its member itself.
+        // Only `at_wrong_address` makes a row with a wrong address but without an answer. That address names the
+        // member.
         if let (Err(_), [wrong]) = (&self.answer, &self.wrong_addresses[..]) {
             return Some(wrong.node);
         }
@@ -197,6 +204,7 @@ pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
     // later term wins, because a deposed leader may not know yet that its term is over. Last comes the log index of the
     // configuration.
     let rank = |NodeStatusRow { members, answer, .. }: &&NodeStatusRow| {
+        // Only a leader reports `tolerates`.
         let leads = members.tolerates.is_some();
         let term = if leads { answer.as_ref().ok().map(|node| node.term) } else { None };
         (leads, members.era, term, members.index)
@@ -252,6 +260,7 @@ pub struct VersionHolder {
 pub fn version_holders(rows: &[NodeStatusRow]) -> Option<Vec<VersionHolder>> {
     let members = newest_members(rows);
     let version = cluster_version(rows, members);
+    // Level 0 means that no node has reported the members.
     if members.level == 0 || version >= NEWEST_CLUSTER_VERSION.into() {
         return None;
     }
@@ -375,7 +384,8 @@ pub fn role_in_configuration(
     node: &NodeStatus,
     members: &Members,
 ) -> Option<&'static str> {
-    // A node without a configuration cannot serve as a member yet, even if the cluster lists a member with its id.
+    // The node has sent a report (its level is above 0), but knows no member. Without a configuration it cannot serve
+    // as a member yet, even if the cluster lists a member with its id.
     if row.members.level > 0 && row.members.members.is_empty() {
         return Some(if row.install_progress().is_some() { "filling" } else { "waiting" });
     }
@@ -399,6 +409,7 @@ pub fn role_in_configuration(
 pub fn status_json(rows: &[NodeStatusRow]) -> Value {
     let leader = find_leader(responding_nodes(rows));
     let members = newest_members(rows);
+    // `level` is `None` if no node has reported the members. The values that depend on them are then null.
     let level = Some(members.level).filter(|level| *level > 0);
 
     let nodes: Vec<Value> = rows
@@ -489,17 +500,23 @@ pub fn node_json(
         "cluster_id": row.cluster_id().map(|id| id.to_string()),
         "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state_labels(info.state).0),
         "advises_join": row.info.as_ref().map(|info| info.advises_join),
+        // The role in the membership, such as voter. The key "role" below is the role in Raft, such as leader.
         "seat": role_in_configuration(row, node, members),
         "disk": about.map(|about| about.disk.to_string()),
         "version": row.software_release(),
+        // The boot counter, which rises with each start from this data directory.
         "boot": row.counters.get("node_boot"),
+        // The newest protocol version that the node supports.
         "speaks": row.counters.get("node_speaks"),
         "level": own.map(|own| own.level),
         "era": own.map(|own| own.era),
+        // The received bytes and the total bytes of an incoming snapshot.
         "filled_bytes": filled_bytes,
         "fill_bytes": fill_bytes,
         "waits_for": about.map(|about| &about.waits_for),
+        // Why the node has set its data aside as corrupt or stale, if it has.
         "forgot": about.map(|about| &about.forgot),
+        // The node ids that an operator has removed, and the keys that were revoked.
         "removed": about.map(|about| &about.removed),
         "revoked": about.map(revoked),
         "address": row.address,
@@ -508,6 +525,7 @@ pub fn node_json(
         "role": node.role,
         "term": node.term.0,
         "leader": node.leader.map(|leader| leader.0),
+        // These four are log indexes.
         "last": node.last.0,
         "committed": node.committed.0,
         "applied": node.applied.0,

@@ -9,8 +9,19 @@
 //!
 //! Unlike the map of a running node, the resulting map blocks on disk reads.
 //!
-//! A snapshot that turns out to be damaged gives `Ok(None)`, so that the restore can go on with another snapshot. An
-//! `Err`, such as an I/O error, ends the restore.
+//! # Errors
+//!
+//! A damaged snapshot need not end the restore, which may have another snapshot to go on with. The steps report
+//! failures as follows:
+//!
+//! | step | damage | I/O error |
+//! |---|---|---|
+//! | `in_directory`, `from_backup` | `Err(RestoreError::Snapshot)` | the same |
+//! | `outline`, `load_state_machine` | `Ok(None)` | `Err(RestoreError::Snapshot)` |
+//! | writing the temporary table | | `Err(RestoreError::Source)` |
+//!
+//! Two lower error types occur. A `SnapshotError` concerns a file, and its variant `Io` is the I/O error. A
+//! `SnapshotLoadError` wraps such an error as `File`, or else rejects the file's content.
 
 use std::path::{Path, PathBuf};
 
@@ -48,7 +59,8 @@ const UNKNOWN_DISK_ID: DiskId = DiskId([0; 16]);
 /// How the sources are read.
 #[derive(Clone)]
 pub(super) struct SourceReadOptions {
-    /// Decides whether a snapshot of the given size in bytes is loaded into memory. Tests replace this function.
+    /// The policy that decides, from a snapshot's size in bytes, whether to load it into memory. Tests replace this
+    /// function.
     pub(super) is_loaded: fn(u64) -> bool,
     /// Whether tables are used without being verified, to export what is left of them. See
     /// [`past_damage`](super::past_damage).
@@ -65,7 +77,8 @@ impl SourceReadOptions {
     }
 }
 
-/// Returns whether a node in this process would keep a map of this size in memory.
+/// Returns whether a node in this process would keep a map of this size in memory. This is the hard limit. Below it, a
+/// table is still preferred for a snapshot above `IN_MEMORY_SNAPSHOT_BYTES_MAX`.
 fn fits_in_memory(bytes: u64) -> bool {
     bytes <= SMALL_SNAPSHOT_BYTES
         || bytes <= TableSizeLimits::for_memory(memory::usable_memory(None)).map_bytes
@@ -95,8 +108,8 @@ enum SnapshotPairStorage {
 }
 
 impl SourceSnapshot {
-    /// Wraps a snapshot file that must hold all its pairs itself, as a backup does. `source` is the path for error
-    /// messages.
+    /// Wraps a snapshot file that must hold all its pairs itself. Every backup does, and so does the snapshot of a data
+    /// directory without tables. `source` is the path for error messages.
     pub(super) fn from_backup(
         reader: SnapshotFileReader,
         source: &Path,
@@ -115,7 +128,7 @@ impl SourceSnapshot {
     }
 
     /// Wraps a snapshot file in the data directory `dir`. `disk` is the directory's id, or `None` if damage has
-    /// destroyed the id. If the snapshot has tables, every byte of them is verified, unless `reading` tolerates damage.
+    /// destroyed the id. If the snapshot has tables, every byte of them is verified, unless `options` tolerates damage.
     pub(super) fn in_directory<F: Fs>(
         reader: SnapshotFileReader,
         fs: &F,
@@ -185,16 +198,20 @@ impl SourceSnapshot {
     }
 
     /// Returns the snapshot's map, or `None` if the content is not a valid map.
+    ///
+    /// The first call for a `Large` snapshot changes its state: to `Copied`, or to `Small` if the copy cannot be
+    /// written and the map fits in memory.
     pub(super) fn load_state_machine(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
             SnapshotPairStorage::Small => load::read_map_from_snapshot(&self.reader),
             SnapshotPairStorage::Large => match self.copy_to_table() {
-                // The temporary table could not be written, so fall back on memory.
+                // `Source` means that the temporary table could not be written, so fall back on memory.
                 Err(RestoreError::Source(_)) if fits_in_memory(self.reader.id().length) => {
                     self.pairs = SnapshotPairStorage::Small;
                     load::read_map_from_snapshot(&self.reader)
                 }
-                // Keep the copy, so that later calls need not copy again.
+                // `?` passes on the outer error, which ends the restore. If the copy has succeeded, keep it, so that
+                // later calls need not copy again.
                 copied => copied?.inspect(|map| self.pairs = SnapshotPairStorage::Copied(map.clone().into())),
             },
             SnapshotPairStorage::InTables(tables) => {
@@ -213,8 +230,12 @@ impl SourceSnapshot {
         }
     }
 
-    /// Copies the pairs to a temporary table, and returns a map that reads it. The outer error concerns the temporary
-    /// file, and says nothing about the snapshot. The inner error means that the snapshot could not be loaded.
+    /// Copies the pairs to a temporary table. The result is one of:
+    ///
+    /// - `Ok(Ok(map))`: the map reads the new table.
+    /// - `Ok(Err(_))`: the snapshot could not be read, or is not a valid map.
+    /// - `Err(RestoreError::Source(_))`: the temporary file could not be written. The snapshot may well be intact.
+    /// - `Err(RestoreError::Snapshot(_))`: finishing the table has met any other error of a file.
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
         // The table has no file name, so it disappears with the process.
         let dir = std::env::temp_dir();

@@ -6,12 +6,15 @@
 //! # Terms
 //!
 //! - A *disk id* is the random id of a data directory.
-//! - A node supports a range of *protocol versions*. The *cluster version* is the one that all members have agreed on,
-//!   and is recorded in the log. Version 1 (release 0.1.0) has a fixed, or *static*, membership. Version 2 makes it
+//! - A *release* is a version of the software. Each supports a range of *protocol versions*, and the *cluster version*
+//!   is the protocol version that all members have agreed on, as recorded in the log.
+//! - Protocol version 1 (release 0.1.0) has a fixed, or *static*, membership. Version 2 makes it *dynamic*, so that
+//!   members can change. Version 4 lets transactions share a log entry and maps outgrow memory.
 //!   *dynamic*, so that members can change. Version 4 lets transactions share a log entry and maps outgrow memory.
 //! - A *run* lasts from one start of a node to its stop.
-//! - The *cluster id* is drawn at random at each bootstrap and restore. A configuration stores it from cluster version
-//!   2 on.
+//! - A cluster has two identities. Its *name* (the field `cluster`, despite the type `ClusterId`) comes from its first
+//!   certificate authority. Its *cluster id* (a `ClusterUuid`) is drawn at random at each bootstrap and restore, and is
+//!   stored in the configuration from cluster version 2 on.
 //!
 //! # Later additions
 //!
@@ -28,7 +31,10 @@
 //! For example, `0xAABBCCDD_123_45679` comes from a run with the nonce `0x123`. The sender has a log and the
 //! fingerprint `0x45678`, and knows the receiver by a disk id that begins with `aabbccdd`.
 //!
-//! With all bits taken, further flags are suffixes of [`MemberHello::settings_text`], which older releases only print.
+//! With all bits taken, two further flags are suffixes of [`MemberHello::settings_text`], which older releases only
+//! print. With both flags, the text reads `nodes 1 2; keeps no leadership; reads version 4`. The order is fixed, so
+//! call [`MemberHello::with_no_lead`] before [`MemberHello::with_log_state`].
+//!
 //! The methods of [`MemberHello`] hide both encodings.
 
 use std::fmt;
@@ -153,11 +159,13 @@ impl MemberHello {
             return Self { features: other_bits, ..self };
         }
 
+        // The mask's trailing zeros give the field's position, bit 20. The mask then cuts the nonce to 12 bits.
         let nonce_bits = (u64::from(nonce) << HELLO_RUN_NONCE_MASK.trailing_zeros()) & HELLO_RUN_NONCE_MASK;
         Self { features: other_bits | nonce_bits, ..self }
     }
 
-    /// Announces whether the sender transfers leadership whenever it is elected.
+    /// Announces whether the sender transfers leadership whenever it is elected. Call this once, and before
+    /// [`Self::with_log_state`], whose suffix must come last.
     pub fn with_no_lead(self, no_lead: bool) -> Self {
         let suffix = if no_lead { NO_LEAD_SETTINGS_SUFFIX } else { "" };
         Self { settings_text: self.settings_text + suffix, ..self }
@@ -173,7 +181,8 @@ impl MemberHello {
         self.settings_text.ends_with(READS_VERSION_4_SUFFIX)
     }
 
-    /// Returns [`settings_text`](Self::settings_text) for display, without the suffix that announces version 4.
+    /// Returns [`settings_text`](Self::settings_text) for display, without the suffix that announces version 4. The
+    /// suffix about leadership stays.
     pub fn readable_settings(&self) -> &str {
         self.settings_text.strip_suffix(READS_VERSION_4_SUFFIX).unwrap_or(&self.settings_text)
     }
@@ -192,8 +201,11 @@ impl MemberHello {
 
     /// Returns whether the sender remembers its peers' disk ids, and so would report having met the receiver.
     ///
-    /// Every release but 0.1.0 does. A later release that is limited to protocol version 1 is recognized by the bit for
-    /// its log, which 0.1.0 never sets.
+    /// Every release but 0.1.0 does, so this method tells 0.1.0 from the rest:
+    ///
+    /// - A sender that supports dynamic membership is a later release.
+    /// - A sender that is limited to protocol version 1 always has a log (see [`Self::has_log`]). A later release then
+    ///   sets the bit for the log, whereas 0.1.0 sets no bits at all.
     pub fn remembers_peer_disk_ids(&self) -> bool {
         self.protocol_max.has_dynamic_membership() || self.features & HELLO_HAS_LOG_BIT != 0
     }
@@ -256,6 +268,7 @@ fn fingerprint_of_cluster_id(id: ClusterUuid) -> u64 {
     let [first, second, third, fourth, ..] = id.to_bytes();
     let prefix = u64::from(u32::from_be_bytes([first, second, third, fourth]));
 
+    // This is the value that has only the mask's lowest bit set.
     let lowest_nonzero: u64 = 1 << HELLO_CLUSTER_ID_FINGERPRINT_MASK.trailing_zeros();
     (prefix & HELLO_CLUSTER_ID_FINGERPRINT_MASK).max(lowest_nonzero)
 }

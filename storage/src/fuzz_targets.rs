@@ -10,9 +10,15 @@
 //! and reads its input as a list of edits to that log's files. Most edits only *damage* the log. Others *forge* it:
 //! they also fix the checksums, and so may produce a different valid log.
 //!
-//! Other terms: a *segment* is one file of the log, and an *LSN* is a segment's id with an offset in it. Each frame
-//! records the LSN before which the log was synced when the frame was built, and so *proves* those bytes durable. The
-//! module `record` has the layout of a frame, to which the byte offsets in this file refer.
+//! # Terms
+//!
+//! - A *segment* is one file of the log, and an *LSN* is a segment's id with an offset in that file.
+//! - Each frame records the LSN before which the log was synced when the frame was built. The frame thereby *proves*
+//!   those bytes durable.
+//! - A segment's random *salt* and its id form the *seed* with which the checksums of its frame headers begin.
+//! - The *offline check* (`verify`) tests a directory without changing it. *Salvage* reads what is left of a damaged
+//!   log.
+//! - A *fork* of the model disk is a copy that shows the files as they would be after a kill or a power cut.
 //!
 //! The file has the two targets first, then the edits, and last the builders of the templates.
 
@@ -53,7 +59,7 @@ pub fn fuzz_wal_frame_decoder(data: &[u8]) {
         capacity: file.len() as u64,
     };
     let seed = ChecksumSeed::new(&header);
-    // Bring the offset within the file, and to a multiple of 8, where frames begin.
+    // The remainder lies between 0 and the file's length. Round it down to a multiple of 8, where frames begin.
     let offset = u64::from(number(12)) % (file.len() as u64 + 1) / 8 * 8;
 
     // Neither decoding nor the scan for intact headers may panic on the raw bytes.
@@ -92,6 +98,21 @@ fn assert_frame_round_trips(seed: &ChecksumSeed, file: &[u8], offset: u64) {
 
 /// Turns the bytes at `offset` into a frame with valid checksums. The frame's kind, index, term and payload stay
 /// unchanged, as does an entry's number of indexes. Returns `false` if no header fits at `offset`, or if the kind is 0.
+///
+/// A frame has this layout, with little-endian numbers:
+///
+/// | bytes | content |
+/// |---|---|
+/// | 0 | the kind, or 0 where nothing was written |
+/// | 1 | the number of additional indexes that an entry spans, otherwise 0 |
+/// | 2..4 | reserved, 0 |
+/// | 4..8 | the payload's length |
+/// | 8..16 | the entry's index |
+/// | 16..24 | the entry's term |
+/// | 24..32 | the LSN before which the log was synced |
+/// | 32..36 | the checksum of index, term and payload |
+/// | 36..40 | the checksum of the bytes 0..36 |
+/// | 40.. | the payload, padded with zeros to a multiple of 8 bytes |
 fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> bool {
     const FRAME_HEADER_LEN: usize = FRAME_HEADER as usize;
     let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= FRAME_HEADER_LEN) else {
@@ -108,14 +129,15 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
         u64::from_le_bytes(number)
     };
 
-    // Bring the payload's length (bytes 4 to 7) within the file, and clear the padding.
+    // The payload's length is the upper half of the first 8 bytes. Reduce the length so that the payload and its
+    // padding fit into the file, and then clear the padding.
     let length = (field(0) >> 32) as usize % (payload.len() / 8 * 8 + 1);
     let (payload, rest) = payload.split_at_mut(length);
     let padding = rest.len().min(length.next_multiple_of(8) - length);
     rest[..padding].fill(0);
 
-    // Checksum the index (byte 8 on), the term (byte 16 on) and the payload. Clear the reserved bytes up to byte 3,
-    // which include byte 1 unless the frame is an entry.
+    // Checksum the index, the term and the payload. Clear the reserved bytes, which include byte 1 unless the frame is
+    // an entry. Then store the length and the checksum.
     let crc = payload_crc(Position::new(field(8), field(16)), payload);
     let is_entry = header[0] == record::KIND_ENTRY;
     header[if is_entry { 2 } else { 1 }..4].fill(0);
@@ -139,7 +161,8 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
 /// `directory_from_fuzz_input`.
 pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     let Some((&selector, rest)) = data.split_first() else { return 0 };
-    // `damaged` is `None` if nothing is known about what the log should hold.
+    // `template` is the intact log from which `fs` was made. It is `None` if the input was raw or forged, because
+    // nothing is then known about what the log should hold.
     let (fs, damaged) = match selector {
         128.. if selector % 2 == 1 => (directory_from_fuzz_input(rest), None),
         _ => edit_template(selector, rest),
@@ -202,8 +225,10 @@ fn assert_offline_check_agrees(
                 "the offline check finds another log"
             );
         }
-        // Only opening checks the identity.
+        // Only opening checks that the directory belongs to this node. The error is kept as text, so that two results
+        // can be compared, and is recognized by its wording.
         (_, Err(refused)) if refused.contains(" belongs to node ") => {}
+        // Both refuse the directory, and must give the same message.
         (Err(error), Err(refused)) => {
             assert_eq!(&error.to_string(), refused, "the offline check gives another error");
             assert!(
@@ -219,8 +244,8 @@ fn assert_offline_check_agrees(
     }
 }
 
-/// Checks that the entries salvaged from `fs` equal those that were written. `damaged` is the template that `fs` was
-/// made from, unless the log was forged or given raw.
+/// Checks that the entries salvaged from `fs` equal those that were written. `template` is the intact log that `fs` was
+/// made from, or `None` if the log was forged or given raw.
 fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&TemplateLog>) {
     let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), OPEN_KEEPING_PAYLOAD_TAG)
     else {
@@ -315,6 +340,7 @@ fn fuzz_identity() -> DataDirIdentity {
     DataDirIdentity { cluster: ClusterId([7; 16]), node: NodeId(1) }
 }
 
+/// Returns options with tiny segments, so that a few entries fill several files.
 fn fuzz_wal_options() -> WalOptions {
     WalOptions { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 }
 }
@@ -322,10 +348,14 @@ fn fuzz_wal_options() -> WalOptions {
 /// Maps a byte of input to the path of a file that the directory may have.
 fn file_name_for(number: u8) -> PathBuf {
     fuzz_directory().join(match number % 12 {
+        // The file that identifies the directory.
         0 => "NODE".to_owned(),
+        // The segments 1 to 6.
         1..=6 => segment::file_name(SegmentId(u64::from(number % 12))),
+        // The snapshot that the templates 2 and 3 have, and a snapshot that no template has.
         7 => snapshot::file_name(Position::new(8, 1)),
         8 => snapshot::file_name(Position::new(3, 1)),
+        // A leftover temporary file, and the lock file.
         9 => crate::names::temporary::temp_file_name(1),
         10 => "LOCK".to_owned(),
         // This name resembles a segment's, but is not valid.
@@ -350,11 +380,16 @@ fn directory_from_fuzz_input(mut data: &[u8]) -> ModelFs {
 const EDITS_MAX: usize = 64;
 /// The number of kinds of edits that `apply_edit` knows.
 const EDIT_KIND_COUNT: u8 = 10;
-/// The kinds of edits that fix checksums, and so may produce a different valid log.
+/// The kinds of edits that fix checksums, and so may produce a different valid log: 8 fixes a frame, and 9 a file's
+/// header.
 const CHECKSUM_FORGING_EDITS: [u8; 2] = [8, 9];
 
-/// Applies one edit, which consists of its kind (1 byte), a number for the file's name (1), a value (2) and an offset
-/// (4). An edit of a missing file does nothing.
+/// Applies one edit to a file. An edit of a missing file does nothing. The 8 bytes of an edit are:
+///
+/// - 1 byte for the kind, which selects an arm of the `match` below;
+/// - 1 byte that selects the file, see `file_name_for`;
+/// - 2 bytes for a value, whose meaning depends on the kind;
+/// - 4 bytes for an offset in the file.
 fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
     let [kind, number, low, high, at @ ..] = *step;
     let path = file_name_for(number);
@@ -379,7 +414,8 @@ fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
         7 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &vec![0; usize::from(value)])),
         // Fix the checksums of one frame.
         8 => edit_file(fs, &path, |bytes| fix_checksums_in_segment(bytes, offset as u64 / 8 * 8)),
-        // Fix the checksum of a segment's header or of NODE. Both have it at offset 60.
+        // Kind 9: fix the checksum of a segment's header, or of the identity file NODE. Both have 60 bytes of fields,
+        // followed by their checksum.
         _ => edit_file(fs, &path, |bytes| {
             let crc = bytes.get(..60).map(crc32fast::hash).unwrap_or_default();
             overwrite_bytes(bytes, 60, &crc.to_le_bytes());
@@ -493,22 +529,25 @@ fn bytes_at(fs: &ModelFs, at: Lsn, length: u64) -> Option<Vec<u8>> {
     bytes.get(start..start + length as usize).map(<[u8]>::to_vec)
 }
 
-/// Builds one of the templates 0 to 3. Like the builders below, it returns `None` if any call fails.
+/// Builds the template `number`, from 0 to 3, as listed at `template_logs`. Like the builders below, it returns `None`
+/// if any call fails.
 fn build_basic_template(number: u64) -> Option<ModelFs> {
     let fs = ModelFs::new(number);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
 
+    // The templates 0 to 3 have 0, 3, 20 and 9 entries. Those that reach entry 8 get a snapshot there.
     let entries = [0, 3, 20, 9][number as usize % 4];
     for index in 1..=entries {
         append(&mut wal, index)?;
         if index == 8 {
-            // One template has a snapshot with a configuration, and one has a snapshot without.
+            // Template 2 has a snapshot with a cluster configuration (any bytes will do), and template 3 one without.
             mark_snapshot(&fs, &mut wal, index, if number == 2 { b"roster" } else { b"" })?;
         }
     }
 
     // Template 3 is killed with its last frame unsynced. The others stop cleanly, and then lose power.
     if number == 3 {
+        // Remove entry 9. The batch number 100 is arbitrary.
         wal.push(100, Batch { truncate: Some(Position::new(8, 1)), ..Batch::default() }).ok()?;
         let _ = wal.sync().ok()?;
         return Some(fs.fork_after_process_kill());
@@ -519,8 +558,8 @@ fn build_basic_template(number: u64) -> Option<ModelFs> {
     Some(fs.fork_after_power_cut(PowerCutEffect::LoseAll))
 }
 
-/// Builds the template with recycled segments. Each segment has a second page of frames, because recycling clears only
-/// the first.
+/// Builds template 4, in which the log has *recycled* segments: it has reused the files of obsolete segments for new
+/// ones. Each segment has a second page of frames, because recycling clears only the first.
 fn wal_with_recycled_segments() -> Option<ModelFs> {
     let fs = ModelFs::new(4);
     let (mut wal, _) = open(
@@ -532,6 +571,7 @@ fn wal_with_recycled_segments() -> Option<ModelFs> {
     .ok()?;
     wal.recycle_segments(u64::MAX);
 
+    // A snapshot after every 18 entries makes older segments obsolete. By entry 56, two of them have been recycled.
     for index in 1..=56 {
         append(&mut wal, index)?;
         if index % 18 == 0 {
@@ -543,10 +583,11 @@ fn wal_with_recycled_segments() -> Option<ModelFs> {
     Some(fs.fork_after_process_kill())
 }
 
-/// Builds the template in which every entry but the first spans three indexes.
+/// Builds template 5, in which every entry but the first spans three indexes.
 fn wal_with_entries_spanning_several_indexes() -> Option<ModelFs> {
     let fs = ModelFs::new(5);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
+    // A payload's first byte is the entry's index, see `append`. So the entries end at 1, 4, 7 and so on.
     wal.allow_spans(|payload| if payload.first() > Some(&1) { 3 } else { 1 });
 
     for index in (1..=58).step_by(3) {
@@ -558,7 +599,8 @@ fn wal_with_entries_spanning_several_indexes() -> Option<ModelFs> {
     Some(fs.fork_after_process_kill())
 }
 
-/// Durably appends an entry at `index`, whose payload repeats the index's low byte.
+/// Durably appends an entry at `index`. Its payload repeats the index's low byte, and has 0 to 560 bytes, which stays
+/// below `payload_max`.
 fn append(wal: &mut Wal<ModelFs>, index: u64) -> Option<()> {
     let hard_state = (index == 1).then_some(HardState { term: Term(1), vote: Some(NodeId(1)) });
     let payload = Bytes::from(vec![index as u8; 40 * (index as usize % 15)]);
@@ -591,6 +633,7 @@ fn mark_snapshot(fs: &ModelFs, wal: &mut Wal<ModelFs>, index: u64, roster: &[u8]
     writer.write(b"content").ok()?;
 
     let mark = SnapshotMark { snapshot: writer.publish().ok()?, reset: false };
+    // A batch's number is only a label that `sync` reports back, so its value does not matter here.
     wal.push(50 + index, Batch { snapshot: Some(mark), ..Batch::default() }).ok()?;
     sync(wal)
 }

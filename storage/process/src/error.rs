@@ -8,7 +8,9 @@
 //! Error: Storage(Empty { path: "data" }): data holds no log; check the path, and that its volume is mounted
 //! ```
 //!
-//! Only the outermost error adds its message, which includes those of its causes.
+//! Only the outermost error adds its message, which includes those of its causes. In the example, printing the fields
+//! of `Storage` calls the `Debug` of the inner error `Empty`, which would add the same advice again. `Debug` has no
+//! parameter to prevent that, so a thread-local flag tells the inner error to print only its fields.
 
 use std::cell::Cell;
 use std::error::Error;
@@ -89,20 +91,38 @@ impl<W: Write> Write for EscapeControls<W> {
 /// ```
 #[macro_export]
 macro_rules! debug_with_message {
-    // Expansion starts at the last rule, and proceeds upwards through `@parse`, `@implement` and `@print`.
+    // Read the rules from the bottom up. For the enum in the example above, the expansion takes these steps:
+    //
+    // 1. The entry rule emits the enum unchanged, and passes a copy to `@parse`.
+    // 2. `@parse` drops the attributes, and builds a block with one call for each variant:
+    //
+    //    ```text
+    //    @print error f Closed [Self::Closed]
+    //    @print error f Full [Self::Full] { limit: u64 }
+    //    ```
+    //
+    // 3. `@implement` wraps that block in `impl Debug for Error`.
+    // 4. Each `@print` becomes one of the `if let` lines above.
+    //
+    // The names `error` and `f` are passed from rule to rule, because macro hygiene hides a variable that one rule
+    // names from the other rules.
     //
     // `@print` prints one variant, or the struct, if `$error` matches it. `$path` is `Self::Variant` or `Self`, and
-    // `$f` is the formatter. The three rules are for no fields, a tuple field, and named fields.
+    // `$f` is the formatter.
+    //
+    // A variant without fields: `Closed`. The optional `;` is the one that ends a struct.
     (@print $error:ident $f:ident $name:ident [$($path:tt)*] $(;)?) => {
         if let $($path)* = $error {
             return $f.write_str(stringify!($name));
         }
     };
+    // A variant with one tuple field: `Io(io::Error)`.
     (@print $error:ident $f:ident $name:ident [$($path:tt)*] ($($type:tt)*) $(;)?) => {
         if let $($path)*(field) = $error {
             return $f.debug_tuple(stringify!($name)).field(field).finish();
         }
     };
+    // A variant with named fields: `Full { limit: u64 }`.
     (@print $error:ident $f:ident $name:ident [$($path:tt)*] {
         $($(#[$attribute:meta])* $visibility:vis $field:ident: $type:ty),* $(,)?
     }) => {
@@ -125,7 +145,8 @@ macro_rules! debug_with_message {
         }
     };
 
-    // `@parse` takes an enum or a struct apart, and emits one `@print` for each variant.
+    // `@parse` for an enum emits one `@print` for each variant. A variant's name may be followed by `(…)`, captured as
+    // `$tuple`, or by `{…}`, captured as `$fields`. Whichever is present is passed on unchanged.
     (@parse $(#[$attribute:meta])* $visibility:vis enum $name:ident {
         $($(#[$variant_attribute:meta])* $variant:ident $(($($tuple:tt)*))? $({$($fields:tt)*})?),* $(,)?
     }) => {
@@ -133,13 +154,15 @@ macro_rules! debug_with_message {
             $crate::debug_with_message!(@print error f $variant [Self::$variant] $(($($tuple)*))? $({$($fields)*})?);
         )*});
     };
+    // `@parse` for a struct emits a single `@print`.
     (@parse $(#[$attribute:meta])* $visibility:vis struct $name:ident $($fields:tt)*) => {
         $crate::debug_with_message!(@implement $name |error, f| {
             $crate::debug_with_message!(@print error f $name [Self] $($fields)*);
         });
     };
 
-    // The entry point emits the type unchanged, and then parses it. The type starts with an attribute, hence the `#`.
+    // The entry rule emits the type unchanged, and then parses it. The type starts with an attribute such as
+    // `#[derive(…)]`. Matching its `#` keeps this rule from catching the calls that start with `@`.
     (# $($item:tt)*) => {
         # $($item)*
         $crate::debug_with_message!(@parse # $($item)*);

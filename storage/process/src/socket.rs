@@ -4,6 +4,10 @@
 //! *reactor* in its place: an event queue with a thread that waits on it. An [`AsyncSocket`] registers with whichever
 //! the current runtime has, and offers the same calls on both.
 //!
+//! Both keep a *readiness* for each direction of a socket, which says whether a call is worth trying. An event from the
+//! system sets the readiness and wakes the waiting tasks. `try_io` makes a call, and clears the readiness if the call
+//! would block.
+//!
 //! With a reactor, each message would cost a switch from the reactor's thread to a thread of the runtime.
 //! [`run_on_socket_thread`] avoids that switch by polling a task directly on the reactor's thread:
 //!
@@ -11,7 +15,8 @@
 //! 2. Data arrives, and the reactor's thread calls that waker, which polls the task on the spot.
 //! 3. Any other wake-up, such as by a timer or a channel, is passed to the runtime, which polls the task as usual.
 //!
-//! Every socket is wrapped in a [`ParentOnly`], which closes it in a forked child.
+//! A forked child inherits its parent's sockets, but must not use them. Every socket is therefore wrapped in a
+//! [`ParentOnly`], which closes it in the child.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -36,7 +41,8 @@ const CALLS_WITHOUT_YIELD_MAX: u32 = 32;
 /// A non-blocking socket for whose readiness a task can wait.
 #[derive(Debug)]
 pub struct AsyncSocket<T: Send + Sync> {
-    /// `None` only during the drop.
+    /// The source of readiness events. It is declared before `socket`, and the drop takes it out, so that the socket is
+    /// deregistered before it is closed. It is `None` only during the drop.
     watcher: Option<Watcher>,
     /// The socket. A reactor has a weak reference to it, in order to close it when the runtime ends.
     socket: Arc<Closable<T>>,
@@ -239,7 +245,8 @@ impl<T: Send + Sync> AsyncSocket<T> {
 impl<T: Send + Sync> Drop for AsyncSocket<T> {
     fn drop(&mut self) {
         match self.watcher.take() {
-            // In a forked child, the event queue and its locks are still the parent's.
+            // This is a forked child. It shares the event queue with its parent, so deregistering would take the
+            // parent's socket out of the queue.
             watcher if self.origin.is_ancestor() => std::mem::forget(watcher),
             Some(Watcher::Own { reactor, token, .. }) => reactor.deregister(token, &*self.socket),
             Some(Watcher::Tokio(_)) | None => {}
@@ -288,11 +295,17 @@ pub async fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'stati
 }
 
 /// A task that either of two threads may poll: the reactor's thread, or the runtime's thread that polls the *outer
-/// future*, [`run_on_socket_thread`]. This value is also the task's waker, which decides between the two.
+/// future*, [`run_on_socket_thread`]. This value is also the task's waker, which decides between the two:
+///
+/// | woken on | `progress` is | what happens |
+/// |---|---|---|
+/// | the reactor's thread, between polls | unlocked | that thread polls it, and wakes the outer future at its end |
+/// | the reactor's thread, between polls | locked | the outer future is woken, and polls the task again |
+/// | any other thread, or within a poll | either | the outer future is woken, and polls the task |
 struct SocketTask {
     /// The task or its outcome. The polling thread holds the lock.
     progress: Mutex<Progress>,
-    /// Wakes the outer future.
+    /// Wakes the outer future. It has a lock of its own, because a wake-up needs it while `progress` is locked.
     outer_waker: Mutex<Waker>,
     /// The runtime that the reactor's thread enters while it polls, so that the task can use timers and spawn tasks.
     runtime: Handle,
@@ -327,8 +340,9 @@ impl SocketTask {
 
 impl Wake for SocketTask {
     fn wake(self: Arc<Self>) {
-        // On the reactor's thread, poll the task right here. The flag is cleared meanwhile, so that whatever the task
-        // wakes, itself included, goes to the runtime. Polls therefore never nest.
+        // The thread-local flag is set only on the reactor's thread, which may poll the task right here. The flag is
+        // cleared during that poll, so that whatever the task wakes, itself included, goes to the runtime. Polls
+        // therefore never nest.
         let may_poll_here = MAY_RUN_WOKEN_TASK.replace(false);
         if may_poll_here {
             let context = self.runtime.enter();

@@ -1,6 +1,9 @@
 //! The locks of a data directory. They ensure that its log has a single writer, by whatever path processes reach the
 //! directory.
 //!
+//! This file takes the locks for every process that does not share the directory: see [`lock_directory`]. The overview
+//! below also covers the processes that do share it, whose code is in [`shared`](super::shared).
+//!
 //! # Terms
 //!
 //! - A *shared map* is open in several processes at once. One process, the *host*, runs the map and writes its files.
@@ -30,9 +33,6 @@
 //!
 //! A host that is alone at its start holds `LOCK` exclusively until it welcomes a guest that may write. Otherwise a
 //! host shares `LOCK` with its guests.
-//!
-//! This file takes the locks for unshared writers, read-only opens, restores and checks: see [`lock_directory`]. Hosts
-//! and guests take theirs in [`shared`](super::shared).
 //!
 //! # Why there are three
 //!
@@ -126,15 +126,21 @@ pub(super) struct LockRequest {
     began: Instant,
     timeout: Duration,
     /// Whether the locks protect a log that will be written. If so, a file system whose locks do not reach other mounts
-    /// of the volume is refused.
+    /// of the volume is refused, because a second writer could start on another mount.
     pub(super) guards_a_log: bool,
-    /// A callback that returns whether the caller is still running. While the caller waits for the locks, `false` ends
-    /// the wait. Once the caller holds them, `true` tells other callers in this process that waiting is pointless.
+    /// A callback that returns whether the caller is still running. It is asked in two phases:
+    ///
+    /// 1. While the caller waits for the locks, this request asks. `false` means that the caller has given up, and ends
+    ///    the wait.
+    /// 2. While the caller holds the locks, other requests in this process ask. They see `true` as
+    ///    `LocalLockState::Stays`, and then wait only briefly, because the locks are not about to be released.
     pub(super) stays: Option<Stays>,
 }
 
 impl LockRequest {
-    /// Creates a request for exclusive locks. If `timeout` is given, it replaces a writer's default wait.
+    /// Creates a request for exclusive locks. `claim` is the purpose, to write or only to look, and decides the
+    /// timeout. It is distinct from `LockMode`, which is the kind of `flock`. If `timeout` is given, it replaces a
+    /// writer's default wait.
     pub(super) fn new(claim: DirectoryLockMode, timeout: Option<Duration>) -> Self {
         let (writes, timeout) = match claim {
             DirectoryLockMode::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT).max(LOCK_WAIT_MIN)),
@@ -166,8 +172,10 @@ impl LockRequest {
     }
 }
 
-/// Locks a directory, and then the `LOCK` file in it. `dir` is the directory's path relative to `base`, and `named` is
-/// the path to show in messages.
+/// Locks a directory, and then the `LOCK` file in it.
+///
+/// `base` is the directory from which paths are resolved, and `dir` is the path from there. `shown` names the same
+/// directory in messages.
 pub(super) fn lock_directory(
     base: &BaseDir,
     named: &Path,
@@ -190,6 +198,9 @@ pub(super) fn lock_directory(
     };
 
     // A writer creates `LOCK`. A reader that finds none relies on the directory's lock.
+    //
+    // The second wait covers the directory again. If `LOCK` is busy, the wait releases the directory between its
+    // attempts (see `try_lock_all`), and so must take both locks anew.
     let file = PidFile::open(base, &dir.join(LOCK), request.writes).map_err(LockError::Io)?;
     if let Some(file) = &file {
         acquirer.lock_and_write_pid(file, directory.as_ref())?;
@@ -368,9 +379,9 @@ impl LockAcquirer<'_> {
     /// Keeping the directory while waiting for `LOCK` would stall a shared map: its guests hold `LOCK`, and one of them
     /// needs the directory to take over as host.
     fn try_lock_all(&self, locks: &[&FileLock]) -> io::Result<bool> {
-        // A host that comes by another path may share `LOCK`, and its directory is a different one. A reader can detect
-        // that host only by `RAFTMAP-HOST`.
-        // Only readers ask for shared locks here.
+        // Only a read-only open asks for shared locks here. A host that comes by another path would not stop that
+        // reader: the host has locked a different directory, and may hold `LOCK` only shared. So the reader checks
+        // `RAFTMAP-HOST`.
         if self.request.mode == LockMode::Shared && occupant::is_host_file_locked(self.base, self.dir) {
             unlock_all(locks);
             return Ok(false);

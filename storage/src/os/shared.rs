@@ -17,9 +17,18 @@
 //! 3. A guest that may write calls [`SharedDir::try_join`] to hold `LOCK` shared. That keeps out an *unshared writer*,
 //!    a process that wants the directory to itself, even while there is no host.
 //!
+//! The three locks are held as follows ([`lock`](super::lock) has the reasons):
+//!
+//! | holder | directory | `RAFTMAP-HOST` | `LOCK` |
+//! |---|---|---|---|
+//! | a host | exclusive | exclusive | exclusive while alone, otherwise shared |
+//! | a guest that may write | | | shared |
+//! | a read-only open | shared | | shared |
+//! | an unshared writer | exclusive | | exclusive |
+//! | an old host (see below) | exclusive | | shared |
+//!
 //! The same files may also be reachable by *another path*: a copy made of hard links, or a second mount. The
-//! directory's lock does not extend to that path, but the lock files do. The table in [`lock`](super::lock) shows who
-//! holds which lock.
+//! directory's lock does not extend to that path, but the lock files do.
 //!
 //! Two more terms occur below. A process's *presence* is its hold on `LOCK`. By that hold, a new host learns whether
 //! any process survives that may own a *client session* or a *lease* (by which a client holds its locks) in the
@@ -51,6 +60,9 @@ use crate::node_file::NODE_FILE_NAME;
 const HERE: &str = ".";
 
 /// One process's handle to a data directory that several processes share.
+///
+/// The wrapped [`PinnedDirFs`] opens the directory once, and so keeps to it even if it is renamed. Its method `base`
+/// returns that open directory, to which all paths here are relative.
 #[derive(Clone, Debug)]
 pub struct SharedDir(pub(super) PinnedDirFs);
 
@@ -88,8 +100,9 @@ pub struct HostLock {
     pub is_alone: bool,
 }
 
-/// Downgrades `LOCK` if a clone of the presence survives, as it may after the host's node has failed. An exclusive lock
-/// would keep the next host out.
+/// A clone of the presence may outlive the host's locks, as it does after the host's node has failed. That clone keeps
+/// `LOCK` held, and an exclusive hold would keep the next host out. So if a clone exists, the drop downgrades the hold
+/// to a shared one.
 impl Drop for HostLock {
     fn drop(&mut self) {
         if Arc::strong_count(&self.presence.0) > 1 {
@@ -215,11 +228,14 @@ impl SharedDir {
         }))
     }
 
-    /// Returns whether the processes that share `LOCK` can only be guests. The caller must hold the directory's lock.
-    /// `known_host` is as in [`Self::try_host`].
+    /// Returns whether the processes that share `LOCK` can only be guests. The caller must hold the directory's lock
+    /// and `RAFTMAP-HOST`. `known_host` is as in [`Self::try_host`].
+    ///
+    /// Those two locks rule out every host but one: an old host that came by another path.
     fn are_lock_holders_guests(&self, known_host: Option<u32>) -> bool {
-        // `LOCK` names the latest writer. If that is the host that the caller knew, it came by this path, and so held
-        // the directory's lock. The caller holds that lock now, so that host has ended.
+        // Suppose that the caller was a guest of process 7, and `LOCK` still names 7 as the latest writer. Process 7
+        // came by this path, and so held this directory's lock. The caller holds that lock now, so 7 has stopped
+        // hosting. And no other host has started since, because it would have written its own id.
         if known_host.is_some() && known_host == self.latest_writer_pid() {
             return true;
         }
@@ -229,8 +245,11 @@ impl SharedDir {
     /// Returns whether a process that holds `LOCK` might be a host of release 0.5.0, writing through another path.
     ///
     /// That release predates `RAFTMAP-HOST`. Its host shares `LOCK` as a guest does, and its lock on another directory
-    /// is invisible here. The only sign of it is its socket. So the result is `true` if a socket exists, the files may
-    /// have another path, and the latest writer did not take `RAFTMAP-HOST`.
+    /// is invisible here. So the result is `true` if all of three signs are present:
+    ///
+    /// - The host's socket exists.
+    /// - The files may have another path.
+    /// - The two lock files do not name the same process, as they would if the latest writer were a newer host.
     pub fn may_have_old_host_by_other_path(&self) -> bool {
         let Ok(base) = self.0.base() else { return false };
 

@@ -18,9 +18,15 @@
 //!    and write a witness ([`repair`]).
 //! 8. Unlink obsolete files, which is safe only after the repair.
 //!
-//! The steps hand on three values. The *survey* ([`DataDirSurvey`]) lists the files. The *walked* log ([`WalkedLog`])
-//! has the place where the log ends, the segment with that end (its `tail`), and the state that the frames add up to
-//! (its `replay`). The [`RecoveredLog`] is what the caller gets, together with the writer.
+//! The steps hand on these values:
+//!
+//! - The *survey* ([`DataDirSurvey`]) lists the directory's files.
+//! - The *walked* log ([`WalkedLog`]) is the result of reading the frames. Its `end` is the place where the log ends,
+//!   and its `tail` is the segment with that place. Its `replay.state` has the last entry, the vote and the snapshot.
+//! - The [`RecoveredLog`] is what the caller gets, together with the writer. Its `tail` holds the entries of that last
+//!   segment.
+//!
+//! [`open_checking`] runs the steps. [`open`] and [`open_keeping`] call it with fewer options.
 //!
 //! A full segment is *sealed*, and is only read from then on. The writer continues in the last one, the *active*
 //! segment. Any segments after it are *spares*: preallocated and still empty.
@@ -120,7 +126,8 @@ pub fn open_keeping<F: Fs>(
     open_checking(fs, dir, identity, options, LogCheck::keeping(Some(keep)))
 }
 
-/// Opens the log like [`open_keeping`], and lets `check` refuse the directory before the log is repaired.
+/// Opens the log like [`open_keeping`], and lets `check` refuse the directory before the log is repaired. Returns the
+/// writer, the recovered state, and the entries that `check` asks to collect.
 ///
 /// # Errors
 /// The errors of [`open`], or the error of the check.
@@ -132,12 +139,13 @@ pub fn open_checking<F: Fs>(
     options: WalOptions,
     check: LogCheck<'_>,
 ) -> Result<(Wal<F>, RecoveredLog, Vec<Entry>), OpenError> {
+    // Entries whose payload begins with the byte `keep` are cluster configurations, which the walk collects.
     let keep = check.keep;
     options.validate()?;
     fs.create_dir_all(dir).map_err(OpenError::io("make", dir))?;
     let lock = take_lock(&fs, dir, DirectoryLockMode::Write)?;
 
-    // Warn of a file system that may lose even synced data, such as one in memory.
+    // Warn of a *fleeting* file system, which may lose even synced data, such as one in memory.
     if let Some(why) = fs.fleeting(dir) {
         tracing::error!(
             dir = %dir.display(),
@@ -146,8 +154,10 @@ pub fn open_checking<F: Fs>(
         );
     }
 
-    // Finish moving a damaged log aside, if that was interrupted. Refuse a directory that is known to be rolled back.
+    // A node moves a damaged log into a subdirectory before it is rebuilt. Finish that move if it was interrupted.
     aside::resume_quarantine(&fs, dir)?;
+    // A node leaves the marker file FORGOT when a peer remembers votes or entries that this log lacks. Refuse such a
+    // directory.
     forgot::refuse_if_marked_stale(&fs, dir)?;
     let fresh = create::create_if_absent(&fs, dir, identity, &options)?;
 
@@ -157,8 +167,8 @@ pub fn open_checking<F: Fs>(
     survey.remove_temp_files(&fs)?;
     survey.sync(&fs)?;
 
-    // Read the log, and choose the witness that will end it. Verify its snapshot, which yields the snapshot's encoded
-    // cluster configuration (`roster`).
+    // Read the log, and choose the witness frame that will end it (`ending`). Verify the log's snapshot, which yields
+    // the snapshot's encoded cluster configuration (`roster`).
     let walked = walk_log(&fs, &survey, keep)?;
     let ending = cases::decide_tail_repair(&walked)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
@@ -201,7 +211,8 @@ fn repair_log<F: Fs>(
     ending: TailWitness,
     segment_bytes: u64,
 ) -> Result<RepairedLog, OpenError> {
-    // The repair zeroes what follows the log's end. Only after a clean end may it leave a part of that to the writer.
+    // The repair zeroes what follows the log's end, so that no dropped frame can reappear. If nothing was torn, it may
+    // stop early to save time. The writer then zeroes the rest, from the offset `unrepaired_from` on.
     let dropped_tail_bytes = walked.bytes_after_end();
     let unrepaired_from =
         if dropped_tail_bytes == 0 { repair::unrepaired_offset(&walked, segment_bytes) } else { None };
@@ -348,6 +359,7 @@ fn resume_wal<F: Fs>(
         seed: found.seed(),
         offset: end.offset(),
         table,
+        // The size of the largest frame that the writer has appended, which is none so far.
         largest: 0,
         holds_snapshot: replay.holds_snapshot,
         unrepaired_from,

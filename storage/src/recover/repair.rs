@@ -1,7 +1,7 @@
 //! Repairs the tail of a log that recovery has accepted, and removes the files that the log no longer needs.
 //!
 //! The log is a sequence of *frames* (checksummed records) in files called *segments*. Recovery has read it into a
-//! [`WalkedLog`], in which these places matter. Each is an LSN, a segment's id with an offset:
+//! [`WalkedLog`]. Two places in it matter most. Each is an LSN, a segment's id with an offset:
 //!
 //! ```text
 //!                 walked.durable          walked.end            end of the last segment
@@ -18,9 +18,17 @@
 //! 3. Only then write and sync a witness for everything before it: a SYNCED frame, or in an empty segment the OPEN
 //!    frame with which every segment begins.
 //!
-//! Step 2 has one shortcut. A log may be opened with a small segment size, and let its segments grow later. If its last
-//! segment is larger than that size and seems clean, only that many bytes are zeroed, so that a short run writes
-//! little. The writer zeroes the rest, from the offset `unrepaired_from` on, before the log gets there.
+//! Step 2 has one shortcut, for a log whose segments start small and grow. Suppose that the log is opened with a
+//! segment size of 64 KiB, but its last segment has 64 MiB. Zeroing all of that would make each short run slow. So if
+//! no torn write is visible, the repair zeroes only 64 KiB after the log's end. The writer zeroes the rest, from the
+//! offset `unrepaired_from` on, before the log gets there.
+//!
+//! These other fields of `walked` occur:
+//!
+//! - `start` is the oldest segment that recovery has needed, and `tail` is the last segment.
+//! - `before_tail` is the segment before `tail`. It is present only if `tail` has no frame yet.
+//! - `replay.last_content_end` is the end of the last frame other than SYNCED. If `tail` has no frame yet, that is the
+//!   end of the SEAL frame that closes `before_tail`.
 
 use std::ops::Range;
 
@@ -39,6 +47,7 @@ use super::walk::{LoadedSegment, WalkedLog};
 /// Returns the offset at which the repair stops if it zeroes only about `bytes_max` bytes after the log's end. Returns
 /// `None` if those bytes reach the end of the segment.
 pub(super) fn unrepaired_offset(walked: &WalkedLog, bytes_max: u64) -> Option<u64> {
+    // Round up to a whole page. A segment's header is one page long, so its length serves as the page size.
     let offset = walked.end.offset().saturating_add(bytes_max).next_multiple_of(SEGMENT_HEADER_LEN);
     (offset < walked.tail.header.capacity).then_some(offset)
 }
@@ -57,6 +66,7 @@ pub(super) fn apply_tail_repair<F: Fs>(
         sometimes!("recovery rewrote the segment before the last");
         // That segment ends with its SEAL frame, at `last_content_end`, so there is nothing to zero.
         let from = first_unproven_offset(walked, before);
+        // `true` opens the file for writing.
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;
         rewrite_segment_range(&file, before, from..walked.replay.last_content_end.offset())?;
         file.sync_data().map_err(OpenError::io("sync", &before.path))?;
@@ -67,6 +77,7 @@ pub(super) fn apply_tail_repair<F: Fs>(
     let file = fs.open(&tail.path, true).map_err(OpenError::io("open", &tail.path))?;
     rewrite_segment_range(&file, tail, first_unproven_offset(walked, tail)..walked.end.offset())?;
     let zeros_end = unrepaired_from.unwrap_or(tail.header.capacity);
+    // `None`: there is no background job whose progress must be recorded.
     segment::fill_zeros(&file, walked.end.offset()..zeros_end, None)
         .map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
@@ -82,6 +93,7 @@ fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness)
     let end = walked.end;
     // `witnessed` is the LSN before which the new frame declares everything synced.
     let (record, witnessed) = match ending {
+        // The last frames are intact, but have no witness yet.
         TailWitness::Attest => (WalRecord::Synced, end),
         // An OPEN frame attests to the end of the previous segment, because its own segment holds nothing yet.
         TailWitness::Open => (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end),
@@ -101,6 +113,7 @@ fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness)
     if let WalRecord::Open(open) = record {
         let before = open.last.index;
         walked.replay.segments.push(ReplayedSegment { id: tail.id, before, table: Default::default() });
+        // The flag says whether the last replayed segment has a SNAPSHOT frame, and this new segment has none.
         walked.replay.holds_snapshot = false;
     }
     walked.end = Lsn(end.0 + frame.len() as u64);
@@ -147,7 +160,6 @@ pub(super) fn remove_obsolete_files<F: Fs>(
     survey: &DataDirSurvey,
     walked: &WalkedLog,
 ) -> Result<CleanupOutcome, OpenError> {
-    // `walked.start` is the oldest segment that recovery has needed.
     let segments = survey.segments.range(..walked.start).map(|(_, segment)| segment.path.clone());
     let current = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != current);

@@ -34,6 +34,15 @@ use super::survey::{DataDirSurvey, read_segment};
 const SECTOR_BYTES: u64 = 512;
 
 /// A log that has been read from its start to its end.
+///
+/// The places in it are ordered like this:
+///
+/// ```text
+/// segment `start` ... `durable` ... `end` (in the segment `tail`) ... `at_end`, and any later frames
+/// ```
+///
+/// `strongest_witness`, `marked_end` and `newest` are three kinds of evidence of how far the log once reached. If any
+/// of them lies beyond `end`, the log has lost data.
 #[derive(Debug)]
 pub(crate) struct WalkedLog {
     /// The state that results from the valid frames.
@@ -102,9 +111,11 @@ impl LoadedSegment {
     pub(crate) fn written_bytes_after(&self, offset: u64) -> u64 {
         let mut end = self.bytes.len() as u64;
 
-        // A file that was recycled from an older segment ends with a mark, and still holds bytes of its earlier use.
-        // Only two things are certainly new: the sector in which the last valid frame ends, which was written whole,
-        // and frames with an intact header.
+        // A *recycled* file was an older segment before. It ends with a mark, and still holds bytes of its earlier use,
+        // which must not count. So search only as far as the bytes are certainly new, to the later of two places:
+        //
+        // - the end of the last frame that has an intact header;
+        // - the end of the sector in which the last valid frame ends, because that sector was written whole.
         if self.bytes.ends_with(&segment::REUSED_SEGMENT_STALE_TAIL_MARK) {
             let claimed = record::last_intact_header_end(&self.seed, &self.bytes, offset).unwrap_or(0);
             end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
@@ -161,7 +172,9 @@ pub(crate) fn walk_log<F: Fs>(
     let end = tail.id.at(offset);
     let durable = replay.durable.max(start.at(SEGMENT_HEADER_LEN));
 
-    // If the last segment has its OPEN frame, that proves that all of the previous segment is durable.
+    // The first frame of a segment, its OPEN, lies at `SEGMENT_HEADER_LEN`. If the log ends later, the last segment has
+    // that frame, which proves all of the previous segment durable. The repair then has no use for the previous
+    // segment.
     if offset != SEGMENT_HEADER_LEN {
         before_tail = None;
     }
@@ -242,26 +255,29 @@ fn first_segment_to_replay<F: Fs>(
         }
     }
 
-    // No segment can start the log. Find out why, in order to report the right error.
+    // No segment can start the log. There are four possible causes, each with its own error.
+    //
+    // 1. The frame at `end` has a format that only a later release can read.
     if record::is_later_frame(&newest.seed, &newest.bytes, end) {
         return Err(OpenError::newer_frame_format_error(&newest.path));
     }
 
-    // If the valid frames end before the synced bytes do, damage may hide a newer SNAPSHOT frame. Start in this
-    // segment, so that the walk reports that damage.
+    // 2. The valid frames end before the synced bytes do, so damage may hide a newer SNAPSHOT frame. Start in this
+    //    segment, so that the walk reports that damage.
     if let Some(witness) = find_strongest_witness(fs, survey, newest, end)?
         && witness.durable > newest.id.at(end)
     {
         return Ok(newest.id);
     }
 
-    // Either the OPEN frame of an older segment is damaged, or the segment before the oldest is gone.
+    // 3. The OPEN frame of an older segment is damaged.
     let unopened = survey.segments.range(..newest.id).rev().find(|(_, segment)| segment.open.is_none());
     if let Some((_, segment)) = unopened {
         let what = "the segment does not begin with a valid OPEN, and no older segment can start the log";
         return Err(OpenError::damaged(&segment.path, SEGMENT_HEADER_LEN, what));
     }
 
+    // 4. The segment before the oldest one is gone.
     let oldest = survey.segments.first_key_value().map_or(newest.id, |(&id, _)| id);
     let path = survey.dir.join(segment::file_name(SegmentId(oldest.0.saturating_sub(1))));
     let what = format!(
@@ -291,6 +307,7 @@ enum SegmentEnd {
 
 /// Replays the valid frames of one segment, and returns how they end.
 fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<SegmentEnd, OpenError> {
+    // A frame that a later release has written is unreadable here, but is neither torn nor damaged.
     let is_later = |offset| record::is_later_frame(&segment.seed, &segment.bytes, offset);
     let mut offset = SEGMENT_HEADER_LEN;
     loop {

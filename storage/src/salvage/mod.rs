@@ -45,6 +45,7 @@ use crate::types::{DiskId, Entry, Index, Position, Term};
 pub struct SalvagedLog<F: Fs> {
     fs: F,
     dir: PathBuf,
+    // The results of the scan.
     /// The cluster and node from the identity file NODE, or `None` if that file is lost.
     identity: Option<DataDirIdentity>,
     /// The id of the data directory, or `None` if neither NODE nor any segment's header is readable.
@@ -55,19 +56,29 @@ pub struct SalvagedLog<F: Fs> {
     term: Term,
     /// The entry at each index that is known to be in the log.
     entries: BTreeMap<Index, WrittenEntry>,
+
+    // The state of the scan. Its final values also tell whether entries may be lost at the log's end.
     /// The run to which the scan assigns the entries that it finds.
     run: ContiguousLogRun,
     /// The number of gaps that the scan has passed, which serves as the id of the run after each gap.
     gaps: u64,
-    /// The end of the last frame found. A frame that begins anywhere else follows a gap.
+    /// The end of the last frame found, where the next frame should begin. A frame that begins anywhere else follows a
+    /// gap.
     next: Lsn,
-    /// Whether a gap that could have held entries lies after the last known entry. A later entry or OPEN frame clears
-    /// the flag, because it shows how far the log reached.
+    /// Whether a gap that could have held entries lies after the last known entry.
+    ///
+    /// Such a gap sets the flag, and so does a record of an orderly stop beyond the last frame. A later entry or OPEN
+    /// frame clears the flag, because it shows how far the log reached.
     has_lost_end: bool,
-    /// The segment that the last SEAL frame leads to, until the scan finds that segment.
+    /// The segment that the last SEAL frame leads to, until the scan finds that segment or a later entry or OPEN frame.
+    /// If it is still set after the scan, the log's last segment is lost.
     sealed_to: Option<SegmentId>,
-    /// The error that kept a possibly intact entry from being read. It is only stored and taken, so a panic cannot
-    /// leave it inconsistent.
+
+    /// The error that kept a possibly intact entry from being read. [`Self::entry`] returns only an `Option`, so the
+    /// error waits here for [`Self::take_non_corruption_error`].
+    ///
+    /// An `io::Error` is not unwind safe, and the wrapper keeps that from spreading to this type. The error is only
+    /// stored and taken, so a panic cannot leave it inconsistent.
     failure: AssertUnwindSafe<Option<OpenError>>,
     /// The entries whose payload begins with the byte `keep` that was passed to [`salvage`].
     kept: Vec<Entry>,
@@ -98,8 +109,10 @@ struct WrittenEntry {
     at: Option<Lsn>,
 }
 
-/// Scans the log in `dir` for everything that is still readable. Entries whose payload begins with the byte `keep` are
-/// loaded at once, see [`SalvagedLog::kept`].
+/// Scans the log in `dir` for everything that is still readable.
+///
+/// Entries whose payload begins with the byte `keep` are loaded at once, see [`SalvagedLog::kept`]. A restore uses this
+/// to find the cluster configurations without reading every other entry again.
 ///
 /// # Errors
 /// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`], [`OpenError::Unsupported`] and [`OpenError::Io`], never
@@ -279,7 +292,7 @@ impl<F: Fs> SalvagedLog<F> {
                 return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
 
-            // Each arm gives the number of bytes to advance by.
+            // Record what lies at `offset`. Each arm then gives the number of bytes to advance by.
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
@@ -298,6 +311,7 @@ impl<F: Fs> SalvagedLog<F> {
                 FrameReadResult::Zero if rest.starts_with(&[0; record::ZERO_BLOCK_BYTES]) => {
                     record::ZERO_BLOCK_BYTES as u64
                 }
+                // This is a gap, or the last few zeros. Try the next offset at which a frame could begin.
                 FrameReadResult::Zero | FrameReadResult::Bad { .. } => FRAME_SCAN_STEP_BYTES,
             };
         }

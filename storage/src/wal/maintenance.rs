@@ -2,21 +2,33 @@
 //!
 //! # Terms
 //!
-//! - A *segment* is one file of the log. The writer appends to the *active* segment. The *live* segments are those that
-//!   recovery would replay.
-//! - A *spare* is a preallocated empty segment, in which the log continues when the active segment is full.
-//! - A *stale* spare is one that an earlier run left behind, or that this run has given up. The log never writes to it:
-//!   the file is either replaced by a new spare of the same name, or unlinked.
-//! - A *purge* removes the segments and snapshot files that the current snapshot has made obsolete. Its `start` is the
-//!   oldest segment that stays, and its `base` is the position of the current snapshot.
-//! - A *kept* segment is a purged one whose file waits in a *pool* to be reused as a spare, see [`super::recycle`].
+//! A *segment* is one file of the log. Each segment is in one of these states:
+//!
+//! | state | meaning | field of [`Wal`] |
+//! |---|---|---|
+//! | *spare* | preallocated and empty; the log continues there when the active segment is full | `spares` |
+//! | *active* | the writer appends to it | `active` |
+//! | *live* | recovery would replay it; this includes the active segment | `live` |
+//! | *kept* | no longer needed, but its file waits to be *recycled*, that is, reused as a spare | `pool` |
+//! | *stale* | a spare of an earlier run, or one that this run has given up; never written | `stale_spares` |
+//!
+//! The usual order is spare, active, live, kept, and spare again (see [`super::recycle`]). A stale spare is either
+//! replaced by a new spare of the same name, or unlinked.
+//!
+//! A *purge* removes the segments and snapshot files that the current snapshot has made obsolete. Its `start` is the
+//! oldest segment that stays, and its `base` is the position of the current snapshot.
 //!
 //! For example, the segments 1, 2 and 3 begin after the entries 0, 100 and 200, and a snapshot covers the entries up
 //! to 150. Recovery must replay entry 151, which is in segment 2. So `start` is 2, and the purge removes segment 1.
 //!
 //! # Jobs
 //!
-//! The two main jobs are to create a spare and to purge. Two lesser jobs unlink kept segments and stale spares.
+//! There are four kinds of jobs:
+//!
+//! - `Spare` creates a spare, from a kept segment or as a new file.
+//! - `Purge` turns obsolete live segments into kept segments or unlinks them, and unlinks obsolete snapshot files.
+//! - `Release` unlinks all kept segments, if the pool is over its limit or the space is needed.
+//! - `Discard` unlinks one stale spare.
 //!
 //! Each job takes three steps:
 //!
@@ -25,6 +37,15 @@
 //! 3. [`Wal::finish_maintenance_job`] records the outcome, on the writer's thread.
 //!
 //! At most one job runs at a time, so spares appear in order and each directory sync completes before the next rename.
+//!
+//! # Failures
+//!
+//! A failed call yields an [`IoFailure`]. Its constructors take the operation and the path, and return a function that
+//! takes the `io::Error`, as `map_err` needs. A failure has one of three consequences:
+//!
+//! - If the disk is full, the outcome is `NoSpace` for creating a spare, and `NotPurged` for unlinking a file.
+//! - If another resource is short for the moment, the outcome is `PutOff`.
+//! - Any other failure is fatal to the log.
 
 use std::collections::VecDeque;
 use std::io;
@@ -119,7 +140,7 @@ enum OutcomeKind<F: Fs> {
     Released,
     /// This stale spare was unlinked.
     Discarded(SegmentId),
-    /// A file could not be deleted, because the file system needs free space even to unlink.
+    /// A `Purge` or a `Discard` could not delete a file, because the file system needs free space even to unlink.
     NotPurged,
     /// The job was postponed by a transient shortage of another resource, such as file descriptors.
     PutOff,
@@ -182,6 +203,7 @@ impl<F: Fs> Wal<F> {
             OutcomeKind::Spare { spare, free, recycled } => {
                 self.stale_spares.retain(|stale| stale.id != spare.header.id);
                 self.spares.push_back(spare);
+                // The disk had space. Kept segments count as free, because the log can reuse them.
                 self.no_space = NoSpaceState::Fine;
                 self.free = free.saturating_add(self.pool.bytes());
                 self.counters.segments_recycled += u64::from(recycled);
@@ -204,6 +226,7 @@ impl<F: Fs> Wal<F> {
             OutcomeKind::Released => self.on_space_freed(),
             OutcomeKind::Discarded(id) => self.stale_spares.retain(|stale| stale.id != id),
             OutcomeKind::Purged { start, base, kept } => {
+                // Forget the removed files, and put the kept segments into the pool.
                 self.live.retain(|segment| segment.id >= start);
                 self.snapshots_purged_below = base.unwrap_or(self.snapshots_purged_below);
                 self.pool.on_purged(start, kept);
@@ -221,7 +244,8 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Returns the most urgent work, if there is any.
+    /// Returns the most urgent work, if there is any. The caller must run that work, because planning already hands it
+    /// the kept segments that it needs, and lifts the protection of the files that it deletes.
     fn plan_maintenance(&mut self) -> Option<WalMaintenanceWork<F>> {
         // A purge comes first because it frees space, unless the writer is blocked until it gets a spare.
         let main_work = if self.progress.is_awaited() {
@@ -235,7 +259,8 @@ impl<F: Fs> Wal<F> {
             .or_else(|| self.plan_stale_spare_removal())
     }
 
-    /// Plans to unlink the segments that are kept for reuse, if they are no longer wanted.
+    /// Takes all kept segments out of the pool for unlinking, if the pool is over its limit or was told to release
+    /// them.
     fn plan_unlinking_surplus_segments(&mut self) -> Option<WalMaintenanceWork<F>> {
         self.pool.take_surplus().map(WalMaintenanceWork::Release)
     }
@@ -251,6 +276,7 @@ impl<F: Fs> Wal<F> {
             return None;
         }
 
+        // The source is a kept segment, which leaves the pool here, or else a new file.
         let sizes = self.next_capacity();
         let source = self.pool.take_spare_source(*sizes.end());
         Some(WalMaintenanceWork::Spare { id, sizes, source })
@@ -353,12 +379,15 @@ impl<F: Fs> WalMaintenanceContext<F> {
             SpareSegmentSource::Recycled(kept) => match self.recycle(id, kept) {
                 // The failed attempt has unlinked the file, which may free the space for a new file.
                 Err(failed) if failed.lacks_space() => {}
-                // The rename found no file: an operator has deleted the kept file, which looks like a leftover.
+                // The rename (the operation "name") found no file. An operator has deleted the kept file, whose
+                // temporary name makes it look like garbage.
                 Err(failed) if failed.op == "name" && failed.source.kind() == io::ErrorKind::NotFound => {}
+                // Success or any other failure ends the job. The two cases above go on to a new file.
                 done => return done,
             },
         }
 
+        // Create a new file. Only a full disk leads on to the next step.
         match self.make_spare(id, sizes) {
             Err(failed) if failed.lacks_space() => {}
             done => return done,
@@ -414,7 +443,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
         Ok(OutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: false })
     }
 
-    /// Turns a purged segment into the spare `id`.
+    /// Turns a kept segment into the spare `id`, by giving its file a new header and a new name.
     fn recycle(
         &self,
         id: SegmentId,
@@ -504,6 +533,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
         candidate: Option<&SealedRecycleCandidate>,
     ) -> Result<Option<RecyclableSegment<F>>, IoFailure> {
         if let Some(used) = candidate {
+            // `retire` renames the file to a temporary name, and opens it for writing.
             match self.fs.retire(path) {
                 Ok(file) => return Ok(Some(RecyclableSegment { used: used.clone(), file })),
                 // These failures have renamed nothing, so fall back to unlinking the file.

@@ -21,7 +21,8 @@
 //! entries up to 7. Then the queue's *planned* state ends at 12, the *written* state at 10, and the *settled* state
 //! at 7. Purges rely only on the settled state.
 //!
-//! This file has the writer's state, [`Wal::push`], and the queries about disk space. The rest is in the submodules:
+//! This file has the writer's state, [`Wal::push`], the queries about disk space, and [`DirGuard`], which lends the
+//! directory's lock to other code. The rest is in the submodules:
 //!
 //! | module | job |
 //! |---|---|
@@ -33,7 +34,26 @@
 //! | `upkeep` | writes again the files that another program has deleted, and closes the log |
 //! | `latch`, `stats` | record the first failure, and the counters |
 //!
-//! The writer maintains these invariants:
+//! # Disk space
+//!
+//! Each query answers a different question:
+//!
+//! | method | question |
+//! |---|---|
+//! | [`Wal::no_space`] | Is the disk full now? |
+//! | [`Wal::room`] | How many bytes still fit into the active segment? |
+//! | [`Wal::preallocated_bytes_if_nearly_full`] | How many bytes are sure to fit if no further segment can be made? |
+//! | [`Wal::expects_spare`] | Can an entry that does not fit count on a next segment? |
+//! | [`Wal::free_bytes`] | How many bytes were free on the disk when it was last measured? |
+//!
+//! # Directory formats
+//!
+//! The directory's identity file, NODE, records a format version, and a release refuses a version that it does not
+//! know. Two kinds of entries need a later version: cluster configurations, and entries that *span* several log
+//! indexes. The log treats payloads as opaque, so its owner supplies functions that recognize these entries.
+//! [`Wal::push`] then raises the version before such an entry is written.
+//!
+//! # Invariants
 //!
 //! 1. [`Wal::durable`] advances in one place, after a successful fdatasync, and only over the bytes that the sync
 //!    covered.
@@ -95,6 +115,7 @@ const VOTE_RESERVE_BYTES: u64 = 4096;
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
 /// clean shutdown, call [`Wal::close`] first.
 pub struct Wal<F: Fs> {
+    // The directory and the log's settings.
     fs: F,
     dir: PathBuf,
     options: WalOptions,
@@ -121,6 +142,7 @@ pub struct Wal<F: Fs> {
     /// Records the first I/O failure, after which the log accepts no more writes.
     latch: FailureLatch,
 
+    // The segment files.
     /// The segment to which frames are appended.
     active: ActiveSegment<F>,
     /// The segments that recovery would replay, oldest first. The last is the active segment.
@@ -132,6 +154,7 @@ pub struct Wal<F: Fs> {
     /// Purged segments that are kept for reuse.
     pool: SegmentRecyclePool<F>,
 
+    // The write path, which `queue` and `write` drive.
     /// The frames of the batches that were pushed, and that no write has taken yet.
     queue: WalWriteQueue,
     /// The log's state after the last frame that has left the queue. That frame may not be on the disk yet.
@@ -146,6 +169,8 @@ pub struct Wal<F: Fs> {
     unsynced_witness: bool,
     /// The encoded frames of the current write. While a write is `unfinished`, the buffer holds the bytes to retry.
     buffer: Vec<u8>,
+
+    // The maintenance jobs, which `maintenance` drives.
     /// The kind of the maintenance job that has been handed out and not finished yet, if any.
     running_maintenance_job: Option<maintenance::WalMaintenanceKind>,
     /// The state that is shared with a running maintenance job.
@@ -153,9 +178,10 @@ pub struct Wal<F: Fs> {
     /// The number of maintenance job steps that [`Wal::has_maintenance_progressed`] has reported.
     steps_reported: u64,
     /// Whether the last attempt to create a spare found the disk full, and if so, whether another attempt may start.
+    /// This is only one of the three causes that the method [`Wal::no_space`] reports.
     no_space: NoSpaceState,
-    /// The free bytes on the disk after the last spare was created, or 0 before the first spare. Segments that are kept
-    /// for reuse count as free.
+    /// The free bytes on the disk after the last spare was created. Segments that are kept for reuse count as free. The
+    /// value is 0 before the first spare, and after an attempt that found the disk full.
     free: u64,
     /// Whether the last purge lacked the space to unlink. The next purge then waits for [`Wal::retry_maintenance`].
     unlink_lacked_space: bool,
@@ -413,6 +439,7 @@ impl<F: Fs> Wal<F> {
     pub fn push(&mut self, number: u64, batch: Batch) -> Result<(), StoreError> {
         self.latch.check()?;
 
+        // Find the newest directory format that this batch or an earlier one in the active segment requires.
         let format =
             batch.entries.iter().map(|entry| self.format_of(entry)).fold(self.format, DataDirFormat::max);
         self.queue.push(number, batch, self.options.payload_max)?;
@@ -502,7 +529,8 @@ impl<F: Fs> Wal<F> {
     /// Returns how many bytes of frames are sure to fit into the segments that already exist, if the disk is nearly
     /// full. Queued frames are not subtracted. Returns `None` if the disk has space for plenty more segments.
     ///
-    /// The caller must accept no more entries than this, because a vote cannot overtake entries that wait for space.
+    /// The caller must accept no more entries than this. Frames are written in order, so an entry that waits for space
+    /// would also hold up every later vote, and the node could not take part in an election.
     ///
     /// A [growing](Wal::enable_segment_growth_up_to) log always returns `Some`. It measures the disk too seldom to
     /// promise more.
@@ -537,7 +565,8 @@ impl<F: Fs> Wal<F> {
             return false;
         }
 
-        // The free space reads 0 until it has been measured.
+        // The disk is not full, so a `free` of 0 means that it has not been measured yet. `capacity_min` is the size of
+        // the smallest segment that this log creates.
         let is_free_space_unknown = self.free == 0;
         is_free_space_unknown || self.free >= self.capacity_min()
     }
@@ -557,6 +586,7 @@ impl<F: Fs> Wal<F> {
         has_progressed
     }
 
+    // The next four methods only forward to their successors.
     /// An alias of [`Self::next_maintenance_job`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn next_chore(&mut self) -> Option<WalMaintenanceJob<F>> {

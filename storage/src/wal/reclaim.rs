@@ -8,16 +8,28 @@
 //! 2. It records a snapshot of all entries before that segment.
 //! 3. It requests [`SpaceReclaimStep::Purge`], and waits until the older files are gone.
 //!
-//! This module only tracks the request. The log's ordinary syncs and maintenance jobs do the work. The *rotation* of
-//! step 1 needs a *spare*, a preallocated empty segment, and passes through these states:
+//! This module only tracks the request, in the field `reclaiming`. The log's ordinary syncs and maintenance jobs do the
+//! work.
 //!
-//! 1. `Clearing`: the existing spares may be too large. Before the next job is planned, they are given up, which makes
-//!    them *stale*: their files wait to be replaced or unlinked.
-//! 2. `Sealing`: a job creates a small spare, and the next write ends (*seals*) the active segment and moves there.
-//! 3. `Rotated`: the owner collects the outcome.
+//! # Files besides the log's content
+//!
+//! - A *spare* (in `spares`) is a preallocated empty segment, in which the log can continue.
+//! - A *stale* spare (in `stale_spares`) is one that the log has given up. Its file waits to be replaced or unlinked.
+//! - A *kept* segment (in `pool`) is a purged one whose file waits to be reused as a spare.
 //!
 //! Only a *growing* log, whose segments start small and double in size ([`super::growth`]), has spares of several
 //! sizes, or spares that it does not need yet.
+//!
+//! # States
+//!
+//! | from | to | where | event |
+//! |---|---|---|---|
+//! | any | `Clearing` | `begin_space_reclaim` | `Rotate` is requested |
+//! | any | `Rotated` | `begin_space_reclaim` | `Rotate` is requested, but would gain nothing |
+//! | `Clearing` | `Sealing` | `release_unneeded_files` | the spares become stale if any is too large |
+//! | `Sealing` | `Rotated` | `rotate`, in `write.rs` | a write has ended (*sealed*) the active segment |
+//! | any | `Purging` | `begin_space_reclaim` | `Purge` is requested |
+//! | any | none | `take_space_reclaim_outcome` | the step is complete, or has met a shortage |
 
 use super::maintenance::WalMaintenanceKind;
 use super::{NoSpaceState, StaleSpare, Wal};
@@ -66,13 +78,15 @@ impl<F: Fs> Wal<F> {
     pub fn begin_space_reclaim(&mut self, step: SpaceReclaimStep) {
         self.retry_maintenance();
 
-        // A growing log predicts its need for a spare from its recent writes. Start that count again.
+        // A growing log predicts its need for a spare from the bytes written after the count `since`. Start that count
+        // again, so that past writes do not make the log keep its spares.
         if let Some(growth) = &mut self.growth {
             growth.since = self.counters.bytes;
         }
 
-        // A rotation gains nothing if the active segment is already small and has no entry. It is the last of the
-        // `live` segments, and `before` is the log's last index at its start.
+        // A rotation gains nothing if the active segment is already small and has no entry. `live` lists the segments
+        // in use, and ends with the active one. That segment has no entry if the log's last index at its start
+        // (`before`) is still the last index written.
         let is_small = self.active.header.capacity <= self.capacity_min();
         let is_empty = self.live.back().is_some_and(|active| active.before == self.written.last.index);
         self.reclaiming = Some(match step {
@@ -85,18 +99,21 @@ impl<F: Fs> Wal<F> {
     /// Returns the outcome of the requested step, once, when the step has ended. Otherwise returns `None`. A shortage
     /// of space or of another resource ends the step at once.
     pub fn take_space_reclaim_outcome(&mut self) -> Option<SpaceReclaimOutcome> {
+        // The order of the arms matters: a step that is complete reports `Done`, even if there is a shortage too.
         let outcome = match self.reclaiming? {
             SpaceReclaimState::Rotated => SpaceReclaimOutcome::Done,
             SpaceReclaimState::Purging if !self.has_files_to_delete() => SpaceReclaimOutcome::Done,
-            // A write has found the disk full.
+            // A write has found the disk full, and waits to be resumed.
             _ if self.unfinished.is_some() => SpaceReclaimOutcome::NoSpace,
             // A maintenance job has met a shortage of another resource.
             _ if self.is_maintenance_deferred => SpaceReclaimOutcome::PutOff,
+            // The file system needs free space even to unlink a file.
             SpaceReclaimState::Purging if self.unlink_lacked_space => SpaceReclaimOutcome::NoSpace,
             // The disk lacks the space for the spare that the rotation needs.
             SpaceReclaimState::Sealing if self.spares.is_empty() && self.no_space == NoSpaceState::Wait => {
                 SpaceReclaimOutcome::NoSpace
             }
+            // The step is still in progress.
             SpaceReclaimState::Clearing | SpaceReclaimState::Sealing | SpaceReclaimState::Purging => {
                 return None;
             }
@@ -147,6 +164,7 @@ impl<F: Fs> Wal<F> {
         // A rotation gives up the spares if any is too large, and a purge if the log does not need them yet.
         let gives_up_spares = match self.reclaiming {
             Some(SpaceReclaimState::Clearing) => {
+                // A rotation passes here once. From now on, its next write may seal the active segment.
                 self.reclaiming = Some(SpaceReclaimState::Sealing);
                 self.spares.iter().any(|spare| spare.header.capacity > self.capacity_min())
                     && self.growth.is_some()

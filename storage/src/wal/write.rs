@@ -16,11 +16,30 @@
 //! The call writes the frame there and syncs, so the log is durable up to offset 5144. It then writes a SYNCED frame at
 //! 5144, and reports `through: Some(7)`. The SYNCED frame becomes durable with the next sync.
 //!
+//! # Resuming after a full disk
+//!
 //! On a copy-on-write file system, even a write inside a preallocated segment can find the disk full. The
-//! [`PendingWalWrite`] is then kept together with the buffer, and the next call resumes at the step that failed.
+//! [`PendingWalWrite`] is then kept in `Wal::unfinished`, and the next call resumes at the step that failed. The log
+//! has a single buffer, whose content depends on that step:
+//!
+//! | failed step | the pending write's `durable` | the buffer holds | the next call |
+//! |---|---|---|---|
+//! | 2 | `false` | the frames | does steps 2 and 3 |
+//! | 3 | `true` | the witness | does only step 3 |
+//!
+//! A full disk is not an error. The private functions here report it as `Ok(false)` or `Ok(None)`.
 //!
 //! A call with no frame to write may *probe* the disk instead: it writes a few zeros and syncs, so that the caller can
 //! tell a disk that responds from one that hangs.
+//!
+//! # The fields of `Wal` that a write advances
+//!
+//! - `written` is the log's state (last entry, vote and snapshot) after the last encoded frame. Step 1 advances it.
+//! - `durable` is the place in the log before which every byte is synced. Step 2 advances it.
+//! - `settled` catches up with `written` after step 3. Old files are deleted (*purged*) only on the basis of this
+//!   state.
+//!
+//! Any I/O error but a full disk is recorded in `latch`, which then fails every later call.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -48,14 +67,15 @@ const LIKELY_FRAME_DIVISOR: u64 = 8;
 pub(super) struct PendingWalWrite {
     /// The number of the last batch that this write completes, if any.
     through: Option<u64>,
-    /// Whether the queue's next frame does not fit into the active segment.
+    /// Whether the queue's next frame does not fit into the active segment, and so must wait for a rotation.
     blocked: bool,
-    /// Whether the write ends with SEAL, so that the log continues in the next spare.
+    /// Whether the write ends with SEAL, so that the log continues in the next spare. A blocked write seals only if a
+    /// spare is ready, and a write that is not blocked may seal early.
     seals: bool,
     /// Whether the write's frames are synced. If so, the buffer holds their witness instead, which remains to be
     /// written.
     durable: bool,
-    /// The segment that the write sealed.
+    /// The segment that the write has sealed. It is `None` until the rotation is complete.
     sealed: Option<Arc<SealedSegment>>,
 }
 
@@ -105,7 +125,9 @@ impl<F: Fs> Wal<F> {
     fn sync_buffer(&mut self, mut write: PendingWalWrite) -> Result<WalSyncOutcome, StoreError> {
         let is_complete = self.perform_write(&mut write)?;
         if !is_complete {
-            // The disk is full. Give up the old segment files that are kept for reuse, which may free the space.
+            // The disk is full. Give up the old segment files that are kept for reuse, which may free the space. The
+            // outcome says `waiting_for_spare` although no spare is missing, because the caller must react in the same
+            // way: run maintenance, and call again.
             self.counters.writes_without_room += 1;
             self.release_kept_segments();
             self.unfinished = Some(write);
@@ -367,6 +389,7 @@ impl<F: Fs> Wal<F> {
         let Some(SpareSegment { header, file }) = self.spares.pop_front() else { return Ok(None) };
         self.counters.bytes += self.buffer.len() as u64;
         self.counters.rotations += 1;
+        // If the owner has asked for this rotation in order to shrink the log, note that it is done.
         if self.is_reclaim_rotation_requested() {
             self.reclaiming = Some(SpaceReclaimState::Rotated);
         }
@@ -390,8 +413,9 @@ impl<F: Fs> Wal<F> {
         };
         let full = std::mem::replace(&mut self.active, next);
 
-        // Forget which directory format the entries have required so far. The next entry that needs a later format then
-        // repeats the upgrade of the directory, which may have been skipped for lack of space.
+        // `format` is the newest version of the directory's format that an entry has required, and `push` upgrades the
+        // directory only above it. An upgrade may have been skipped for lack of space. Resetting `format` makes the
+        // next such entry try again.
         self.format = crate::node_file::DataDirFormat::First;
 
         self.map_sealed_segment(full).map(Some)
