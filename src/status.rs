@@ -489,7 +489,7 @@ pub fn node_json(
     members: &Members,
 ) -> Value {
     // The membership as this node knows it, which may be older than `members`.
-    let own = Some(&row.members).filter(|own| !own.members.is_empty());
+    let own_members = Some(&row.members).filter(|own_members| !own_members.members.is_empty());
     let (filled_bytes, fill_bytes) = row.install_progress().unzip();
     let about = row.about.as_ref();
     let metrics = row.metrics();
@@ -508,8 +508,8 @@ pub fn node_json(
         "boot": row.counters.get("node_boot"),
         // The newest protocol version that the node supports.
         "speaks": row.counters.get("node_speaks"),
-        "level": own.map(|own| own.level),
-        "era": own.map(|own| own.era),
+        "level": own_members.map(|own_members| own_members.level),
+        "era": own_members.map(|own_members| own_members.era),
         // The received bytes and the total bytes of an incoming snapshot.
         "filled_bytes": filled_bytes,
         "fill_bytes": fill_bytes,

@@ -113,18 +113,18 @@ impl SourceSnapshot {
     pub(super) fn from_backup(
         reader: SnapshotFileReader,
         source: &Path,
-        reading: &SourceReadOptions,
+        options: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
         if tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Err(RestoreError::NeedsTables { path: source.into() });
         }
 
-        let pairs = if (reading.is_loaded)(reader.id().length) {
+        let pairs = if (options.is_loaded)(reader.id().length) {
             SnapshotPairStorage::Small
         } else {
             SnapshotPairStorage::Large
         };
-        Ok(Self { reader, source: source.into(), pairs, progress: reading.progress.clone() })
+        Ok(Self { reader, source: source.into(), pairs, progress: options.progress.clone() })
     }
 
     /// Wraps a snapshot file in the data directory `dir`. `disk` is the directory's id, or `None` if damage has
@@ -134,21 +134,21 @@ impl SourceSnapshot {
         fs: &F,
         dir: &Path,
         disk: Option<DiskId>,
-        reading: &SourceReadOptions,
+        options: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
-            return Self::from_backup(reader, dir, reading);
+            return Self::from_backup(reader, dir, options);
         }
 
         // Open the tables that hold the map up to the snapshot's index. An export of damaged tables accepts missing
         // files.
         let table_dir = table_dir(fs, dir, disk);
         let index = reader.id().position.index.0;
-        let tables = if reading.passes_damage {
+        let tables = if options.passes_damage {
             table_dir.open_tables_or_placeholders(index).map_err(RestoreError::Snapshot)?
         } else {
             let tables = table_dir.open_snapshot_tables(index).map_err(RestoreError::Snapshot)?;
-            verify_source_tables(&tables, &reading.progress).map_err(RestoreError::Snapshot)?;
+            verify_source_tables(&tables, &options.progress).map_err(RestoreError::Snapshot)?;
             tables
         };
 
@@ -156,7 +156,7 @@ impl SourceSnapshot {
             reader,
             source: dir.into(),
             pairs: SnapshotPairStorage::InTables(tables),
-            progress: reading.progress.clone(),
+            progress: options.progress.clone(),
         })
     }
 

@@ -163,15 +163,15 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     let Some((&selector, rest)) = data.split_first() else { return 0 };
     // `template` is the intact log from which `fs` was made. It is `None` if the input was raw or forged, because
     // nothing is then known about what the log should hold.
-    let (fs, damaged) = match selector {
+    let (fs, template) = match selector {
         128.. if selector % 2 == 1 => (directory_from_fuzz_input(rest), None),
         _ => edit_template(selector, rest),
     };
 
     // Salvage and the offline check see the directory before recovery changes it.
     let size = fs.used();
-    let proven = damaged.map(|template| template.proven_durable(&fs)).unwrap_or_default();
-    check_salvaged_entries_equal_written(&fs, damaged);
+    let proven = template.map(|template| template.proven_durable(&fs)).unwrap_or_default();
+    check_salvaged_entries_equal_written(&fs, template);
     let checked = verify(fs.fork_after_process_kill(), fuzz_directory(), |_| ());
 
     // Recovery is idempotent, and its result survives a power cut.
@@ -246,7 +246,7 @@ fn assert_offline_check_agrees(
 
 /// Checks that the entries salvaged from `fs` equal those that were written. `template` is the intact log that `fs` was
 /// made from, or `None` if the log was forged or given raw.
-fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&TemplateLog>) {
+fn check_salvaged_entries_equal_written(fs: &ModelFs, template: Option<&TemplateLog>) {
     let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), OPEN_KEEPING_PAYLOAD_TAG)
     else {
         return;
@@ -261,7 +261,7 @@ fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&TemplateL
     }
 
     // An entry may be lost, but never altered.
-    for entry in damaged.into_iter().flat_map(|template| &template.entries) {
+    for entry in template.into_iter().flat_map(|template| &template.entries) {
         assert!(
             read(entry.position).is_none_or(|found| found == *entry),
             "another entry at {}",

@@ -178,20 +178,20 @@ impl LockRequest {
 /// directory in messages.
 pub(super) fn lock_directory(
     base: &BaseDir,
-    named: &Path,
+    shown: &Path,
     dir: &Path,
     request: LockRequest,
 ) -> Result<OsLock, LockError> {
     let directory = base.open_dir(dir).map(FileLock::new).map_err(LockError::Io)?;
-    let inode = directory.file().metadata().map_err(LockError::Io)?;
-    let acquirer = LockAcquirer { base, named, dir, inode: &inode, request: &request };
+    let metadata = directory.file().metadata().map_err(LockError::Io)?;
+    let acquirer = LockAcquirer { base, shown, dir, metadata: &metadata, request: &request };
 
     // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
     // An I/O error means that this file system cannot lock a directory, which is tolerated.
     let directory = match acquirer.wait_for(&[&directory]) {
         Ok(()) => Some(directory),
         Err(LockError::Io(error)) => {
-            tracing::warn!(dir = %named.display(), %error, "this file system does not lock directories: LOCK alone guards it");
+            tracing::warn!(dir = %shown.display(), %error, "this file system does not lock directories: LOCK alone guards it");
             None
         }
         Err(held) => return Err(held),
@@ -209,7 +209,7 @@ pub(super) fn lock_directory(
     Ok(OsLock {
         _file: file.map(|file| file.lock),
         _directory: directory,
-        _listed: Some(LockHolderRegistration::new(&inode, request.stays)),
+        _listed: Some(LockHolderRegistration::new(&metadata, request.stays)),
         _host: None,
     })
 }
@@ -221,8 +221,8 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     let request = &LockRequest::new(DirectoryLockMode::Write, Some(INSPECTION_LOCK_TIMEOUT));
 
     let file = PidFile::open_or_create(base, path).map_err(LockError::Io)?;
-    let inode = &file.lock.file().metadata().map_err(LockError::Io)?;
-    let acquirer = LockAcquirer { base, named: dir, dir, inode, request };
+    let metadata = &file.lock.file().metadata().map_err(LockError::Io)?;
+    let acquirer = LockAcquirer { base, shown: dir, dir, metadata, request };
     acquirer.lock_and_write_pid(&file, None).map_err(|error| match error {
         // The file need not be named `LOCK`, so read the holder's id from this file. Every holder records its id.
         LockError::Held { pid } => LockError::Held { pid: read_holder_pid(base, path).or(pid) },
@@ -231,7 +231,7 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
 
     Ok(OsLock {
         _file: Some(file.lock),
-        _listed: Some(LockHolderRegistration::new(inode, None)),
+        _listed: Some(LockHolderRegistration::new(metadata, None)),
         ..OsLock::NONE
     })
 }
@@ -318,11 +318,11 @@ impl PidFile {
 struct LockAcquirer<'a> {
     base: &'a BaseDir,
     /// The directory's path as shown in messages.
-    named: &'a Path,
+    shown: &'a Path,
     /// The directory's path relative to `base`.
     dir: &'a Path,
     /// The metadata of the locked directory or file, by whose inode holders in this process are looked up.
-    inode: &'a fs::Metadata,
+    metadata: &'a fs::Metadata,
     request: &'a LockRequest,
 }
 
@@ -338,7 +338,7 @@ impl LockAcquirer<'_> {
             mounts::check_locks_reach_other_mounts(file.lock.file()).map_err(LockError::Io)?;
         }
 
-        file.write_pid(self.named);
+        file.write_pid(self.shown);
         Ok(())
     }
 
@@ -349,7 +349,7 @@ impl LockAcquirer<'_> {
 
         while !self.try_lock_all(locks).map_err(LockError::Io)? {
             // How long a wait is worthwhile depends on whether the holder is in this process.
-            let local_holder = holders::local_lock_state(self.inode);
+            let local_holder = holders::local_lock_state(self.metadata);
             let is_held_elsewhere = local_holder == LocalLockState::NotHeld;
             let left = self.time_left(local_holder);
             if left.is_zero() {
@@ -358,7 +358,7 @@ impl LockAcquirer<'_> {
             }
 
             if self.request.knocks && Instant::now() >= knock_at {
-                socket::knock(self.base, self.named, self.dir);
+                socket::knock(self.base, self.shown, self.dir);
                 knock_at = Instant::now() + KNOCK_INTERVAL;
             }
 
@@ -366,7 +366,7 @@ impl LockAcquirer<'_> {
             if is_held_elsewhere && !has_logged && self.request.timeout > LOCK_WAIT_MIN {
                 has_logged = true;
                 let pid = self.other_writer_pid();
-                tracing::info!(dir = %self.named.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
+                tracing::info!(dir = %self.shown.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
             }
 
             self.request.pause();
@@ -437,7 +437,7 @@ pub fn lock_holder(dir: &Path) -> Option<u32> {
 /// Returns whether a node of this process has `dir` open and is not stopping.
 #[doc(hidden)]
 pub fn is_dir_held_by_running_node_in_process(dir: &Path) -> bool {
-    dir.metadata().is_ok_and(|inode| holders::local_lock_state(&inode) == LocalLockState::Stays)
+    dir.metadata().is_ok_and(|metadata| holders::local_lock_state(&metadata) == LocalLockState::Stays)
 }
 
 /// Returns the process id in the lock file at `path`, or `None` if the file is unreadable or holds no id.
@@ -569,8 +569,8 @@ mod tests {
         let request = &LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO));
         let lock = FileLock::new(base.open_with(path, flags, Mode::empty()).unwrap());
         let file = PidFile { lock, takes_pid: true };
-        let inode = &path.metadata().unwrap();
-        LockAcquirer { base, named: path, dir: path, inode, request }.lock_and_write_pid(&file, None)?;
+        let metadata = &path.metadata().unwrap();
+        LockAcquirer { base, shown: path, dir: path, metadata, request }.lock_and_write_pid(&file, None)?;
         Ok(file)
     }
 

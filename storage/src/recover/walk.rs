@@ -117,8 +117,8 @@ impl LoadedSegment {
         // - the end of the last frame that has an intact header;
         // - the end of the sector in which the last valid frame ends, because that sector was written whole.
         if self.bytes.ends_with(&segment::REUSED_SEGMENT_STALE_TAIL_MARK) {
-            let claimed = record::last_intact_header_end(&self.seed, &self.bytes, offset).unwrap_or(0);
-            end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
+            let last_frame_end = record::last_intact_header_end(&self.seed, &self.bytes, offset).unwrap_or(0);
+            end = end.min(last_frame_end.max(offset.next_multiple_of(SECTOR_BYTES)));
         }
 
         // Most of the rest is zeros: skip them in blocks, and then byte by byte.
@@ -308,13 +308,13 @@ enum SegmentEnd {
 /// Replays the valid frames of one segment, and returns how they end.
 fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<SegmentEnd, OpenError> {
     // A frame that a later release has written is unreadable here, but is neither torn nor damaged.
-    let is_later = |offset| record::is_later_frame(&segment.seed, &segment.bytes, offset);
+    let has_newer_format = |offset| record::is_later_frame(&segment.seed, &segment.bytes, offset);
     let mut offset = SEGMENT_HEADER_LEN;
     loop {
         let frame = match record::read_frame_at(&segment.seed, &segment.bytes, offset) {
             FrameReadResult::Valid(frame) => frame,
             FrameReadResult::Zero => return Ok(SegmentEnd::At(offset, LogEndContent::Zero)),
-            FrameReadResult::Bad { .. } if is_later(offset) => {
+            FrameReadResult::Bad { .. } if has_newer_format(offset) => {
                 return Err(OpenError::newer_frame_format_error(&segment.path));
             }
             FrameReadResult::Bad { kind, position, what } => {
@@ -325,7 +325,9 @@ fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<Segme
         match replay.apply(&segment.header, offset, &frame) {
             Ok(NextReplayPosition::Frame) => offset += frame.len(),
             Ok(NextReplayPosition::Segment(id)) => return Ok(SegmentEnd::Sealed(id)),
-            Err(_) if is_later(offset) => return Err(OpenError::newer_frame_format_error(&segment.path)),
+            Err(_) if has_newer_format(offset) => {
+                return Err(OpenError::newer_frame_format_error(&segment.path));
+            }
             // The checksums are valid, so a crash cannot explain this frame.
             Err(what) => {
                 let entry = (frame.kind == record::KIND_ENTRY).then_some(frame.position);

@@ -64,7 +64,7 @@ pub struct SalvagedLog<F: Fs> {
     gaps: u64,
     /// The end of the last frame found, where the next frame should begin. A frame that begins anywhere else follows a
     /// gap.
-    next: Lsn,
+    last_frame_end: Lsn,
     /// Whether a gap that could have held entries lies after the last known entry.
     ///
     /// Such a gap sets the flag, and so does a record of an orderly stop beyond the last frame. A later entry or OPEN
@@ -83,7 +83,7 @@ pub struct SalvagedLog<F: Fs> {
     /// The entries whose payload begins with the byte `keep` that was passed to [`salvage`].
     kept: Vec<Entry>,
     /// The segment from which the last entry was read.
-    loaded: Option<CachedSegment>,
+    cached: Option<CachedSegment>,
     _lock: F::Lock,
 }
 
@@ -146,12 +146,12 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
         entries: BTreeMap::new(),
         run: ContiguousLogRun(0),
         gaps: 0,
-        next: Lsn(0),
+        last_frame_end: Lsn(0),
         has_lost_end: false,
         sealed_to: None,
         failure: AssertUnwindSafe(None),
         kept: Vec::new(),
-        loaded: None,
+        cached: None,
         _lock: lock,
     };
 
@@ -168,7 +168,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
     // An orderly stop leaves a file whose name records the log's end. That end may lie beyond the last frame found.
     if let Some(disk) = log.disk
         && let Some(marked_end) = crate::stop_mark::furthest_end(&names, disk)
-        && marked_end > log.next
+        && marked_end > log.last_frame_end
     {
         log.has_lost_end = true;
     }
@@ -258,7 +258,7 @@ impl<F: Fs> SalvagedLog<F> {
 
     /// Returns the segment `id`, and loads it unless it is cached. Returns `None` if it cannot be loaded.
     fn cached_segment(&mut self, id: SegmentId) -> Option<&CachedSegment> {
-        let is_cached = self.loaded.as_ref().is_some_and(|segment| segment.id == id);
+        let is_cached = self.cached.as_ref().is_some_and(|segment| segment.id == id);
         if !is_cached {
             let (header, bytes) = match load_segment(&self.fs, &self.dir, id) {
                 Ok(segment) => segment?,
@@ -267,10 +267,10 @@ impl<F: Fs> SalvagedLog<F> {
                     return None;
                 }
             };
-            self.loaded = Some(CachedSegment { id, seed: ChecksumSeed::new(&header), bytes });
+            self.cached = Some(CachedSegment { id, seed: ChecksumSeed::new(&header), bytes });
         }
 
-        self.loaded.as_ref()
+        self.cached.as_ref()
     }
 
     /// Records every frame of the segment `id` that begins before the LSN `end`, and skips the damage between the
@@ -287,7 +287,7 @@ impl<F: Fs> SalvagedLog<F> {
         while id.at(offset) < end && offset < bytes.len() as u64 {
             // Recovery has stopped at the first damage, so it may not have seen a frame of a later format. Such a
             // frame can be recognized only where a frame must begin.
-            let follows_frame = id.at(offset) == self.next;
+            let follows_frame = id.at(offset) == self.last_frame_end;
             if follows_frame && self.damage.is_some() && record::is_later_frame(seed, bytes, offset) {
                 return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
@@ -323,18 +323,18 @@ impl<F: Fs> SalvagedLog<F> {
     fn advance_over_frame(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
         // An OPEN frame is in another file than the frame before it, and so states where that frame ended.
         let follows = match record {
-            Some(WalRecord::Open(open)) => open.previous == self.next,
-            _ => at == self.next,
+            Some(WalRecord::Open(open)) => open.previous == self.last_frame_end,
+            _ => at == self.last_frame_end,
         };
 
         if !follows {
             // A gap no longer than a SYNCED frame, which has no payload, cannot have held an entry.
-            self.has_lost_end |= at.0.saturating_sub(self.next.0) > record::SYNCED_FRAME_LEN;
+            self.has_lost_end |= at.0.saturating_sub(self.last_frame_end.0) > record::SYNCED_FRAME_LEN;
             self.gaps += 1;
             self.run = ContiguousLogRun(self.gaps);
         }
 
-        self.next = Lsn(at.0 + len);
+        self.last_frame_end = Lsn(at.0 + len);
     }
 
     /// Applies the valid frame at `at` to the salvaged state.

@@ -394,7 +394,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
         }
 
         // The disk is full. Try once more if a stale spare can be unlinked.
-        let has_freed_space = self.unlink_leftover(id)?;
+        let has_freed_space = self.unlink_stale_spare_for_space(id)?;
         if !has_freed_space {
             return Ok(OutcomeKind::NoSpace { unlinked: None });
         }
@@ -405,7 +405,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
     }
 
     /// Durably unlinks the stale spare `id`, to free its space. Returns whether a file was unlinked.
-    fn unlink_leftover(&self, id: SegmentId) -> Result<bool, IoFailure> {
+    fn unlink_stale_spare_for_space(&self, id: SegmentId) -> Result<bool, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
             Ok(true) => sometimes!("a spare segment of an earlier run was unlinked"),
             Ok(false) => return Ok(false),
