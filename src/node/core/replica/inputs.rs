@@ -13,6 +13,9 @@
 //!   conflicting histories.
 //! - The *trailing log* is the entries that a snapshot covers, but that are kept for slow followers.
 //! - A *turn* gives a transaction exclusive use of some keys.
+//! - The *lent map* and the *read stamp* let a client in this process read without asking the replica.
+//! - Writes wait in `self.rounds` until they are proposed, and in `self.pending` until they are applied. Committed
+//!   entries that need the disk wait in `self.backlog`, and reads that need it in `self.cold_reads`.
 
 use std::time::Duration;
 
@@ -101,8 +104,11 @@ impl Replica {
     fn stop(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.withdraw_lent_map(effects);
         self.withdraw_read_stamp(effects);
+
+        // Save the commit mark for the next run.
         self.membership.sync_commit_mark(&self.raft, effects);
 
+        // These requests have not entered the log, so their clients can safely retry elsewhere.
         self.compaction.refuse_all(effects);
         for queued in self.rounds.take_queued() {
             for requester in queued.requesters() {
@@ -112,7 +118,8 @@ impl Replica {
         self.refuse_transaction_turn_waiters(&Refusal::Stopping, effects);
         self.cold_reads.refuse_all(&Refusal::Stopping, effects);
 
-        // A write that is already in the log may still be committed, so its outcome is unknown.
+        // Pending writes get `Lost`: they are in the log and may still be committed, so their outcome is unknown.
+        // Pending reads get `Stopping`.
         self.pending.fail_all(&Refusal::Lost, &Refusal::Stopping, effects);
         self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, effects);
         self.member_requests.refuse_all(&Refusal::Stopping, effects);
@@ -149,7 +156,11 @@ impl Replica {
         self.refresh_leader_address();
     }
 
-    /// Handles the log writer's report that a sync has finished.
+    /// Handles the log writer's report that a sync has finished. `on_durable` does the bookkeeping, and this method
+    /// sends the responses and messages that follow from it.
+    ///
+    /// `report.through` is the last batch that is durable, or `None` if the sync has completed no batch, as when it has
+    /// written only a part of a large one.
     fn on_log_synced(&mut self, now: Duration, report: LogSyncReport, effects: &mut impl ReplicaEnvironment) {
         effects.record_latency(LatencyKind::Sync, report.sync_duration);
 
@@ -158,6 +169,7 @@ impl Replica {
             self.abort_compaction(Refusal::NoSpace, effects);
         }
 
+        // The *base* is the index up to which this node's tables would survive a restart.
         let tables_base = self.tables.base();
         self.on_durable(now, report);
 
@@ -176,7 +188,6 @@ impl Replica {
         }
         self.record_disk_usage(&durable);
 
-        // `through` is `None` if the sync completed only a part of a large batch.
         match durable.through {
             Some(through) => {
                 self.tables.on_durable(through);
@@ -256,6 +267,7 @@ impl Replica {
             self.watches.refuse_all(self.map.applied().index.0, &self.not_leader_refusal(), effects);
         }
 
+        // Expire the watches and the past states of the map that are held for clients.
         self.watches.tick(self.map.applied().index.0);
         self.read_snapshots.release_expired(now);
 
@@ -265,7 +277,8 @@ impl Replica {
         self.update_quota();
         self.maybe_decline_leadership(now);
 
-        // The work on the disk.
+        // The work on the disk: count down the pauses before retries, and start what is due. Reads that wait for
+        // entries are refused while a full disk keeps those entries from being applied.
         self.snapshot.tick();
         self.backlog.tick_read_retry_delay();
         self.tick_tables(now, effects);
@@ -273,14 +286,20 @@ impl Replica {
             self.pending.fail_unapplied_reads(&Refusal::NoSpace, effects);
         }
 
+        // Notice if the node is stuck: refuse the waiting requests after a long lack of file descriptors, and warn if
+        // entries make no progress.
         self.watch_descriptors(now, effects);
         self.watch_for_stall(effects);
 
-        // Timeouts, and the entries that make keys and sessions expire.
+        // Advance the timeouts.
         self.expiry.tick(now, self.map.applied_index());
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
+
+        // Propose the entry that makes keys and sessions expire. A private map's clock must be up to date first.
         self.update_private_time(now, effects);
         self.maybe_propose_time_entry(now);
+
+        // An idle map may need an entry without effect before it can move to tables.
         self.propose_table_move_entry(now);
         self.advance_transaction_turns(now, effects);
     }

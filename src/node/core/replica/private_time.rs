@@ -12,8 +12,18 @@
 //!   from its TTL. The replica *renews* the sessions instead, by writes without effect. It does so only when it is
 //!   about to append an entry whose log time could expire them.
 //!
-//! `self.expiry` is the clock of log time that every replica has. The methods here move that clock forward, and do
-//! nothing on a node with a network unless they say otherwise.
+//! The methods here do nothing on a node with a network, unless they say otherwise. They deal with four clocks:
+//!
+//! | clock | in the code | what it is |
+//! |---|---|---|
+//! | monotonic time | `now` | the clock of the task that runs the replica; only differences matter |
+//! | uptime | `uptime` | the time since the machine's boot, including suspension |
+//! | wall clock | `wall_ms` | milliseconds since 1970; may be set to any time |
+//! | log time | `LogTime` | milliseconds, as written into entries; decides what expires |
+//!
+//! `self.expiry`, a [`LogClock`], turns monotonic time into log time, and `self.expiry.latest()` is its last reading.
+//! It also counts the ticks until the next *time entry*, an entry that only carries a new log time and so makes keys
+//! expire.
 
 use std::time::Duration;
 
@@ -88,8 +98,10 @@ impl Replica {
         let wall_ms = if clocks.wall_clock.is_some() { effects.wall_clock_ms() } else { None };
         clocks.uptime = effects.uptime();
 
-        // Follow the machine's clocks if the map is opened that way. Otherwise add the sleep to log time.
+        // No ticks arrive during a sleep. Subtract the missed ticks from the wait for the next time entry.
         self.expiry.deduct_slept_ticks(now);
+
+        // Set log time from the machine's clocks if the map is opened that way. Otherwise add the sleep's length to it.
         match (wall_ms, clocks.uptime) {
             (Some(wall_ms), Some(uptime)) => {
                 self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), effects)
@@ -118,8 +130,11 @@ impl Replica {
             applied: self.map.applied_index(),
             last_ttl_write: self.map.last_ttl_write(),
         };
+        // Set the clock of log time, so that it shows the computed time at `now`.
         self.expiry.restart_at(now, mapping.read_log_time(reading, log));
 
+        // The *anchor* is that relation. While keys have TTLs and the wall clock is wrong, it is also stored at regular
+        // *checkpoints*, so that a power cut loses little time.
         if self.map.keys_with_ttl_count() > 0 {
             mapping.schedule_checkpoint(reading.wall_ms);
         }
@@ -141,8 +156,9 @@ impl Replica {
             return false;
         }
 
-        // If a removal is already under way, a short delay does not count. Otherwise requests would have to wait for
-        // all of its keys.
+        // Each entry removes only so many keys, so the removal of many takes a while, and the first expiry is overdue
+        // all that time. A jump of a few hundred milliseconds must not make requests wait for the whole removal. So
+        // during a removal, only a long jump counts. `has_expired_keys` tells whether a removal is under way.
         jump >= LOG_CLOCK_STEP_MAX || !self.map.has_expired_keys()
     }
 
@@ -165,12 +181,14 @@ impl Replica {
     /// they are renewed repeatedly, in steps of half their TTL. With a TTL of 60 minutes and a sleep of 100, the
     /// renewals carry the log times 30, 60 and 90 minutes.
     pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
-        // The sessions of a cluster or a shared map may expire, and a cleanup may be about to close all sessions
-        // anyway.
+        // There is nothing to do where sessions may expire: in a cluster, and in a map that several processes share.
         if self.expiry.policy.expires_sessions {
             return Ok(());
         }
         let Some(clocks) = &self.private_time else { return Ok(()) };
+
+        // A cleanup removes what earlier runs of the map have left. Unless it keeps their clients, it is about to close
+        // all sessions anyway.
         if let Some(cleanup) = &self.cleanup
             && !cleanup.keeps_clients()
         {
@@ -203,10 +221,14 @@ impl Replica {
         }
     }
 
-    /// Appends a write without effect for each session, which restarts the session's TTL at the log time `at`.
+    /// Restarts the TTL of every session at the log time `at`.
+    ///
+    /// The log has no request that only renews a session, but every write counts as a use, even a refused one. So this
+    /// appends for each session a delete that is sure to be refused.
     fn use_all_sessions(&mut self, at: LogTime) -> Result<(), Refusal> {
+        // Iterate over a clone, which is cheap, because `append_proposal` borrows all of `self`.
         for (session, owner) in self.map.clone().session_owners() {
-            // Sequence numbers begin at 1, so this write is refused. It still counts as a use of its session.
+            // Valid sequence numbers begin at 1, so a write with the number 0 deletes nothing.
             let id = RequestId { session, sequence: 0, acked_below: 0 };
             let write = Write { id, command: Command::Delete { key: Bytes::new() } };
             self.append_proposal(Proposal { at, request: Request::Write { owner, write } })?;

@@ -2,15 +2,19 @@
 //!
 //! A read first waits until this node's map is recent enough for the guarantee that the client has asked for:
 //!
-//! | guarantee | served by | waits for |
-//! |---|---|---|
-//! | linearizable | the leader | a round of heartbeats (ReadIndex, Raft thesis 6.4) |
-//! | at least a given index | any member that has applied the index | nothing |
-//! | the leader's state, unconfirmed | the leader | nothing |
-//! | stale | any member | the log recovered at startup to be applied |
+//! | guarantee | handler | served by | waits for |
+//! |---|---|---|---|
+//! | linearizable | `handle_linearizable_read` | the leader | a round of heartbeats (Raft thesis 6.4) |
+//! | at least a given index | `handle_read_at` | any member that has applied the index | nothing |
+//! | the leader's state, unconfirmed | `handle_leader_local_read` | the leader | nothing |
+//! | stale | `handle_stale_read` | any member | the log recovered at startup to be applied |
 //!
-//! All linearizable reads that arrive together share one round. A read of the second or third kind that cannot be
-//! served here is treated as linearizable, which on a follower means a redirect to the leader.
+//! A read of the second or third kind that cannot be served at once falls back to `queue_linearizable_read`. On a
+//! follower that function redirects the client to the leader.
+//!
+//! `self.pending` holds the waiting reads. A linearizable read is first *queued*, then shares a *round* of heartbeats
+//! with all reads that arrived with it, and is *ready* once the index that the round confirms is applied. The other
+//! kinds go straight to ready. A ready read that turns out to need the disk is *cold*, and goes to a reader thread.
 //!
 //! [`Replica::answer_reads`] then answers the reads that are ready. It gives each a *cost*, and stops at a budget, so
 //! that a flood of reads cannot delay heartbeats and writes.
@@ -50,7 +54,8 @@ pub(super) const SCAN_PAGE_READ_COST: usize = 64;
 const COLD_READ_COST: usize = 4;
 
 impl Replica {
-    /// Queues a read for the next round of heartbeats, or refuses it if this node does not lead or is overloaded.
+    /// Queues a read for the next round of heartbeats. Redirects the client if this node does not lead a working
+    /// cluster, and refuses the read if too many are pending.
     pub(super) fn queue_linearizable_read(
         &mut self,
         read: ReadWaiter,
@@ -68,8 +73,9 @@ impl Replica {
 
     /// Handles a linearizable read.
     ///
-    /// A sole member has acknowledged and shown only what it has applied. So its reads do not wait for committed
-    /// entries that are held up by the disk.
+    /// The read normally waits for a round, and then for all committed entries to be applied. A sole member skips both
+    /// while committed entries wait for the disk in `self.backlog`. No client has seen those entries, so the applied
+    /// state is still linearizable.
     pub(super) fn handle_linearizable_read(
         &mut self,
         read: ReadWaiter,
@@ -116,13 +122,14 @@ impl Replica {
         let is_follower = self.soft_state.role == RoleKind::Follower;
 
         match read.query {
-            // A member that is partitioned, or accepts no entries, must not hold a watch. Its silence would look like
-            // "nothing has changed".
+            // A *watch* is a request that waits for changes. A member that is partitioned, or accepts no entries, must
+            // not hold one, because its silence would look like "nothing has changed". Send the watch to the leader.
             Query::WatchRequest(_) if !has_leader || (is_follower && !self.raft.can_hold_more_entries()) => {
                 self.queue_linearizable_read(read, effects)
             }
             // The client has seen a later index than this follower, which learns of commits a little late. If the
-            // client needs only changes and is willing to wait, let the follower catch up.
+            // client already has all pairs (`MirrorLoadProgress::All`) and is willing to wait, let the follower catch
+            // up.
             Query::WatchRequest(watch)
                 if is_follower
                     && applied.0 < watch.after
@@ -131,7 +138,8 @@ impl Replica {
             {
                 self.watches.park_until_caught_up(requester, watch, effects);
             }
-            // This map is too old for the read, or may not be served at all.
+            // For any kind of query: this map lacks the requested index or a part of the log recovered at startup, or
+            // may not be served at all.
             _ if applied < at_least.max(self.recovered_last_index) || !self.is_in_serving_cluster() => {
                 self.queue_linearizable_read(read, effects)
             }
@@ -159,7 +167,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether membership and a private map's startup cleanup both allow this node to serve reads as a leader.
+    /// Returns whether a leader may serve reads. This is stricter than `is_in_serving_cluster`: the cluster must also
+    /// have its id, and a private map must have finished its cleanup. `why_not_serving` is `None` if membership has no
+    /// objection.
     fn serves_as_leader(&self) -> bool {
         self.membership.why_not_serving(&self.raft).is_none() && !self.awaits_cleanup()
     }
@@ -197,8 +207,14 @@ impl Replica {
     }
 
     /// Answers a batch of the reads that are ready, and of the watches that were woken.
+    ///
+    /// This is the last step of every `advance`, so it also passes the newly applied state on to those who wait for it:
+    /// the in-process client gets a new lent map, and transactions get their *turn*, the exclusive use of some keys.
     pub(super) fn answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
+        // A *read snapshot* is a past state of the map that is held for a client.
         self.read_snapshots.enforce_memory_limit(&mut self.map);
+
+        // Mark the reads as ready whose index has been applied.
         self.pending.release_reads_through(self.map.applied_index());
         if self.has_replayed_log() {
             self.pending.on_log_replayed();
@@ -237,6 +253,7 @@ impl Replica {
                 break;
             }
 
+            // A cold read that waits for a reader thread goes first, if a thread can take it now.
             let has_reader = self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
             let Some(read) = self.pending.next_ready_read(has_reader) else { break };
             cost += self.answer_read(now, read, effects, &mut responses);
@@ -297,6 +314,7 @@ impl Replica {
                     responses.push((client, Response { id, body: Ok(response) }));
                     return cost;
                 }
+                // The only error is that the query needs the disk.
                 Err(_) => query,
             },
         };

@@ -10,9 +10,16 @@
 //! One call does a bounded amount of work, so that the *driver*, the task that runs the replica, can deliver ticks and
 //! messages in between.
 //!
-//! A client in the same process can read without asking the replica: from a *loan*, which is a clone of the map, or at
-//! the leader with a *stamp*, which vouches that this node follows that leader. Both are promises about this node's
-//! state, so they are withdrawn before the state changes.
+//! These parts of the replica appear here:
+//!
+//! - The *loan* or *lent map* is a clone of the map from which a client in the same process reads by itself. The *read
+//!   stamp* lets such a client read at the leader, by vouching that this node follows that leader. Both are promises
+//!   about this node's state, so they are withdrawn before the state changes.
+//! - `self.pending` holds the client requests that wait for a response.
+//! - `self.evicted` reads back the *evicted* entries, which are in the log's files but no longer in memory.
+//! - `self.tables` manages the *tables*, the sorted files of a map that is larger than memory.
+//! - A step that fails stores its reason in `self.fault`, and does not return it. `check_fault` turns that reason into
+//!   an error, and so follows the steps after which nothing more may happen on a failure.
 
 use std::time::Duration;
 
@@ -71,13 +78,20 @@ impl Replica {
         now: Duration,
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
-        // Catch up with the surroundings: the time that has passed, and the memory that other maps have left.
+        // Add the time that a private map (one without a network) has slept to its clock.
         self.update_private_time(now, effects);
+
+        // Tell the other maps of the process how much memory this map uses, and adopt what they leave. That fails if a
+        // map that is being recovered does not fit.
         self.report_usage(effects);
         self.check_fault()?;
+
+        // Decide whether this thread may try the operating system's page cache. Only a node without peers may risk
+        // blocking there.
         self.choose_page_cache_reads();
 
-        // Go on with a shutdown, if one is under way.
+        // Go on with a shutdown, if one is under way: hand a shared map to another process, or the leadership to
+        // another member.
         self.advance_hand_over(now, effects);
         self.transfer_leadership_if_stopping(now);
         self.submit_queued_requests(now, effects);
@@ -95,7 +109,8 @@ impl Replica {
             }
         }
 
-        // Continue with the committed entries that had to wait for the disk.
+        // Continue with the *backlog*, the committed entries that had to wait for the disk. Applying entries changes
+        // the map's size, so report its memory again.
         let has_applied = self.apply_backlog(now, effects)?;
         self.report_usage(effects);
         self.check_fault()?;
@@ -112,6 +127,7 @@ impl Replica {
     /// Gives the queued client requests to the Raft core, so that their messages leave with the next `Ready`.
     #[inline]
     fn submit_queued_requests(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
+        // Requests for the list of members and linearizable reads may both need a round of heartbeats.
         self.answer_members_requests(effects);
         self.start_read_round(effects);
 
@@ -134,9 +150,12 @@ impl Replica {
     /// Returns whether another call of `advance` would make progress without a new input.
     #[inline]
     fn has_work_left(&self) -> bool {
+        // A *cold* query needs the disk, and can go on only if a reader thread is idle.
         let has_reads = self.pending.has_ready_reads()
             || (self.pending.first_cold_query().is_some() && self.has_idle_disk_reader());
 
+        // In this order: entries can be applied; a compaction can leave its merging stage; reads can be answered; a
+        // watch has changes to report; a compaction's snapshot can be recorded in the log.
         self.raft.has_entries_to_apply()
             || self.has_merged_for_compaction()
             || (has_reads && !self.awaits_cleanup())
@@ -144,28 +163,37 @@ impl Replica {
             || self.is_compaction_snapshot_unrecorded()
     }
 
-    /// Carries out one `Ready`. Raft requires this order: send messages, persist entries, apply entries.
+    /// Carries out one `Ready`, in an order that safety depends on:
+    ///
+    /// 1. Withdraw the promises to in-process readers that no longer hold.
+    /// 2. Stop if the data directory cannot be trusted.
+    /// 3. Send the messages, and persist the entries.
+    /// 4. Follow the changes to the role, the log, the snapshot and the configuration.
+    /// 5. Apply the committed entries, and settle the reads.
+    /// 6. Start the work for lagging followers.
     fn handle_ready(
         &mut self,
         now: Duration,
         ready: Ready,
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
-        // In-process reads must stop relying on the old role before any peer hears of the new one.
+        // Step 1. In-process reads must stop relying on the old role before any peer hears of the new one.
         self.withdraw_outdated_loan(effects);
         self.update_read_stamp(effects);
 
-        // Stop at once if this node's data directory cannot be trusted. If it contradicts the leader's log, the node is
-        // *fenced*: it also refuses to start again. If it has merely lost data, the next start rebuilds it.
+        // Step 2. If the directory contradicts the leader's log, the node is *fenced*: it stops, and refuses to start
+        // again.
         if let Some(contradiction) = ready.contradiction {
             self.membership.fence(&describe_contradiction(contradiction), effects);
             return self.check_fault();
         }
+
+        // A peer remembers more of this node than its directory holds. The node stops, and the next start rebuilds it.
         if let Some(report) = ready.forgot {
             return Err(record_stale_directory(report, effects));
         }
 
-        // Send before persisting, so that the followers write in parallel with the leader.
+        // Step 3. Send before persisting, so that the followers write in parallel with the leader.
         self.send_messages(ready.messages, effects);
         // If the batch records a snapshot, remember that before the batch is given away.
         let snapshot_mark = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
@@ -173,10 +201,12 @@ impl Replica {
             self.persist_batch(now, number, batch, effects);
         }
 
-        // Follow the changes to the role, the log and the snapshot.
+        // Step 4. `status` is set if the role, the term or the leader has changed.
         if let Some(state) = ready.status {
             self.on_role_changed(now, state, effects);
         }
+
+        // A leader has overwritten the log from `from` on, so the writes that waited for those entries have failed.
         if let Some(from) = ready.truncated_from {
             self.evicted.on_log_truncated();
             self.recovered_last_index = self.recovered_last_index.min(from.prev());
@@ -189,6 +219,7 @@ impl Replica {
             // old map, and would free it on this thread.
             self.withdraw_lent_map(effects);
             self.install_snapshot(snapshot, effects)?;
+            // The new map replaces any damaged tables, which ends the wait for a repair.
             self.update_repair(effects);
         }
 
@@ -207,14 +238,14 @@ impl Replica {
             self.refresh_leader_address();
         }
 
-        // Apply the committed entries, and settle the reads that waited for a quorum.
+        // Step 5. Apply the committed entries, and settle the reads that waited for a quorum.
         self.apply_committed(now, ready.committed, effects)?;
         self.pending.fail_read_rounds(&ready.reads_failed, &self.not_leader_refusal(), effects);
         for (id, index) in ready.reads {
             self.pending.on_read_index_confirmed(id, index);
         }
 
-        // Fetch what lagging followers need: old entries from the disk, or a snapshot.
+        // Step 6. Fetch what lagging followers need: old entries from the disk, or a snapshot.
         for read_job in self.evicted.take_jobs() {
             effects.start_job(BackgroundJob::ReadEvicted(read_job));
         }
@@ -264,6 +295,7 @@ impl Replica {
 
     /// Counts and logs that a follower has lost entries which it had acknowledged.
     fn record_regression(&mut self, regression: FollowerLogRegression) {
+        // `regressions` is the number of cases since the start, and the latest case.
         self.regressions = (self.regressions.0 + 1, Some(regression));
         tracing::error!(
             node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
@@ -281,6 +313,7 @@ impl Replica {
         let indexes = entries.iter().map(|entry| entry::log_indexes_spanned(&entry.payload) as usize).sum();
         let is_small = (1..=INLINE_SYNC_ENTRIES_MAX).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= INLINE_SYNC_ENTRY_BYTES_MAX);
+        // A *spare* follower is one of a fixed minority that the quorum can do without.
         is_small && (self.raft.is_spare_follower() || self.is_sole_member())
     }
 
@@ -293,16 +326,21 @@ impl Replica {
         }
         self.soft_state = state;
 
-        // Drop what was tracked for the writes that this node proposed as a leader.
+        // Drop what was tracked for the writes that this node proposed as a leader: their timings, and the bytes that
+        // they had reserved of the quota and the other bounds.
         self.write_latencies.forget_in_flight();
         self.bounds.release_through(Index(u64::MAX));
 
         self.refresh_leader_address();
         if state.role == RoleKind::Leader {
+            // The new leader's clock, by which keys expire, continues from the last applied entry. It no longer waits
+            // for an entry of an earlier term to remove expired keys, because that entry may never be applied.
             self.expiry.restart_at(now, self.map.log_time());
             self.expiry.forget_removal();
         } else if was_leader {
-            // This node's entries may still commit under the next leader, so their outcome is unknown.
+            // This node's entries may still commit under the next leader, so its pending writes are `Lost`: their
+            // outcome is unknown. Reads are redirected, and so are the transactions that wait for their *turn*, the
+            // exclusive use of some keys.
             self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), effects);
             self.refuse_transaction_turn_waiters(&self.not_leader_refusal(), effects);
             self.transfers.drop_streams();

@@ -1,8 +1,12 @@
 //! Decides when this node takes a snapshot of its map, so that its log can be compacted.
 //!
-//! The *log bound* is the size that the log should stay below. It is configured as `max_raft_state`, and may grow with
-//! the map, or be lowered on a small disk. With a bound of 64 MiB, a snapshot is due at 48 MiB of log, and the Raft
-//! core refuses new entries at 128 MiB.
+//! The *log bound* is the size that the log should stay below. With a bound of 64 MiB, a snapshot is due at 48 MiB of
+//! log, and the Raft core refuses new entries at 128 MiB. The bound is derived in steps:
+//!
+//! - `config.max_raft_state` is the *configured* bound, or `None` for an unbounded log. It is compared with
+//!   `raft.raft_state_bytes()`, the size of the entries after the last snapshot.
+//! - [`Replica::log_bound`] raises the configured bound as the map grows, and lowers it on a small disk.
+//! - `affordable_log_bound` takes that growth back if the free disk space may not hold the next snapshot.
 //!
 //! A snapshot takes these steps:
 //!
@@ -40,6 +44,17 @@ use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::Refusal;
 
 /// This node's latest snapshot, and the progress of the next.
+///
+/// The next snapshot is in one of four states:
+///
+/// | state | shown by | next state |
+/// |---|---|---|
+/// | idle | none of the fields below | waiting, once a snapshot is due |
+/// | waiting | `awaiting_durable_log` | writing, once the image's entries are durable |
+/// | writing | `is_writing_file` | idle on success, otherwise pausing |
+/// | pausing | `retry_ticks` above 0 | idle, when the ticks have run out |
+///
+/// `frozen_image` and `no_space` outlast a failed attempt. `freed_ticks` counts down after a successful one.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotState {
     /// The newest snapshot on this node's disk. Lagging members are sent this snapshot.
@@ -239,7 +254,7 @@ impl Replica {
     }
 
     /// Returns whether the log may grow beyond its configured bound, which needs disk space for the next snapshot. That
-    /// snapshot may be twice as large as the latest, or larger by a whole log of new keys.
+    /// snapshot may be twice as large as the map was, or larger by a whole log of new keys.
     fn may_grow_log(&self) -> bool {
         let latest_bytes = self.snapshot.map_bytes_for_log_bound();
         if latest_bytes == 0 {
@@ -253,9 +268,11 @@ impl Replica {
     /// Returns the log bound, without its growth if the disk may be too small for that.
     fn affordable_log_bound(&self) -> Option<u64> {
         if self.may_grow_log() { self.log_bound() } else { self.log_bound().min(self.config.max_raft_state) }
+        // Without growth, the bound is at most the configured one.
     }
 
-    /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node.
+    /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node. Called
+    /// at the end of every `advance`.
     pub(super) fn maybe_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.grow_log_bound();
         self.advance_space_reclaiming_compaction(effects);
@@ -305,23 +322,31 @@ impl Replica {
             || self.tables.apply_awaits_freeze(&self.map, self.view())
     }
 
-    /// Takes the image for the next snapshot, and freezes the tree if the snapshot writes a table. Takes none while
-    /// that freeze must wait.
+    /// Chooses the image for the next snapshot, and puts it into `awaiting_durable_log`. There are four cases:
+    ///
+    /// 1. A failed attempt has left its `frozen_image`. That image is used again, unless the tree has filled up
+    ///    meanwhile and can be frozen.
+    /// 2. The snapshot writes a table, but the tree cannot be frozen yet. No image is taken, and a later call tries
+    ///    again.
+    /// 3. The snapshot writes a table. The tree is frozen, and then an image is taken.
+    /// 4. The snapshot needs no new table. An image is taken at once.
     fn take_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
         // The tree cannot be frozen while a job applies entries to a clone of it, or while the flush must wait for
         // merges.
         let may_freeze =
             !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map, self.view());
+        // The tree is full, and no earlier frozen tree still waits for its flush.
         let must_freeze = self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
 
-        // Repeat a failed attempt with its image, unless the tree has filled up again and can be frozen.
+        // Case 1.
         let needs_new_image = may_freeze && must_freeze;
         if self.snapshot.frozen_image.is_some() && !needs_new_image {
             self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);
             return;
         }
 
-        // Freeze only if the map has changed. A snapshot that merely replaces a damaged file keeps its form.
+        // Cases 2 and 3. If nothing was applied since the latest snapshot, this snapshot only replaces a damaged file,
+        // and needs no new table.
         if self.tables.snapshot_flushes(&self.map, self.view())
             && self.map.applied_index() > self.snapshot.latest_index()
         {
@@ -391,7 +416,10 @@ impl Replica {
         self.raft.configuration_at(index).unwrap_or_else(|| self.raft.configuration()).clone()
     }
 
-    /// Returns whether another member, the size of the log, or the size of the tree calls for a snapshot now.
+    /// Returns whether a snapshot is due now, either for another member or for this node's own sake.
+    ///
+    /// The node's own reasons depend on the kind of map: see `is_table_snapshot_due` and `is_whole_map_snapshot_due`.
+    /// Both ask `is_log_near_bound` about the size of the log.
     fn is_snapshot_due(&self) -> bool {
         // A lagging member waits for a snapshot.
         if self.transfers.has_waiting()
@@ -455,7 +483,8 @@ impl Replica {
             self.staggered_snapshot_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()))
         };
 
-        // The log on disk also holds records other than entries. Its limit grows with the bound.
+        // There is a second threshold, for all records in the log's files. Elections and truncations write records too,
+        // so those files may grow without any new entry. This threshold grows with the bound.
         let growth = bound - base_bound;
         let threshold_on_disk =
             self.config.log_bytes_max.saturating_add(growth.saturating_mul(DISK_BYTES_PER_BOUND_GROWTH));
@@ -499,8 +528,9 @@ impl Replica {
     ) {
         self.snapshot.is_writing_file = false;
 
-        // Decide whether the disk counts as full. The node can do without a snapshot that only an early compaction has
-        // asked for, so its failure does not count. If the log needs a snapshot too, the next attempt marks the disk.
+        // Decide whether the disk counts as full, which it does only if the node needs the snapshot that did not fit.
+        // The node needs it if the disk was already full, if a frozen tree waits for its flush, or if no compaction has
+        // asked for it. If only a compaction has, that compaction fails below and the node carries on.
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
         let is_needed = self.snapshot.no_space
             || self.map.frozen().is_some()
@@ -577,6 +607,7 @@ impl Replica {
     pub(super) fn snapshot_can_seed(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let names_directories = version.has_dynamic_membership();
+        // The cluster has reached version 2, but the snapshot is still of version 1.
         if !names_directories && !self.raft.configuration().cluster_version.has_static_membership() {
             return false;
         }
@@ -584,6 +615,7 @@ impl Replica {
             return true;
         }
 
+        // The snapshot is from before version 4. It will do, unless a member can hold the map only in tables.
         let needs_tables = self.raft.newest_irrevocable_configuration().cluster_version.allows_tables()
             && !self.transfers.fits_all_memories(self.map.footprint());
         !needs_tables

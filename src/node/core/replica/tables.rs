@@ -8,9 +8,16 @@
 //! It also acts on damage. A member with a damaged table *awaits repair*: it redirects its clients and applies nothing
 //! until a leader has sent it a new map. A node that cannot be repaired stops once it needs the lost bytes.
 //!
+//! `self.map.tables()` is the list of table files that the map reads, while `self.tables` is the `Tables` that manages
+//! them.
+//!
 //! Two kinds of reader hold clones of the map, and with them its tables. The in-process client has the *lent map*,
 //! which is withdrawn before the map's tables change. A *read snapshot* is a past state of the map that is held for a
 //! client.
+//!
+//! The *log bound* is the size that the log should stay below. `log_bound` computes it, and `apply_log_bound` passes it
+//! to the Raft core. `update_log_bound` does that too, but first recomputes how many compacted entries are kept for
+//! slow followers.
 
 use std::time::Duration;
 
@@ -59,6 +66,7 @@ impl Replica {
     /// was built from the snapshot.
     pub fn set_initial_table_state(&mut self, room: Option<u64>, has_built_table: bool) {
         self.tables.on_started(room, self.disk.disk_bytes, has_built_table);
+        // The tables or a small disk may lower the log bound below the configured one, `max_raft_state`.
         if self.log_bound() < self.config.max_raft_state {
             self.update_log_bound();
         }
@@ -124,8 +132,9 @@ impl Replica {
         }
         self.update_repair(effects);
 
-        // A leader's snapshot that came too late to be installed may have left a table. Once the recorded snapshot
-        // reaches that table, a sweep would delete the tables within its range, so it must replace them in the map
+        // A *late* table came with a leader's snapshot that was never installed. Say that it covers the indexes 1 to
+        // 100, while this node has its own tables for 1 to 50 and 51 to 100. Once this node's durable snapshot reaches
+        // 100, a sweep would take those two for replaced, and delete them. So the map must switch to the late table
         // first.
         while let Some(table) = self.tables.take_late_table() {
             self.withdraw_lent_map(effects);
@@ -154,8 +163,10 @@ impl Replica {
     ) {
         match event {
             TableEvent::Flushed(table) => self.on_flushed(table, effects),
+            // A job has applied the committed entries that needed the disk.
             TableEvent::Applied(result) => self.backlog.on_job_finished(result),
             TableEvent::Read(job_id, outcomes) => self.on_cold_reads_finished(now, job_id, outcomes, effects),
+            // A job has measured how much a write near the quota would grow the map.
             TableEvent::GrowthMeasured(job_id, result) => {
                 self.on_cold_quota_check(now, job_id, result, effects)
             }
@@ -206,6 +217,8 @@ impl Replica {
     /// Updates the quota and the limit on the log to a new measurement of the disk, and tells the peers.
     fn on_disk_measured(&mut self, effects: &mut impl ReplicaEnvironment) {
         self.update_quota();
+        // `tables.log_bound` is `Some` only for a map with tables. The log bound of a map in memory depends on the disk
+        // too, so the Raft core is told in either case.
         if self.tables.log_bound(&self.map).is_some() {
             self.update_log_bound();
         }
@@ -288,6 +301,8 @@ impl Replica {
 
     /// Records damage to a table, and begins a repair if possible. Returns whether the table is still part of the map.
     fn record_damage(&mut self, damage: TableDamage, effects: &mut impl ReplicaEnvironment) -> bool {
+        // First forget any earlier damage whose table has been replaced. `Tables` keeps only one damage, and would
+        // otherwise ignore the new one.
         self.update_repair(effects);
         let is_unreadable = !damage.is_missing;
         let is_in_map = self.tables.on_damage(&self.map, self.view(), damage);
@@ -301,6 +316,7 @@ impl Replica {
             self.read_snapshots.clear();
         }
 
+        // Save the scrub's position, and begin to await a repair of the new damage.
         self.store_scrub_mark(effects);
         self.update_repair(effects);
         is_in_map

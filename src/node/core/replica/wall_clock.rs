@@ -7,34 +7,42 @@
 //! Within one boot of the machine, log time follows the *uptime*, which includes suspension and cannot be set. That
 //! also works while the map is closed. The wall clock is needed only to measure the time across a reboot.
 //!
-//! # Terms
+//! # The idea
 //!
-//! - A *run* is the time from opening the map to closing it.
-//! - A *gap* is the unknown time between the last moment that the map has recorded in one boot, and its first open in
-//!   another. The gap is *open* until it is *counted*, which adds its length to log time.
-//! - An *offset* is the wall clock minus log time. Both advance together, so the offset changes only when the clock
-//!   jumps, or across a gap.
-//! - A *setting* is an offset that the map has seen and remembers. When the clock jumps, the map adds a setting, and no
-//!   TTL moves. The *current* setting is the last one seen. A *higher* setting has a larger offset.
-//! - The clock has *reached* a setting if its offset is at least as large. The difference is its *surplus*.
-//! - A clock is *late* if it shows an earlier time than the true time, and *ahead* if it shows a later time.
+//! The wall clock and log time advance together, so their difference, the *offset*, normally stays the same. Only two
+//! things change the offset:
+//!
+//! - **Somebody sets the clock.** No time has passed, so no TTL may move. The map only remembers the new offset, as a
+//!   [`ClockSetting`]. A *setting* is thus one way in which the clock was set, and is identified by its offset. A
+//!   *higher* setting has a larger offset, and the *current* setting is the last one seen.
+//! - **The machine reboots.** Log time misses the *gap* between the last moment that the map has recorded in the old
+//!   boot, and the map's first open in the new boot. The offset has grown by the length of that gap. The gap is *open*
+//!   until it is *counted*, which adds its length to log time.
+//!
+//! The difficulty is to tell the two apart, because the clock may be *late* (show too early a time) or *ahead* after a
+//! reboot. So the map remembers several settings, and for how long each has lasted. They are stored in a
+//! [`WallClockAnchor`], the *anchor*, from one *run* (from opening the map to closing it) to the next.
 //!
 //! # Measuring a gap
 //!
-//! After a gap, the clock belongs to the highest setting that it has reached, and its surplus is the length of the gap.
-//! For example, the map is closed at log time 10 s with the clock at 12:00:00, and the machine reboots:
+//! After a gap, the clock belongs to the highest setting that it has *reached*, which means that the clock's offset is
+//! at least the setting's. The difference between the two offsets, the *surplus*, is the length of the gap. For
+//! example, the map is closed at log time 10 s with the clock at 12:00:00, and the machine reboots:
 //!
 //! - If the map is opened with the clock at 12:05:00, the surplus is 300 s, so log time continues at 310 s.
 //! - If the clock shows 11:00:00, it is late. Log time continues at 10 s, and the gap stays open. When the clock is
 //!   corrected to 12:06:00 a minute later, at log time 70 s, the surplus is again 300 s, and log time jumps to 370 s.
 //!
-//! | after a gap, the clock | conclusion | the gap |
+//! `WallClockAnchor::observe_wall_clock` takes the first of these cases that applies to a reading of the clock:
+//!
+//! | case | the clock | result |
 //! |---|---|---|
-//! | is before 2025 | it was never set | stays open |
-//! | is below all settings, or nearer to a higher one | it is late | stays open; its offset is a new setting |
-//! | has reached the highest setting | it is right | counts |
-//! | has reached a setting that lasted as long as all higher ones | those were ahead | counts |
-//! | has reached a setting that lasted less long | it may be late | stays open for the higher settings |
+//! | 1 | is before 2025, so it was never set | nothing changes |
+//! | 2 | fits no known setting | its offset becomes a new setting; gaps stay open |
+//! | 3 | fits a setting without an open gap | that setting is the current one |
+//! | 4 | fits a setting whose gap must not be counted | the setting takes the clock's offset; log time stays |
+//! | 5 | fits a setting whose gap is followed by unapplied entries | a later reading decides |
+//! | 6 | fits any other setting with an open gap | the gap is counted |
 //!
 //! An open gap can be counted even many boots later. But it is dropped once a TTL has been set after it: all keys share
 //! one log time, so that TTL would end early by the length of the gap.
@@ -138,7 +146,8 @@ pub(super) struct LogProgress {
 }
 
 impl WallClockAnchor {
-    /// Converts the anchor of a release before 0.6.0, which stored one setting and no uptime.
+    /// Converts the anchor of a release before 0.6.0, which stored only that the clock showed `wall_ms` at `log_time`.
+    /// Only the loading of such a file needs this function.
     ///
     /// `overwritten` is the anchor that a newer release had stored before the old release ran, if any.
     pub(in crate::node) fn from_one_setting(
@@ -149,9 +158,11 @@ impl WallClockAnchor {
     ) -> Self {
         let shown = offset_between(wall_ms, log_time);
 
-        // The old releases replace their setting with any clock that is behind it. Keep the higher setting, so that the
-        // correction of that clock is not taken for a gap. They may also have lost time, so that setting must count no
-        // gap. A gap after index 0 is dropped as soon as any entry has set a TTL.
+        // An old release accepts a late clock, and forgets the earlier offset. Restore that higher setting from
+        // `overwritten`, so that the correction of the clock is not taken for a gap.
+        //
+        // The old release may also have lost time, so the surplus over that setting must not end any TTL. Placing its
+        // gap at `Index(0)`, before the whole log, ensures that: a gap is not counted if any later entry has set a TTL.
         let higher = overwritten.and_then(Self::highest_setting).filter(|higher| higher.offset_ms > shown);
         let higher = higher.map(|higher| ClockSetting { gap_after: Some(Index(0)), ..higher });
 
@@ -179,8 +190,11 @@ impl WallClockAnchor {
         self.settings.iter().filter(move |other| other.offset_ms > setting.offset_ms)
     }
 
-    /// Returns whether `setting` is *believed*: it has lasted as long as each higher setting, so those were probably
-    /// ahead.
+    /// Returns whether `setting` is *believed*, that is, trusted to measure a gap: it has lasted at least as long as
+    /// each higher setting.
+    ///
+    /// For example, the clock was ahead for a minute, and then right for an hour. The hour's setting is believed. If
+    /// the higher setting had lasted longer, the lower one would more likely be a late clock.
     fn believes(&self, setting: ClockSetting) -> bool {
         self.settings_above(setting).all(|higher| higher.lasted_ms <= setting.lasted_ms)
     }
@@ -219,30 +233,33 @@ impl WallClockAnchor {
     }
 
     /// Takes a reading of the wall clock, which may close a gap. Returns whether the anchor has changed and must be
-    /// stored.
+    /// stored. The cases are those of the table at the top of this file.
     fn observe_wall_clock(&mut self, wall_ms: u64, log: LogProgress) -> bool {
+        // Case 1: the clock was never set.
         if !is_plausible(wall_ms) {
             return false;
         }
 
         let shown = offset_between(wall_ms, self.log_time);
         let Some((position, setting)) = self.find_setting(shown) else {
+            // Case 2: the clock was set to a new offset.
             self.add_setting(shown);
             return true;
         };
 
         match setting.gap_after {
-            // The clock has kept its current setting.
+            // Case 3: the clock has kept the current setting, which is the last in the list.
             None if position + 1 == self.settings.len() => return false,
-            // The clock has jumped back to a setting that has no open gap.
+            // Case 3: the clock was set back to an earlier setting.
             None => self.return_to_setting(position),
-            // The gap cannot be counted: the clock may be late, or a TTL was set after the gap.
+            // Case 4: counting the gap could end TTLs early. Either a higher setting has lasted longer, so that the
+            // clock may be late, or a TTL was set after the gap.
             Some(gap_after) if !self.believes(setting) || log.last_ttl_write > gap_after => {
                 self.resume_setting(position, shown)
             }
-            // An entry that is not applied yet may set a TTL. A later reading decides.
+            // Case 5: an unapplied entry after the gap may still set a TTL, which would lead to case 4.
             Some(gap_after) if log.last_index > log.applied.max(gap_after) => return false,
-            // The setting is believed, and no TTL was set after its gap.
+            // Case 6: the setting is believed, and no TTL was set after its gap.
             Some(_) => self.count_gap(position, shown),
         }
         true
@@ -257,8 +274,9 @@ impl WallClockAnchor {
             self.settings.iter().copied().enumerate().filter(|(_, setting)| setting.offset_ms <= reached_ms);
         let (position, setting) = reached.max_by_key(|(_, setting)| setting.offset_ms)?;
 
-        // Only a gap explains a surplus. But a clock that is nearer to a higher setting is more likely late for that
-        // setting than so far beyond this one.
+        // The clock fits that setting if the offsets are about equal, or if an open gap explains the surplus. But take
+        // settings at 0 and 60 minutes, and a clock at 59. That clock is more likely one minute late than 59 minutes
+        // past a gap, so it fits neither.
         let surplus_ms = shown.abs_diff(setting.offset_ms);
         let is_nearest =
             self.settings_above(setting).all(|higher| surplus_ms < higher.offset_ms.abs_diff(shown));
@@ -279,19 +297,23 @@ impl WallClockAnchor {
         self.settings.push(ClockSetting { offset_ms, lasted_ms: 0, gap_after: None });
     }
 
-    /// Makes a setting of this boot the current one again. The clock has jumped back to it, so the settings that lasted
-    /// for a shorter time were wrong.
+    /// Makes the setting at `position`, which has no open gap, the current one again.
+    ///
+    /// For example, the clock is right for an hour, wrong for a minute, and then corrected. The minute's setting was a
+    /// mistake, so it is forgotten, like every setting that has lasted for a shorter time than the one at `position`.
     fn return_to_setting(&mut self, position: usize) {
         let setting = self.settings.remove(position);
         self.settings.retain(|other| other.lasted_ms >= setting.lasted_ms);
         self.settings.push(setting);
     }
 
-    /// Makes a setting from before a gap the current one, with the new offset `offset_ms`.
+    /// Makes the setting at `position` the current one, closes its gap, and gives it the offset `offset_ms`. Log time
+    /// does not change.
     fn resume_setting(&mut self, position: usize, offset_ms: i64) {
         let setting = self.settings.remove(position);
 
-        // The clock has passed the lower settings, so they can no longer tell how long their gaps were.
+        // Forget the lower settings that have an open gap. The clock has passed them, so its surplus over them would
+        // include the distance between the settings, and no longer measure a gap.
         self.settings.retain(|other| other.offset_ms > setting.offset_ms || other.gap_after.is_none());
 
         self.settings.push(ClockSetting { offset_ms, gap_after: None, ..setting });
@@ -310,7 +332,8 @@ impl WallClockAnchor {
 
         self.resume_setting(position, offset_ms);
 
-        // A lower setting matters only while it could still prove that this one is ahead.
+        // Forget the lower settings, except those that have lasted longer than this one. Such a setting is still
+        // evidence that this one is ahead.
         self.settings.retain(|other| other.offset_ms >= offset_ms || other.lasted_ms > lasted_ms);
 
         self.advance_by(u64::try_from(shown.saturating_sub(offset_ms)).unwrap_or(0));
@@ -331,7 +354,8 @@ fn offset_between(wall_ms: u64, log_time: LogTime) -> i64 {
 #[derive(Debug)]
 pub struct WallClockMapping {
     anchor: WallClockAnchor,
-    /// When to store the anchor, by the replica's monotonic clock. `None` while the stored anchor still holds.
+    /// When to store the anchor, by the replica's monotonic clock. `Some(Duration::ZERO)` is always in the past, and so
+    /// means at once. `None` while the stored anchor still holds.
     store_at: Option<Duration>,
     /// The uptime at which this run began.
     begun_ms: u64,

@@ -16,6 +16,13 @@
 //! retry with the same number is answered without being applied twice. Some kinds of write need a minimum *cluster
 //! version*, which rises only once all members run a release that understands them.
 //!
+//! The `propose_…` methods decide whether something enters the log. The `append_…` methods put it there:
+//!
+//! - `append_write` adds a client's write to the open span, which `propose_open_span` turns into an entry.
+//!   `append_entry` appends an entry of its own after that span. All three are in [`spans`].
+//! - `append_at_current_time` chooses the log time and calls `append_proposal`. That method encodes the entry and calls
+//!   `append_payload`, which hands it to the Raft core.
+//!
 //! This module also proposes the entries that the replica needs for itself: those that advance log time, and the one
 //! that gives an old cluster its id.
 
@@ -50,9 +57,12 @@ impl Replica {
             return;
         }
 
-        // All writes of the round get the same log time.
+        // A private map (one without a network) sleeps while idle. Add that sleep to log time, and renew the sessions
+        // so that they survive it. If the renewal is refused, a session may expire, and its client opens a new one.
         self.update_private_time(now, effects);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
+
+        // All writes of the round get the same log time.
         let log_time = self.check_leadership().map(|()| self.expiry.log_time_at(now));
 
         for queued in self.rounds.take_queued() {
@@ -104,6 +114,7 @@ impl Replica {
         growth: FootprintGrowth,
         effects: &mut impl ReplicaEnvironment,
     ) {
+        // Bring log time up to date, as `begin_write_round` does.
         self.update_private_time(now, effects);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
 
@@ -164,8 +175,9 @@ impl Replica {
             return Err(Refusal::NoDescriptors);
         }
 
-        // When no table fits, the log may still have space. But once the node has stalled, a write would only wait
-        // there until its deadline.
+        // `raft.is_disk_full` means that the log cannot grow. `self.is_disk_full` also holds if only a snapshot or its
+        // table does not fit. In that case writes go on until the node has *stalled*, which means that its entries have
+        // long made no progress. A further write would then only wait in the log until its deadline.
         if self.raft.is_disk_full() || (self.is_stalled() && self.is_disk_full()) {
             sometimes!("a write was refused for a full disk");
             return Err(self.full_disk_refusal());
@@ -180,8 +192,16 @@ impl Replica {
 
     /// Proposes one command or transaction. Every write of a client passes here, whether it came alone or in a batch.
     ///
-    /// `Ok` means that the write has been or will be answered. `measured` is the write's growth, if a job has measured
-    /// it.
+    /// The write meets the first of these outcomes that applies:
+    ///
+    /// 1. It is refused as too large, or as unsupported.
+    /// 2. It is a retry of a pending write, and shares that write's response.
+    /// 3. On a full disk, it is answered from its session's cache, or it cancels an earlier attempt.
+    /// 4. It is refused for lack of resources or by a bound, or waits for a job to measure its growth.
+    /// 5. It is appended to the log.
+    ///
+    /// `Ok` means that the write has been or will be answered. `at` is its log time. `measured` is the write's growth,
+    /// if a job has measured it.
     fn propose_write(
         &mut self,
         now: Duration,
@@ -194,8 +214,10 @@ impl Replica {
         let WriteRef { owner, id, operation } = write;
         self.check_operation(operation)?;
 
-        // Attach a retry to its pending write. Retries are never batched. The first retry of a batched write gets an
-        // entry of its own, which the session answers from its cache, and later retries wait for that entry.
+        // If this is a retry of a write that is still pending, let both wait for the same entry. They are matched by
+        // `retry_id`. A write from a batch gets no `retry_id`, and a client always retries outside a batch. So the
+        // first retry of a batched write finds no match, and gets an entry of its own. That is harmless: applying the
+        // entry finds the reply in the session's cache.
         let retry_id = if origin.is_batched {
             None
         } else {
@@ -218,7 +240,8 @@ impl Replica {
             if is_answered {
                 return Ok(());
             }
-            // A cancellation uses up the sequence number, so that no earlier attempt can be applied afterwards.
+            // A client that is in doubt about an earlier attempt may cancel it. The cancellation uses up the sequence
+            // number, so that the attempt cannot be applied afterwards.
             if operation.cancels_in_doubt_write() {
                 let position = self.append_write_cancellation(write, effects)?;
                 self.pending.add_write(position, retry_id, origin);
@@ -290,10 +313,11 @@ impl Replica {
         Err(Refusal::TooLarge { what })
     }
 
-    /// Asks for cluster version 5, which allows wide transactions and TTLs in tables. Returns whether that version is
-    /// reached or about to be.
+    /// Starts the upgrade to cluster version 5, which allows wide transactions and TTLs in tables. Returns whether that
+    /// version is reached or about to be.
     ///
-    /// A sole member delays upgrades so that it can return to an older release. This call gives that up.
+    /// This changes state: a sole member normally delays upgrades so that it can return to an older release, and this
+    /// call ends the delay.
     pub(super) fn rises_to_version_5(&mut self) -> bool {
         self.raft.skip_upgrade_wait(Version::V5);
         self.raft.configuration().cluster_version >= Version::V5
@@ -402,6 +426,8 @@ impl Replica {
     /// or transfers leadership.
     pub(super) fn propose_final_log_time(&mut self, now: Duration) {
         if self.is_leader() && self.map.next_key_expiry().is_some() && !self.is_disk_full() {
+            // The entry is refused if a transfer of leadership has already begun. The next leader then continues from
+            // the last log time that was written.
             let _refused_while_it_hands_over = self.append_at_current_time(now, kv::Request::Tick);
         }
     }

@@ -5,6 +5,10 @@
 //! the tree, and *flushes* it to a new table, while a new tree takes the writes. The snapshot's own file then has no
 //! pairs.
 //!
+//! The methods here only decide and keep track. The replica calls them from `replica/snapshots.rs`, starts the jobs,
+//! and reports each result to an `on_…` method. A `view` argument is a copy of facts about that replica. `self.sizes()`
+//! are the size limits in effect: those of `self.config.sizes`, lowered to what the process and the disk allow.
+//!
 //! A snapshot passes through these stages:
 //!
 //! 1. It is *taken* from the map ([`Tables::on_snapshot_taken`]), and a job *writes* it
@@ -54,7 +58,10 @@ pub(super) struct Snapshots {
     writing: MapSummary,
     /// The latest snapshot, written or installed.
     latest: MapSummary,
-    /// Whether the file of the latest snapshot holds all pairs, although the map has also built a table from that file.
+    /// Whether the latest snapshot's file is *whole*, with all pairs in it, although the map has tables.
+    ///
+    /// For example, a leader with much memory sends its map as one file. This node has too little memory, so it copies
+    /// the pairs to a table. The disk then holds them twice, until this node's next snapshot replaces the file.
     is_latest_whole: bool,
     /// The snapshots whose notes in the log are not durable yet, oldest first, each with the batch that has the note.
     submitted: VecDeque<(BatchNumber, MapSummary)>,
@@ -120,6 +127,8 @@ impl Tables {
     /// Returns whether the map has tables, or may move to them. Release 0.3.0 cannot read tables, so the move must wait
     /// until no member can be downgraded to that release.
     pub fn are_allowed(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        // `protocol_allows_tables` is about this node alone, and `cluster_allows_tables` about the version that all
+        // members have committed to.
         let sole_member_allows = view.is_sole_member && view.protocol_allows_tables;
         let version_allows = sole_member_allows || view.cluster_allows_tables;
         map.has_tables() || (self.move_threshold().is_some() && version_allows)
@@ -158,6 +167,7 @@ impl Tables {
     /// Returns whether the disk holds all pairs twice: in tables, and in the snapshot file from which a table was
     /// built. The next snapshot frees that file. A read-only map takes no snapshot, and returns `false`.
     pub fn has_pairs_twice(&self) -> bool {
+        // Merges are disabled only for a read-only map.
         self.snapshots.is_latest_whole && self.sizes().merges_enabled
     }
 
@@ -178,15 +188,17 @@ impl Tables {
     /// Returns the limits of the *trailing log*: the entries that a snapshot covers, but that are kept for followers
     /// that lag.
     ///
-    /// The Raft core sizes that log by the snapshot's file. With tables, the file has no pairs, and says nothing about
-    /// the cost of a transfer, so the limit in bytes comes from here.
+    /// The Raft core normally sizes that log by the snapshot's file, which is what a follower would otherwise be sent.
+    /// For a map in memory that works, and the limit in bytes here is 0. With tables the file has no pairs, and is far
+    /// smaller than a transfer, so this method supplies the size.
     pub fn trailing_log(&self, map: &StateMachine, view: ReplicaView) -> TrailingLogLimits {
         let TableSizeLimits { trailing_bytes, trailing_indexes: indexes, .. } = *self.sizes();
         let bytes = if !map.has_tables() {
             0
         } else if view.is_sending_file || view.is_streaming {
-            // The receiver will need the log that is written during its transfer. As long as its link is faster than
-            // the writes, that log is smaller than the map. Keep that much, as far as the disk allows.
+            // A snapshot is being sent, and its receiver will then need all entries that were written meanwhile. If its
+            // link is faster than the writes, those entries are smaller than the map. So keep as much log as the map
+            // has live bytes, as far as the disk allows, and at least the usual amount.
             let budget = self.budget_or_unlimited(map, view);
             let fitting = budget.trailing_log_bytes(self.sizes().log_bytes, view.log_file_bytes);
             map.bytes_after_full_merge().min(fitting).max(trailing_bytes)
@@ -245,20 +257,23 @@ impl Tables {
             return true;
         }
 
-        // A restart would repeat the lookups of all writes since the last flush. But a snapshot also writes all
-        // sessions and the TTLs in memory, so it pays off only if the log is larger than the snapshot's file.
+        // Many writes have had to look up their keys in tables. A restart would replay those writes and repeat the
+        // lookups, which a flush prevents. But each snapshot also rewrites all sessions and the TTLs in memory, so wait
+        // until the log is larger than the snapshot's file.
         let sizes = self.sizes();
         if map.table_lookups_since_freeze() >= sizes.lookups_max && log_outweighs_snapshot {
             return true;
         }
 
-        // Deletes take little memory, but a merge can free their pairs only after they are flushed.
+        // The map has shrunk. Deletes take little memory, so they may never fill the tree, but a merge can free their
+        // pairs only after a flush. Less than `slack_bytes` is not worth a merge.
         let live_bytes = self.snapshots.latest.live_bytes;
         let shrunk_by = live_bytes.saturating_sub(map.bytes_after_full_merge());
         if shrunk_by > (live_bytes / SHRINKAGE_DIVISOR).max(sizes.slack_bytes) {
             return true;
         }
 
+        // The next snapshot would free a file that duplicates the tables.
         self.has_pairs_twice()
     }
 
@@ -288,6 +303,8 @@ impl Tables {
     /// Records that a snapshot of `map` has been taken, and is about to be written.
     pub fn on_snapshot_taken(&mut self, map: &StateMachine) {
         self.snapshots.writing = MapSummary::of(map);
+        // `has_files` tells whether the directory has had any table since the start. Without one, nothing needs a
+        // sweep.
         self.has_files |= map.has_tables();
     }
 

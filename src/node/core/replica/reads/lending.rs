@@ -1,7 +1,11 @@
 //! Lends the map to the in-process client, so that reads can run directly on their callers' threads.
 //!
-//! The *lent map* is a cheap copy-on-write clone. A node lends it whenever it would serve a stale read. The loan is
-//! also *linearizable* while ReadIndex would need no message, which is when this node:
+//! The *lent map* is a cheap copy-on-write clone. The client receives it as a [`LentMap`]. The replica keeps only a
+//! description of that *loan*, a [`LentMapState`], whose [`LentMapConditions`] are the part that must stay true.
+//!
+//! A node lends its map whenever it would serve a stale read. A linearizable read normally needs a quorum to confirm
+//! that this node still leads. So the loan is *linearizable* only while no other node has a say, which is when this
+//! node:
 //!
 //! - leads, and is a quorum by itself;
 //! - has applied an entry of its own term;
@@ -50,8 +54,13 @@ impl Replica {
     fn lent_map_conditions(&self) -> Option<LentMapConditions> {
         let applied = self.map.applied();
         let state = self.raft.soft_state();
-        // The map must not be lent if the node stops, is not part of a working cluster, has yet to replay its log,
-        // still holds what earlier runs have left, or is damaged.
+        // The map must not be lent in these cases, in the order of the conditions:
+        //
+        // - The node must stop.
+        // - Its cluster is not initialized yet, or is a restored copy that may give way to another.
+        // - It has yet to apply the log that it found at startup.
+        // - It still holds locks or expired keys that a cleanup is about to remove.
+        // - One of its tables is damaged.
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
@@ -61,6 +70,7 @@ impl Replica {
             return None;
         }
 
+        // These are the three conditions at the top of this file. Membership must also allow this leader to serve.
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
@@ -69,13 +79,16 @@ impl Replica {
         Some(LentMapConditions { applied: applied.index, is_linearizable })
     }
 
-    /// Returns whether entries wait for the disk, and no other node can have shown them to a client.
+    /// Returns whether committed entries wait for the disk in `self.backlog`, and no other node can have shown them to
+    /// a client. Reads may then ignore those entries.
     ///
-    /// The newest configuration, in which this node is alone, must be applied, because a member that was just removed
-    /// may have shown earlier entries.
+    /// It is not enough that this node is the sole member. Say that entry 10 is a put, and entry 11 removes the only
+    /// other member. That member may have shown the put to a client, while this node has applied only entry 9. So the
+    /// entry with the newest configuration must be applied too.
     fn has_unshared_backlog(&self) -> bool {
         !self.backlog.is_empty()
             && self.is_sole_member()
+            // The first position is that of the newest configuration.
             && self.raft.configuration_positions()[0].index <= self.map.applied_index()
     }
 
@@ -114,12 +127,15 @@ impl Replica {
             return None;
         }
 
-        // The replica of a private map, which has no network, may sleep until the next key expires before it renews the
-        // loan.
+        // Only a private map, which has no network, has `private_time`. Its replica may sleep until the next key
+        // expires, and does not renew the loan meanwhile.
         let sleep = match self.private_time {
             Some(_) => self.time_until_expiry_check().unwrap_or_default(),
             None => Duration::ZERO,
         };
+
+        // Readers add the time since the loan to `log_time`, but at most `runs_for`. After the system uptime
+        // `deadline`, they must ask the replica, because the lent map may hold expired keys.
         Some(LentClock {
             log_time: self.expiry.latest(),
             runs_for: sleep + LOG_CLOCK_STEP_MAX,

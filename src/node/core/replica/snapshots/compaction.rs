@@ -46,6 +46,17 @@ pub(in crate::node::core::replica) struct CompactionState {
 }
 
 /// What the running compaction waits for.
+///
+/// | from | to | when | in |
+/// |---|---|---|---|
+/// | `Idle` | `Rotating` | a compaction is due | `maybe_begin_compaction` |
+/// | `Idle` | `Purging` | requests find nothing wasted | `maybe_begin_compaction` |
+/// | `Rotating` | `Snapshotting` | the log reports back | `on_log_space_reclaimed` |
+/// | `Snapshotting` | `Merging` | the snapshot is recorded | `advance_space_reclaiming_compaction` |
+/// | `Merging` | `Purging` | no merge is left | `advance_space_reclaiming_compaction` |
+/// | `Purging` | `Idle` | the log reports back | `on_log_space_reclaimed` |
+///
+/// A compaction whose snapshot does not fit or fails returns to `Idle` early.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum CompactionStage {
     /// No compaction is running.
@@ -118,7 +129,8 @@ impl Replica {
         match self.compaction.stage {
             CompactionStage::Idle => self.maybe_begin_compaction(effects),
             CompactionStage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
-                // Start the jobs that unmap old segments. A deleted file keeps its space for as long as it is mapped.
+                // `self.evicted` maps old segments into memory, to read their entries back. Start its jobs that unmap
+                // them, because a deleted file keeps its space for as long as it is mapped.
                 for read_job in self.evicted.take_jobs() {
                     effects.start_job(BackgroundJob::ReadEvicted(read_job));
                 }
@@ -127,13 +139,16 @@ impl Replica {
                 if self.compaction.merges_all_tables {
                     self.tables.request_full_merge(&self.map, through);
                 }
+
+                // There may be no merge to wait for, so check the new stage at once.
                 self.advance_space_reclaiming_compaction(effects);
             }
             CompactionStage::Merging if self.has_merged_for_compaction() => {
                 self.compaction.stage = CompactionStage::Purging;
                 effects.reclaim_log_space(SpaceReclaimStep::Purge);
             }
-            // A log without a bound records a snapshot only when it is told to.
+            // The snapshot is not recorded yet. A log with a bound records it without help, but a log without a bound
+            // must be told to.
             CompactionStage::Snapshotting(through) => self.compact_unbounded_log(through),
             CompactionStage::Rotating | CompactionStage::Merging | CompactionStage::Purging => {}
         }
@@ -156,6 +171,7 @@ impl Replica {
         let (stage, step) = if is_wanted || self.has_map_shrunk() {
             sometimes!("a compaction began before the log reached its bound");
             self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
+            // A map without a network puts off snapshots and merges until its first write. End that delay.
             self.tables.allow_work();
             (CompactionStage::Rotating, SpaceReclaimStep::Rotate)
         } else if !self.compaction.queued_requests.is_empty() {
@@ -164,7 +180,8 @@ impl Replica {
             return;
         };
 
-        // An unconditional request also has the tables merged, however little that frees.
+        // Decide whether stage 3 merges the tables: if they are far larger than the map, or if a request is
+        // unconditional.
         let requests = &self.compaction.queued_requests;
         let is_forced = requests.iter().any(|(_, condition)| *condition == CompactCondition::Always);
         self.compaction.merges_all_tables =
@@ -239,8 +256,8 @@ impl Replica {
         self.map.footprint() + self.map.sessions_len() as u64 * SNAPSHOT_BYTES_PER_SESSION
     }
 
-    /// Returns whether the map has shrunk enough for a compaction: by more than half, and by more than
-    /// [`ReplicaConfig::shrink_threshold_bytes`](crate::node::core::replica::ReplicaConfig).
+    /// Returns whether a compaction should begin without a request. The map must have shrunk by more than half and by
+    /// more than `config.shrink_threshold_bytes`, and this must be a suitable moment.
     fn has_map_shrunk(&self) -> bool {
         let remaining = self.estimated_snapshot_bytes();
         let removed = self.compaction.peak_map_bytes.saturating_sub(remaining);
@@ -248,7 +265,8 @@ impl Replica {
             return false;
         }
 
-        // Wait while a snapshot is being sent, because its receiver needs the log after it.
+        // A node without a log bound (`max_raft_state`) compacts only on request. Any other node waits until it has
+        // replayed its log, and while it sends a snapshot, whose receiver needs the log after that snapshot.
         self.config.max_raft_state.is_some() && self.has_replayed_log() && !self.raft.sends_snapshot()
     }
 
@@ -267,7 +285,8 @@ impl Replica {
             return true;
         }
 
-        // The log is short, but its files, with their unused space, are not.
+        // The log is short, but its files are mostly unused space. They are too large if they exceed what a growing log
+        // normally takes, plus the same tolerance.
         let log_file_bytes = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
         log_file_bytes > LOG_FILES_RATIO_MAX * (log_bytes + WASTED_BYTES_TO_COMPACT_MIN) + tolerated
     }

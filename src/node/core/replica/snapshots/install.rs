@@ -27,16 +27,20 @@ impl Replica {
     ) {
         self.tables.on_snapshot_received(&arrived.map);
 
-        // Do not follow a sender that is not admitted, or that has yet to confirm that its log matches this node's.
+        // Do not follow a sender that is not admitted to the cluster.
         if !self.membership.accepts_messages_from(arrived.from) {
             return self.discard_received_snapshot(arrived, effects);
         }
+
+        // This node's *commit mark* names an entry that it knows to be committed. A sender may first have to confirm
+        // that its log has that entry, or its snapshot could belong to a conflicting history.
         let awaits_confirmation = self.membership.request_commit_mark_confirmation(arrived.from, effects);
         if awaits_confirmation {
             return self.discard_received_snapshot(arrived, effects);
         }
 
-        // All members must have the same limits on keys and values. A node with an empty log has none yet.
+        // All members must have the same limits on keys and values. A node with an empty log has none yet. Such a
+        // snapshot is simply dropped. `discard_received_snapshot` would keep its tables for use in this node's map.
         if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
             tracing::warn!(from = %arrived.from, "ignored a snapshot whose limits differ from this node's");
             return;
@@ -50,15 +54,18 @@ impl Replica {
     /// Offers each received snapshot to the Raft core.
     pub(in crate::node::core::replica) fn offer_received_snapshots(&mut self) {
         for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
-            // A snapshot of changes needs the tables beneath it, even if another of these snapshots is installed first.
+            // A snapshot of changes needs older tables beneath it. The current map must have those tables
+            // (`can_stack_on_tables_of`). Another received snapshot may be installed first, so none of them may be a
+            // map without tables (`can_follow`). Comparing a snapshot with itself is harmless.
             let can_install = map.can_stack_on_tables_of(&self.map)
                 && self.received_snapshots.iter().all(|other| map.can_follow(&other.map));
             if !can_install {
                 continue;
             }
 
-            // The Raft core would ignore a message of an earlier term. But everything in a snapshot is committed, so a
-            // later leader has it too, and the snapshot can be offered in that leader's name.
+            // Say that the leader of term 5 sent the snapshot, and another was elected in term 6 during the transfer.
+            // The Raft core would ignore a message of term 5, and the transfer would be wasted. But everything in a
+            // snapshot is committed, so the new leader has it too. Offer the snapshot in that leader's name.
             let mut from = *from;
             let mut term = *term;
             if let SoftState { term: current_term, leader: Some(leader), role: RoleKind::Follower } =
@@ -92,7 +99,8 @@ impl Replica {
         self.received_snapshots.extend(kept);
     }
 
-    /// Drops a received snapshot's map in the background, because freeing a large map is slow.
+    /// Drops a received snapshot's map in the background, because freeing a large map is slow. `self.tables` keeps its
+    /// table files, which may later replace this node's own tables for the same indexes.
     fn discard_received_snapshot(
         &mut self,
         arrived: ReceivedSnapshot,
@@ -126,17 +134,24 @@ impl Replica {
         let old = std::mem::replace(&mut self.map, arrived.map);
         effects.start_job(BackgroundJob::DropMap { map: old });
 
-        // The new snapshot supersedes any snapshot of the old map, and covers all entries that were not applied.
+        // The received snapshot becomes this node's latest, on which the limit of the log's size depends.
         self.snapshot.latest = Some(snapshot);
         self.update_log_bound();
+
+        // Forget the images of the old map that waited to be written as a snapshot, and the committed entries that
+        // waited to be applied. The received snapshot covers them all.
         self.snapshot.awaiting_durable_log = None;
         self.snapshot.frozen_image = None;
         self.backlog.clear();
+
+        // Record the new tables. An earlier snapshot that found the disk full no longer needs a retry.
         self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
         self.snapshot.no_space = false;
 
         // The snapshot may be the first that this node learns of the cluster's id.
         self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, effects);
+
+        // The snapshot does not show the outcome of the writes that it covers, so their clients are told `Lost`.
         self.pending.fail_writes_through(snapshot.position.index, effects);
         Ok(())
     }

@@ -9,6 +9,10 @@
 //! report, a leader can send only the changes that a member lacks, as a *stream* of records from its tables.
 //!
 //! A member is identified by its *incarnation*: its node id together with one data directory.
+//!
+//! The Raft core waits for the result of each transfer that it has asked for. `on_snapshot_transfer_result` with
+//! `Err(())` reports a failure, after which the core asks again later. `sometimes!` only marks a case that the
+//! simulation tests must reach.
 
 use raftmap_storage::types::NodeId;
 
@@ -40,7 +44,8 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         let is_connected = self.membership.accepts_table_reports(peer);
-        // Only a peer with a memory limit is sure to send a report.
+        // A node without a memory limit may never use tables, and so may have nothing to report. Only a peer with a
+        // limit is sure to send a report, which its first transfer then waits for.
         let expects_report = is_connected && self.membership.memory_limit_of(peer).is_some();
         self.transfers.on_connection_changed(peer, expects_report);
 
@@ -53,10 +58,19 @@ impl Replica {
             effects.send_peer_control_message(peer, PeerNote::Tables(report));
         }
 
+        // The report may also have changed since the last broadcast, and then all peers need it. `peer` may get it
+        // twice.
         self.broadcast_table_report(effects);
     }
 
-    /// Sends `peer` the latest snapshot. If there is no suitable snapshot, the peer waits for a new one.
+    /// Sends `peer` the latest snapshot, at the request of the Raft core or for a repair. The first of these cases
+    /// applies:
+    ///
+    /// 1. The peer's directory is not in the configuration yet: the transfer fails.
+    /// 2. A repair is already sending a snapshot: nothing happens.
+    /// 3. An interrupted transfer can be resumed: it continues.
+    /// 4. No snapshot is suitable: the peer waits for a new one.
+    /// 5. Otherwise a new transfer begins, unless it must wait for the peer's table report.
     pub(in crate::node::core::replica) fn send_snapshot(
         &mut self,
         peer: Incarnation,
@@ -73,12 +87,14 @@ impl Replica {
             return;
         }
 
-        // Continue an interrupted transfer where it stopped.
+        // Continue an interrupted transfer where it stopped. `boot_count`, the number of the peer's starts, shows
+        // whether the peer has restarted since.
         let to = Recipient { peer, boot_count: self.membership.boot_count_of(peer.id) };
         if let Some(transfer) = self.transfers.resume(to) {
             return self.start_transfer(peer, transfer, effects);
         }
 
+        // `snapshot_can_seed` rejects a snapshot whose cluster version is too old for a member to start from.
         let suitable =
             self.snapshot.latest_undamaged().filter(|latest| self.snapshot_can_seed(latest.position.index));
         let Some(snapshot) = suitable else {
@@ -102,10 +118,14 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         let Transfer { snapshot, configuration, tables, stream } = transfer;
+
+        // The Raft core has not asked for a repair's snapshot, and must be told to accept its acknowledgement.
         if self.transfers.is_repairing(peer) {
             self.raft.on_unrequested_snapshot_sent(peer.id, snapshot.position.index);
         }
 
+        // Keep more of the compacted log during the transfer, because the receiver will need the entries after the
+        // snapshot.
         self.update_trailing_log();
         let term = self.soft_state.term;
         effects.start_job(BackgroundJob::SendSnapshot {
@@ -123,7 +143,8 @@ impl Replica {
     pub(in crate::node::core::replica) fn tick_transfers(&mut self) {
         self.transfers.tick();
         self.transfers.retain_catching_up(|peer| self.raft.is_behind_snapshot(peer));
-        // An interrupted stream keeps replaced tables open. Give it up if a merge needs their space.
+        // An interrupted stream keeps *retired* tables open, which merges have replaced. Give it up if the next merge
+        // needs their disk space.
         if self.tables.retired_tables_block(&self.map, self.view()) {
             self.transfers.drop_interrupted_streams();
         }
@@ -154,6 +175,8 @@ impl Replica {
 
         for step in self.transfers.repair_steps(self.raft.configuration(), self.snapshot.latest_index()) {
             match step {
+                // A repair needs a snapshot beyond the member's applied `index`. An idle cluster would never produce
+                // one, so append an entry without effect.
                 RepairStep::ExtendLog(index) => self.raft.extend_log_beyond(index),
                 RepairStep::Send(peer) => self.send_snapshot(peer, effects),
             }

@@ -26,6 +26,10 @@
 //! For example, take a map of 990 bytes with a quota of 1,000. A put that adds 5 bytes passes, and reserves them. A
 //! transaction that adds 50 bytes and deletes another key of 60 has a gross growth of 50 and a net growth of 0, so it
 //! passes in step 3. A put that adds 8 bytes gets `Busy` while the first put is unapplied, and `AtQuota` afterwards.
+//!
+//! A write is *near* a bound if the estimate of step 1 does not fit that bound. `self.bounds` is the [`BoundsState`],
+//! which holds the reservations. The limits themselves are computed for each write by `current_bounds`. In the names of
+//! the `…_growth_bound` methods, "bound" only means an upper estimate.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -103,7 +107,7 @@ struct Bound {
     used: u64,
     /// The most bytes that may be used.
     limit: u64,
-    /// Where the limit comes from, for the refusal.
+    /// Where the limit comes from, for the refusal. Despite its name, `QuotaSource` covers all three bounds.
     set_by: QuotaSource,
 }
 
@@ -129,7 +133,7 @@ pub(in crate::node::core::replica) struct BoundsState {
     freed_keys: BTreeSet<Vec<u8>>,
     /// The allowance beyond each bound, for writes such as locks.
     headrooms: PerBound<Headroom>,
-    /// The quota at the latest update, to notice when it is lowered.
+    /// The quota's limit at the latest update, to notice when it is lowered.
     quota: Option<u64>,
     /// Whether the warning about a nearly reached bound has been logged.
     has_warned: bool,
@@ -140,7 +144,7 @@ pub(in crate::node::core::replica) struct BoundsState {
 /// What a write takes of the bounds until it is applied.
 #[derive(Debug)]
 pub(super) enum Reservation {
-    /// The write's conditions cannot be met, so it changes nothing.
+    /// The write is accepted, but reserves nothing: its conditions cannot be met, so it will not change the map.
     None,
     /// The write may grow the map.
     Growth {
@@ -271,12 +275,15 @@ impl Replica {
 
     /// Returns the bound that keeps disk space free for a merge, or `None` if no disk's size is known.
     ///
-    /// The limit is normally the capacity of this node's disk. If a quorum needs a follower whose disk is short of
-    /// space, the bound names that disk instead, and counts as reached. Either way `used` is what this node needs,
-    /// which reflects new writes at once.
+    /// `used` is the disk space that this node needs to merge all of its tables. The limit is one of these:
+    ///
+    /// - Normally it is the capacity of this node's disk.
+    /// - If no quorum can keep up without a follower whose disk is low, the limit is at most `used`. The bound then
+    ///   counts as reached, and `set_by` names that follower.
     fn merge_bound(&self) -> Option<Bound> {
         let view = self.view();
         let own_id = self.membership.node_id();
+        // A `DiskBudget` has the `capacity` of a disk, and the part of it that is `needed` for a merge.
         let own = self.tables.budget(&self.map, view);
 
         let is_connected = |id| id == own_id || self.membership.is_connected_peer(id);
@@ -296,6 +303,7 @@ impl Replica {
             _ => (own_id, own?),
         };
 
+        // Prefer this node's figure for `used`, because it reflects new writes at once. A follower's report lags.
         let space = budget.capacity;
         let used = own.unwrap_or(budget).needed();
         let limit = if id == own_id { space } else { space.min(used) };
@@ -322,8 +330,10 @@ impl Replica {
 
     /// Checks a write against all bounds, and returns what must be reserved for it.
     ///
-    /// Returns `Ok(None)` if the write is near a bound, and measuring its growth needs the disk. The caller then has a
-    /// job measure it, and calls again with the result as `measured`.
+    /// - `Ok(Some(_))`: the write is accepted. That includes [`Reservation::None`].
+    /// - `Ok(None)`: undecided. The write is near a bound, and measuring its growth needs the disk. The caller has a
+    ///   job measure it, and calls again with the result as `measured`.
+    /// - `Err(_)`: the write is refused.
     ///
     /// The caller must already have read the log time for the write's entry.
     #[inline]
@@ -349,7 +359,8 @@ impl Replica {
             bytes.merge = DiskBudget::cost_of_write(bytes.quota);
         }
 
-        // An earlier leader's entries have no reservations. Until they are applied, only their size is known.
+        // An earlier leader's entries have no reservations. Until they are applied, estimate their growth from the size
+        // of the log.
         let mut pending = self.bounds.reserved;
         let has_caught_up = self.has_applied_current_term();
         if !has_caught_up {
@@ -366,6 +377,7 @@ impl Replica {
             PerBound { quota: None, ttls: None, merge: None } => {
                 Ok(Some(Reservation::Growth { bytes, exemption: None }))
             }
+            // The map lacks an earlier leader's entries, so a measurement against it would be unreliable.
             _ if !has_caught_up => Err(Refusal::Busy),
             _ => self.check_near_bounds(now, &write.into(), stores_values, near, bytes, measured),
         }
@@ -428,8 +440,17 @@ impl Replica {
         }
     }
 
-    /// Checks a write's `gross` and `net` growth against each bound in `near`. Returns the exemption that the write
-    /// needs, or `None` if it passes without one.
+    /// Takes steps 2 to 4 for each bound in `near`. Returns the exemption that the write needs, or `None` if it passes
+    /// without one.
+    ///
+    /// `growth` is the measurement, with the keys that the write changes and frees. `gross` and `net` are its bytes for
+    /// each bound. For each bound, the first of these rules that applies decides:
+    ///
+    /// 1. The gross growth fits: pass.
+    /// 2. An unapplied write frees a key that this write changes: `Busy`.
+    /// 3. The write adds nothing: pass.
+    /// 4. The net growth is zero or fits: pass with an exemption.
+    /// 5. Otherwise the headroom decides.
     fn check_measured_growth(
         &mut self,
         now: Duration,
@@ -439,6 +460,7 @@ impl Replica {
         gross: PerBound<u64>,
         net: PerBound<u64>,
     ) -> Result<Option<Exemption>, Refusal> {
+        // The part of the headroom that this kind of write may fill. Most writes have none.
         let share = HeadroomShare::of(request, growth);
         let has_unmet_conditions = growth.conditions == WriteConditionState::Unmet;
 
@@ -449,24 +471,29 @@ impl Replica {
             let Some(bound) = *near.get(kind) else { continue };
             let (gross, net) = (*gross.get(kind), *net.get(kind));
             let expected = bound.used + *self.bounds.reserved.get(kind);
+            // Rule 1.
             if expected + gross <= bound.limit {
                 continue;
             }
 
-            // The measurement is unreliable if an unapplied write frees one of the same keys.
+            // Rule 2. Two transactions that delete the same key would both count on its bytes, which are freed once.
             if growth.changed.iter().any(|key| self.bounds.freed_keys.contains(key)) {
                 return Err(wait_for_earlier_writes());
             }
+
+            // Rule 3.
             if gross == 0 {
                 continue;
             }
 
-            // From here on the write counts on the keys that it frees, and perhaps on the headroom.
+            // Rule 4. From here on the write counts on the keys that it frees, so the exemption records them.
             let exemption = exemption
                 .get_or_insert_with(|| Exemption { freed_keys: growth.freed.clone(), ..Default::default() });
             if net == 0 || expected + net <= bound.limit {
                 continue;
             }
+
+            // Rule 5.
             match self.check_headroom(kind, bound, share, net) {
                 HeadroomFit::Now => *exemption.headroom_bytes.get_mut(kind) = net,
                 HeadroomFit::AfterEarlierWrites => return Err(wait_for_earlier_writes()),
@@ -518,7 +545,9 @@ impl Replica {
         match set_by {
             QuotaSource::Merge { id, space, needed } => {
                 sometimes!("a write was refused to keep room for a merge");
-                // If the follower's own figure fits, it has yet to merge. Report the most that such a merge needs.
+                // Report a need that exceeds the disk's capacity, `space`, so that the refusal makes sense to its
+                // reader. That is normally `needed` plus this write. If that sum fits, the disk belongs to a follower
+                // that has yet to merge. Report its capacity plus the output of that merge instead.
                 let needed = if needed + net > space {
                     needed + net
                 } else {
@@ -544,12 +573,13 @@ impl Replica {
         let view = self.view();
 
         match set_by {
-            // This node's disk may be about to lose a snapshot file that duplicates the tables, or its measurement may
-            // be out of date.
+            // This node's disk sets the quota. The write waits if the next snapshot will free a file that duplicates
+            // the tables, or if the disk must be measured again because the last measurement is too old.
             QuotaSource::Disk { id, .. } if is_own(id) => {
                 let expects_space = self.tables.has_pairs_twice() && !view.is_disk_full;
                 expects_space || !self.tables.confirm_measurement(now)
             }
+            // This node's disk sets the merge bound. The write waits if the tables can free space for it.
             QuotaSource::Merge { id, .. } if is_own(id) => {
                 self.tables.make_space_for_write(now, &self.map, view)
             }
@@ -560,7 +590,8 @@ impl Replica {
                 now < since + FOLLOWER_SPACE_TIMEOUT
             }
 
-            // From cluster version 5 on, TTLs go into tables too, and this bound ends.
+            // From cluster version 5 on, TTLs go into tables too, and this bound ends. Ask for that version, and let
+            // the write wait if the upgrade is about to happen.
             QuotaSource::Ttls => self.rises_to_version_5(),
 
             QuotaSource::Disk { .. }

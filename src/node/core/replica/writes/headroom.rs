@@ -45,13 +45,21 @@ pub(super) struct Headroom {
 impl Headroom {
     /// Recomputes the size and the start of the headroom.
     ///
-    /// The map has `used` bytes now, and at most `expected` once the pending writes are applied. `limit` is the bound's
-    /// limit. If the bound is the quota, `automatic` is the default quota, which follows from the voters' memory and
-    /// disks.
+    /// All arguments are in bytes:
+    ///
+    /// - `used` is the map's size, and `expected` its largest size once the pending writes are applied.
+    /// - `limit` is the size at which the bound refuses ordinary writes.
+    /// - `automatic` is given only if the bound is the quota. It is the quota that the voters' memory and disks allow,
+    ///   and equals `limit` unless an operator has set a quota.
+    ///
+    /// The headroom normally starts at `limit`. But say that a map of 20 MiB gets a quota of 16 MiB. A headroom from 16
+    /// to 17 MiB would admit no lock, so it starts at 20 MiB. As keys are deleted, the start follows the map down to 16
+    /// MiB.
     pub(super) fn update(&mut self, used: u64, expected: u64, limit: u64, automatic: Option<u64>) {
         let usual = (limit / HEADROOM_DIVISOR).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX);
-        // Stay within an eighth of the automatic quota, or of the limit if that is higher. A map that exceeds the
-        // automatic quota by more has its quota doubled.
+        // A map that exceeds the automatic quota by more than an eighth has that quota doubled. Writes in the headroom
+        // must not cause that, so the headroom is at most an eighth of the automatic quota, or of the limit if that is
+        // higher.
         self.bytes = match automatic {
             Some(automatic) => usual.min(automatic.max(limit) / QUOTA_OVERRUN_DIVISOR),
             None => usual,
@@ -66,8 +74,9 @@ impl Headroom {
             self.start = used;
         }
 
-        // A map that is within the automatic quota's headroom must stay there, so its headroom may begin no higher than
-        // that quota.
+        // For the same reason as above, a map near the automatic quota must not creep beyond it by a new headroom on
+        // top of the old one. So unless the limit is higher or the map is already further, the headroom starts no
+        // higher than that quota.
         if let Some(automatic) = automatic
             && limit <= automatic
             && used <= automatic + self.bytes
@@ -84,6 +93,7 @@ impl Headroom {
 
     /// Returns whether a write with this `share` may add `bytes` to a map of `used` bytes.
     pub(super) fn fits(&self, share: HeadroomShare, used: u64, bytes: u64) -> bool {
+        // The variants of `HeadroomShare` have the values 2, 3 and 4.
         let quarters = share as u64;
         let allowance = self.bytes / 4 * quarters;
         bytes <= allowance && used + bytes <= self.start.saturating_add(allowance)
@@ -120,7 +130,9 @@ impl HeadroomShare {
         let (conditions, steps) = transact.transaction.parts();
 
         match steps {
-            // A lock or a campaign joins the queue under its name. Only a campaign has a value.
+            // The client takes a lock by inserting a key with a TTL under the lock's name and a slash. The oldest key
+            // there holds the lock. A campaign does the same, but stores the candidate's value, while a lock's value is
+            // empty.
             [TransactionWriteStep::Insert { prefix, value, ttl_ms: Some(_) }]
                 if prefix.ends_with(b"/") && value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {

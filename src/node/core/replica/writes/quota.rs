@@ -15,6 +15,14 @@
 //! writable, what the voters' memory allows is then *doubled* until the map has shrunk. Sizes of the map are its
 //! *footprint*: all keys and values, plus an overhead for each pair and each TTL.
 //!
+//! The sizes here are all in bytes, but measure different things:
+//!
+//! - A *quota*, `map_bytes` and the result of `voter_capacity` are footprints.
+//! - `memory` is what a node's process may use.
+//! - A disk's `capacity` or `space` is the part of the disk that a node may use. [`DiskBudget`] converts it to a quota.
+//!
+//! A pair `(u64, QuotaSource)` is a quota together with the memory or disk that sets it, which a refusal names.
+//!
 //! Each voter reports its memory and its disk to the others, and the file `PEERS` keeps the reports across restarts.
 //! The quota is enforced in [`bounds`](super::bounds).
 
@@ -48,14 +56,18 @@ pub(in crate::node::core::replica) struct VoterLimits {
     automatic: Option<(u64, QuotaSource)>,
     /// Whether the map was found far beyond the automatic quota, as after an upgrade or a restart with less memory. The
     /// quota is then doubled, so that the map can still be written.
+    ///
+    /// Only `update_quota` changes this flag. It sets the flag, through `double_quota_if_far_exceeded`, when the map
+    /// exceeds the quota by more than an eighth. It clears the flag when the map has shrunk to four fifths of what fits
+    /// in memory.
     is_quota_doubled: bool,
     /// The footprint above which another voter moves the map to tables. `u64::MAX` if this node has the least memory,
     /// or the cluster allows no tables.
     map_bytes: u64,
     /// The smallest allowance for TTLs in memory among this node and the voters, in bytes.
     pub(super) ttl_bytes: u64,
-    /// The most appends and clears in one entry that every voter allows. These writes may take much more memory than
-    /// their own size.
+    /// The most *amplifying writes* in one entry that every voter allows. Those are appends to a value and clears of a
+    /// range, which may take much more memory than their own size.
     pub(super) amplifying_writes: usize,
 }
 
@@ -74,7 +86,8 @@ impl VoterLimits {
         self.amplifying_writes = own.amplifying_writes.min(other.unwrap_or(own).amplifying_writes);
     }
 
-    /// Returns the automatic quota in bytes, if it is known.
+    /// Returns the automatic quota in effect, as `update_quota` last computed it from all voters' memory and disks. The
+    /// free function of the same name considers only one node's memory.
     pub(super) fn automatic_quota(&self) -> Option<u64> {
         self.automatic.map(|(quota, _)| quota)
     }
@@ -84,6 +97,7 @@ impl Replica {
     /// Returns the quota and how much of it is used, as this node sees them.
     #[inline]
     pub fn quota(&self) -> Quota {
+        // An operator's quota, `set`, takes precedence over the automatic one.
         let set = self.raft.configuration().quota;
         let (automatic, source) = self.voter_limits.automatic.unzip();
         let set_by = set.map(|_| QuotaSource::Setting).or(source);
@@ -108,7 +122,8 @@ impl Replica {
         let source = QuotaSource::Disk { id: (!view.is_sole_member).then_some(voter.0), space: capacity };
 
         // A leader that keeps the map in memory sends a snapshot file, which takes extra space on the receiver's disk.
-        // A sole member is never sent one.
+        // Any voter may lead, so allow for the largest map that any of them keeps in memory. A sole member is never
+        // sent a snapshot.
         let memories =
             self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));
         let largest = memories.map(|memory| TableSizeLimits::for_memory(memory).map_bytes).max();
@@ -116,10 +131,13 @@ impl Replica {
         Some((DiskBudget::new(capacity).quota_in_cluster(in_memory_bytes), source))
     }
 
-    /// Returns how many bytes `voter` can hold, given its `memory`, and what sets that limit. A voter that cannot move
-    /// to tables is assumed to hold at least `doubled_quota`, which is 0 unless the quota is doubled.
+    /// Returns the largest footprint that `voter` can hold, given its `memory`, and what sets that limit.
+    ///
+    /// - If the voter can move to tables, its disk sets the limit, provided that the disk holds more than the memory or
+    ///   that the map is already too large for the memory. Otherwise its memory does.
+    /// - If the voter cannot move to tables, its memory sets the limit, but the limit is at least `doubled_quota`. Pass
+    ///   0 while the quota is not doubled.
     fn voter_capacity(&self, memory: u64, voter: NodeId, doubled_quota: u64) -> (u64, QuotaSource) {
-        // The disk sets the limit if it holds more than the memory, or if the map is already too large for the memory.
         let has_outgrown = self.map.footprint() > TableSizeLimits::for_memory(Some(memory)).map_bytes;
         let in_memory = match self.voter_disk_quota(voter) {
             Some((on_disk, source)) if has_outgrown || on_disk > automatic_quota(memory) => {
@@ -129,7 +147,8 @@ impl Replica {
             None => automatic_quota(memory).max(doubled_quota),
         };
 
-        // A private map has no network, so its errors name the process instead of a member.
+        // Only a private map, which has no network, has `private_time`. Its errors name the process instead of a
+        // member.
         match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
             None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
@@ -147,6 +166,7 @@ impl Replica {
     /// Lowers `quota`, a size and its source, if the snapshots of a map of that size would fill this node's disk.
     fn within_own_disk(&self, quota: (u64, QuotaSource)) -> (u64, QuotaSource) {
         let id = (!self.is_sole_member()).then_some(self.membership.node_id().0);
+        // There is no such limit if the disk's size is unknown, or if the map's snapshots do not hold all pairs.
         let Some(space) = self.tables.snapshot_budget(&self.map).and_then(DiskBudget::reported_capacity)
         else {
             return quota;
@@ -171,7 +191,8 @@ impl Replica {
         };
         self.voter_limits.set_sizes(*self.tables.sizes(), other_memory);
 
-        // A doubled quota ends once the map has shrunk to four fifths of what fits in memory.
+        // Begin to double the quota if necessary. Keep doubling it until the map has shrunk to four fifths of what fits
+        // in the smallest memory. From then on `doubled_quota` is 0, which raises no voter's capacity.
         self.double_quota_if_far_exceeded(view);
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
         let doubled_quota = match in_memory {
@@ -187,6 +208,7 @@ impl Replica {
             }
         };
 
+        // Take the weakest voter's capacity, and let the bounds on writes follow the new limits.
         self.voter_limits.automatic =
             self.smallest_voter_capacity(doubled_quota).map(|quota| self.within_own_disk(quota));
         self.watch_bounds();
