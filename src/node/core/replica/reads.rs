@@ -254,8 +254,9 @@ impl Replica {
             }
 
             // A cold read that waits for a reader thread goes first, if a thread can take it now.
-            let has_reader = self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
-            let Some(read) = self.pending.next_ready_read(has_reader) else { break };
+            let can_start_cold_read =
+                self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
+            let Some(read) = self.pending.next_ready_read(can_start_cold_read) else { break };
             cost += self.answer_read(now, read, effects, &mut responses);
         }
         responses

@@ -256,13 +256,13 @@ impl Replica {
     /// Returns whether the log may grow beyond its configured bound, which needs disk space for the next snapshot. That
     /// snapshot may be twice as large as the map was, or larger by a whole log of new keys.
     fn may_grow_log(&self) -> bool {
-        let latest_bytes = self.snapshot.map_bytes_for_log_bound();
-        if latest_bytes == 0 {
+        let map_bytes = self.snapshot.map_bytes_for_log_bound();
+        if map_bytes == 0 {
             return true;
         }
 
-        let growth = latest_bytes.max(self.log_bound().unwrap_or(0));
-        self.disk.free_bytes > latest_bytes.saturating_add(growth)
+        let growth = map_bytes.max(self.log_bound().unwrap_or(0));
+        self.disk.free_bytes > map_bytes.saturating_add(growth)
     }
 
     /// Returns the log bound, without its growth if the disk may be too small for that.
@@ -532,10 +532,10 @@ impl Replica {
         // The node needs it if the disk was already full, if a frozen tree waits for its flush, or if no compaction has
         // asked for it. If only a compaction has, that compaction fails below and the node carries on.
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
-        let is_needed = self.snapshot.no_space
+        let node_needs_snapshot = self.snapshot.no_space
             || self.map.frozen().is_some()
             || self.compaction.awaited_snapshot_index().is_none();
-        self.snapshot.no_space = no_space && is_needed;
+        self.snapshot.no_space = no_space && node_needs_snapshot;
         if self.snapshot.no_space {
             self.apply_log_bound();
         }

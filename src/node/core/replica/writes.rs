@@ -60,7 +60,7 @@ impl Replica {
         // A private map (one without a network) sleeps while idle. Add that sleep to log time, and renew the sessions
         // so that they survive it. If the renewal is refused, a session may expire, and its client opens a new one.
         self.update_private_time(now, effects);
-        let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
+        let _ignored_refusal = self.renew_private_map_sessions(now);
 
         // All writes of the round get the same log time.
         let log_time = self.check_leadership().map(|()| self.expiry.log_time_at(now));
@@ -116,7 +116,7 @@ impl Replica {
     ) {
         // Bring log time up to date, as `begin_write_round` does.
         self.update_private_time(now, effects);
-        let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
+        let _ignored_refusal = self.renew_private_map_sessions(now);
 
         let writes = match request {
             kv::Request::Write { owner, write } => QueuedWrites::Command(owner, write),
@@ -428,7 +428,7 @@ impl Replica {
         if self.is_leader() && self.map.next_key_expiry().is_some() && !self.is_disk_full() {
             // The entry is refused if a transfer of leadership has already begun. The next leader then continues from
             // the last log time that was written.
-            let _refused_while_it_hands_over = self.append_at_current_time(now, kv::Request::Tick);
+            let _ignored_refusal = self.append_at_current_time(now, kv::Request::Tick);
         }
     }
 }

@@ -125,7 +125,7 @@ impl Replica {
         // Any voter may lead, so allow for the largest map that any of them keeps in memory. A sole member is never
         // sent a snapshot.
         let memories =
-            self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));
+            self.raft.configuration().voters().map(|member| self.membership.memory_limit_of(member.id));
         let largest = memories.map(|memory| TableSizeLimits::for_memory(memory).map_bytes).max();
         let in_memory_bytes = if view.is_sole_member { 0 } else { largest.unwrap_or(0) };
         Some((DiskBudget::new(capacity).quota_in_cluster(in_memory_bytes), source))
