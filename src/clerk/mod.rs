@@ -16,13 +16,18 @@
 //! 4. The state machine ends the call with a `CallOutcome`, which reaches the caller through a channel and becomes the
 //!    result.
 //!
-//! Besides a cluster, a client can serve a *private map*, which is a single node in this process without a network, or
-//! a *shared map*, which is a private map that several processes open. One of those processes, the *host*, runs the
-//! node.
+//! # Terms
 //!
-//! A client *changes cluster* if its servers are restored or bootstrapped again. Versions and log indexes from before
-//! mean nothing afterwards, so a call of several requests uses a *bound* handle, which fails instead of following the
-//! client to the new cluster.
+//! - A *private map* is a single node without a network.
+//! - A *shared map* is a private map that several processes open. One of those processes, the *host*, runs the node.
+//!   The field `Clerk::shared` is unrelated: it is the state that the handles of one client have in common.
+//! - The *in-process node* is a node that runs in the client's own process. When it starts, it connects itself to its
+//!   client through `attach_local_node` and the setters beside it.
+//! - The *lent map* is a read-only clone of its map that the in-process node publishes, so that reads need no request.
+//! - A client *changes cluster* if its servers are restored or bootstrapped again. Versions and log indexes from before
+//!   mean nothing afterwards.
+//! - A *bound* handle fails after such a change, instead of following the client to the new cluster. Calls that consist
+//!   of several requests use one.
 
 mod bulk;
 pub(crate) mod clock;
@@ -107,16 +112,24 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 
 /// A client of the replicated map.
 ///
-/// By its deadline, a call ends in one of three ways: with its result; with an error that means it had no effect and
-/// never will; or, for writes only, with [`Error::Unknown`]. That error's [`Pending`] retries with the same sequence
-/// number, so the write is applied once. Calling the method again instead would be a new write. A
-/// [`resolving`](Self::resolving) client does that retry by itself. Rarely, a write ends as [`Error::SessionExpired`],
-/// and only reading the data shows its outcome. That happens if it stays unresolved until its session expires, or while
-/// its cluster is bootstrapped again or restored from a copy.
+/// # Outcomes
+///
+/// By its deadline, a call ends in one of three ways:
+///
+/// - With its result.
+/// - With an error that means it had no effect and never will.
+/// - For writes only, with [`Error::Unknown`]. That error's [`Pending`] retries with the same sequence number, so the
+///   write is applied once. Calling the method again instead would be a new write. A [`resolving`](Self::resolving)
+///   client does that retry by itself.
+///
+/// Rarely, a write ends as [`Error::SessionExpired`], and only reading the data shows its outcome. That happens if it
+/// stays unresolved until its session expires, or while its cluster is bootstrapped again or restored from a copy.
 ///
 /// The calls of a [private map](crate::Node::open) have no deadline unless one is set. They wait for the disk, and end
 /// as unknown only if the disk fails, the node [crashes](crate::Node::crash), or it stops while a write in its log
 /// waits for disk space.
+///
+/// # Timeouts, retries and cancellation
 ///
 /// A `tokio::time::timeout` around a write discards its `Pending`, and with it the way to learn the write's outcome.
 /// Give the client a [deadline](Self::with_deadline) instead.
@@ -130,10 +143,14 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 /// A call fails before its deadline if waiting cannot help: the certificate belongs to another cluster, or the node or
 /// runtime has stopped. Watches, mirrors and waits for a lock fail in the same cases.
 ///
+/// # Cloned processes
+///
 /// A client that outlives its cluster never gets another client's result. Restart a client whose process was cloned,
 /// for example by a VM snapshot: both clones number their writes alike. If each then sends `add("n", 1)`, the cluster
 /// takes the second for a retry and adds only once. After the leader has installed a snapshot, one clone may even get
 /// the response to the other's different write.
+///
+/// # Limits
 ///
 /// A connection bounds the data in flight:
 ///
@@ -227,13 +244,14 @@ impl Clerk {
         flush::start_flush_task(&self.shared, BatchDestination::InProcess, runtime);
     }
 
-    /// Lets blocking callers run `replica`, the part of the in-process node that serves requests, on their own threads.
-    /// That saves a write two thread switches.
+    /// Lets blocking callers run `replica` *inline*, on their own threads. The replica is the part of the in-process
+    /// node that serves requests. Running it inline saves a write two thread switches.
     pub(crate) fn set_inline_replica(&self, replica: Weak<dyn CallerThreadReplica>) {
         let _set_once = self.shared.replica.set(replica);
     }
 
-    /// Lets reads use the *lent map*: a clone of the in-process node's map, which callers read on their own threads.
+    /// Gives the client the cell in which the in-process node publishes its lent map. Callers then read that clone of
+    /// the map on their own threads.
     pub(crate) fn set_lent_map_cell(&self, shelf: Arc<LentMapCell>) {
         self.shared.lent_map_reader.attach(shelf);
     }
@@ -310,17 +328,23 @@ impl Clerk {
 
     /// Starts a call, without waiting for its outcome.
     ///
-    /// `begin` enters the call into the state machine, and runs under the client's lock. Its arguments are the current
-    /// time and the time at which the deadline passes.
+    /// `begin(machine, now, deadline)` enters the call into the state machine, and returns its id. Both times are
+    /// readings of the client's clock: `now` is the current time, and `deadline` is the time at which the call gives
+    /// up.
+    ///
+    /// The call is refused without running `begin` in a forked child process, on a closed client, and on a bound handle
+    /// whose cluster has changed. The caller learns of that through the receiver, as for any other outcome.
     fn start_call(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> StartedCall {
         let (sender, receiver) = oneshot::channel();
         let mut id = REFUSED_BEFORE_START_CALL_ID;
-        // This closure runs under the client's lock.
+        // `apply_input` below runs this closure under the client's lock, before it returns. The closure overwrites `id`
+        // unless it refuses the call.
         let input = |state: &mut ClientDriverState, now: Duration| {
-            // In a forked child the sender is dropped, which the caller reports as `Error::Forked`.
+            // The client's tasks do not exist in a forked child. Returning drops the sender, which the caller reports
+            // as `Error::Forked`.
             if self.is_forked() {
                 return;
             }
@@ -340,6 +364,7 @@ impl Clerk {
                 return;
             }
 
+            // Begin the call, and register the channel for its outcome.
             id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
             if self.bound_cluster.is_some() {
                 state.machine.bind_to_cluster(id);

@@ -1,23 +1,42 @@
-//! Handles the responses of servers.
+//! Decides what the client does with each response of a server.
 //!
-//! A response is matched to its call by its request id. A success ends the call. A refusal either ends it or leads to
-//! another attempt: at another server after a redirect, after a pause if the server is busy, or in a new session if the
-//! session has expired.
+//! A *call* is one operation of the application, and each request that is sent for it is an *attempt*. A response is
+//! matched to its call by its request id. A success ends the call. A refusal either ends the call or leads to another
+//! attempt.
 //!
-//! A refusal only speaks for the attempt that it answers. A write is *in doubt* while an earlier attempt may have been
-//! executed, and must then not be reported as refused. Such a write is retried, or *cancelled* by a request that takes
-//! its sequence number (see `cancellations.rs`).
+//! # States of a call
 //!
-//! Each call keeps its latest refusal as its *fallback*, which explains the failure if the deadline passes (see
-//! `failures.rs`).
+//! | state     | the call waits for           | a response leads here if                            |
+//! |-----------|------------------------------|-----------------------------------------------------|
+//! | `Sent`    | the response to an attempt   | (sending an attempt leads here)                     |
+//! | `Ready`   | nothing, and is sent next    | it names the leader, or says the session expired    |
+//! | `Pausing` | a timer, and is then `Ready` | the server is busy, or knows no leader              |
+//! | `Parked`  | the application to resume it | a write must be reported with an unknown outcome    |
 //!
-//! Other terms:
+//! `finish_call` ends a call with an outcome. `pause_call` pauses it for a given time, and `back_off` for a time that
+//! doubles with each use. A call also keeps its latest refusal as its *fallback*, the error to report if its deadline
+//! passes.
 //!
-//! - A *call* is one operation of the application, and each request that is sent for it is an *attempt*.
+//! # Writes in doubt
+//!
+//! Each write has a sequence number, which the cluster executes at most once. A write is *in doubt* while an earlier
+//! attempt may have been executed. For example:
+//!
+//! 1. The first attempt of a put times out. The put is now in doubt.
+//! 2. The leader refuses the second attempt, because the map is at its quota. The client cannot report that refusal
+//!    yet, because the first attempt may still take effect.
+//! 3. The client sends a *cancellation*: a transaction that changes nothing, with the put's sequence number.
+//! 4. If the cluster executes the cancellation, it can never execute the put, and the client reports the refusal. If
+//!    the number is already taken, the client resends the put to get its result.
+//!
+//! `cancellations.rs` has the helpers for these steps.
+//!
+//! # Other terms
+//!
 //! - The *current server* is the server that the client takes to be the leader.
 //! - A *private map* is a single node without a network.
-//! - Release 0.2.0 added transactions, watches, and reads at a given log index. Some refusals only mean that the server
-//!   or its cluster is older than that.
+//! - Release 0.2.0 added transactions, watches, and reads at a given log index (`needs_release_0_2`). A server or a
+//!   cluster that is older refuses them with `Refusal::AdminRequest`, or cannot decode them.
 
 use std::time::Duration;
 
@@ -34,7 +53,8 @@ impl ClientMachine {
     pub fn on_response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.begin_input(now);
 
-        // Ignore responses from a *foreign* server, one of another cluster. The response itself may reveal that.
+        // Ignore a *foreign* server, which belongs to another cluster. The response itself may reveal the server's
+        // cluster, so note that first.
         if let Ok(answer) = &response.body
             && !self.servers.is_foreign(server)
         {
@@ -44,12 +64,15 @@ impl ClientMachine {
             return;
         }
 
+        // Keep track of which servers respond, and which are overloaded.
         match response.body {
             Err(Refusal::Busy) => self.servers.record_busy_response(self.now, server),
             Ok(_) | Err(_) => self.servers.record_response(self.now, server),
         }
 
-        // Forget an old explanation of why a node does not serve, and note a new one.
+        // A `NotServing` refusal explains why the node does not serve. `note_obstacle` stores that explanation, the
+        // *obstacle*, for the error messages of calls that later time out. It returns the refusal as a plain
+        // `NotLeader`, and any other refusal unchanged.
         self.forget_old_obstacle();
         let body = response.body.map_err(|refusal| self.note_obstacle(refusal));
 
@@ -81,13 +104,20 @@ impl ClientMachine {
         request: u64,
         body: Result<ResponseBody, Refusal>,
     ) {
+        // If the request was sent in a batch, its writes are tracked one by one from here on.
         self.split_batch_of_request(request);
+
+        // If the response has opened a read snapshot (a fixed past state that the server holds), remember its id for
+        // the last step.
         let opened_snapshot = self.snapshot_holders.take_opened_snapshot(request, &body);
+
+        // The undecodable request may have been the client's own query for the list of members, so give that query up.
         if request == UNDECODABLE_REQUEST_ID {
             self.cancel_member_refresh();
             self.on_undecodable_request(server);
         }
 
+        // `self.opening` is the request in flight that opens a session, if there is one.
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
             self.on_session_open_response(server, body);
@@ -110,8 +140,9 @@ impl ClientMachine {
         let Some(id) = self.requests.remove(&request) else { return self.on_late_response(server, &body) };
         let Some(call) = self.calls.get(id) else { return self.on_late_response(server, &body) };
 
-        // A *parked* write has ended as unknown. In a cluster it can ignore the response, because resuming the write
-        // resends its sequence number, for which the server still has the reply.
+        // The caller of a parked write has already been told that its outcome is unknown. In a cluster the response can
+        // be ignored: if the caller resumes the write, the server repeats its cached reply. On a private map the response
+        // is stored for the caller, which frees the write's sequence number.
         if call.is_parked() {
             if self.is_private {
                 self.on_parked_response(id, request, body);
@@ -188,14 +219,17 @@ impl ClientMachine {
         }
 
         if let Some(call) = self.calls.get(id) {
+            // If a cancellation was executed, the call ends with the refusal that led to the cancellation.
             if let Some(outcome) = call.outcome_if_write_cancelled(&answer) {
                 sometimes!("a cancellation settled a write in doubt");
                 return self.finish_call(id, outcome);
             }
+            // Track which server holds each read snapshot, so that its reads go to that server.
             self.snapshot_holders.record_response(&call.kind, server, &answer);
         }
 
-        // A stale read prefers a server that has applied all that this client has seen.
+        // A stale read may be served by any member. If that member's state is older than `seen`, the highest log index
+        // that this client had seen, try another member.
         let index = answer.index().unwrap_or_default();
         if let Some(ClientCall { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && index < *seen
@@ -213,21 +247,26 @@ impl ClientMachine {
     fn on_refusal(&mut self, server: ServerId, id: CallId, request: u64, refusal: Refusal) {
         let Some(call) = self.calls.get_mut(id) else { return };
 
-        // `Lost` is the only refusal after which the attempt may still be executed.
+        // `Lost` is the only refusal after which the attempt may still be executed. Any other refusal removes the
+        // attempt from the call, which may end the doubt.
         let was_cancellation = if refusal == Refusal::Lost {
             call.is_in_doubt = true;
             false
         } else {
+            // This also returns whether the removed attempt was a cancellation, and not the write itself.
             call.mark_attempt_never_executed(request)
         };
 
+        // A write that is being cancelled needs no cancellation any more once all its own attempts are refused.
         if let Some(outcome) = call.outcome_if_all_refused() {
             return self.finish_call(id, outcome);
         }
 
         call.set_fallback(CallOutcome::NotDone(refusal.clone()));
 
-        // These refusals may only mean that the write and its cancellation have met under one sequence number.
+        // A server also sends these two refusals if a different request has taken the sequence number. If the write is
+        // being cancelled, that request may be the write or its cancellation. So send the other of the two, to get its
+        // cached reply.
         if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. }) {
             let is_retried = self.alternate_write_and_cancellation(server, id, was_cancellation);
             if is_retried {
@@ -238,9 +277,13 @@ impl ClientMachine {
         self.retry_or_finish(server, id, was_cancellation, refusal);
     }
 
-    /// Decides from the kind of `refusal` whether the call `id` ends or is tried again. `was_cancellation` tells whether
-    /// the refused attempt was a cancellation of the call's write.
+    /// Decides from the kind of `refusal` whether the call `id` ends or is tried again. `was_cancellation` tells
+    /// whether the refused attempt was a cancellation of the call's write.
+    ///
+    /// The first arm that matches decides. The arms with a guard are special cases, and a refusal that fails their
+    /// guards goes on to a general arm below.
     fn retry_or_finish(&mut self, server: ServerId, id: CallId, was_cancellation: bool, refusal: Refusal) {
+        // This is true in the process that runs the node of a private map, where no other server can take over.
         let is_last_server = self.ends_with_its_server();
         let Some(call) = self.calls.get_mut(id) else { return };
         let is_write_in_doubt = call.is_in_doubt && call.is_numbered_write();
@@ -250,6 +293,8 @@ impl ClientMachine {
             Refusal::Stopping if is_last_server && !is_write_in_doubt => {
                 self.finish_call(id, CallOutcome::NotDone(refusal));
             }
+
+            // Try the leader that the refusal names, or else the next server.
             // Another server may be able to help.
             Refusal::NotLeader { .. } | Refusal::NotServing { .. } | Refusal::Lost | Refusal::Stopping => {
                 match self.follow_redirect(server, &refusal) {
@@ -257,36 +302,41 @@ impl ClientMachine {
                     None => self.calls.set_state(id, CallState::Ready),
                 }
             }
+
             // The server is at a temporary limit. While the write waits, its sequence number must not hold up later
             // writes.
             Refusal::Busy | Refusal::SessionTableFull => {
                 self.release_sequence_if_blocking(id);
                 self.back_off(id);
             }
-            // A leader that is too old for a transaction refuses it with an admin error.
+            // The leader is too old for transactions, and has refused the cancellation, which is a transaction. That
+            // says nothing about the write itself, so the call must not end here. The write is sent again instead.
             Refusal::AdminRequest(_) if was_cancellation => {
                 self.on_refusal_in_doubt(server, id, was_cancellation, refusal)
             }
-            // The cluster does not support the request yet. Wait if its upgrade is under way.
+            // The cluster does not support the request yet. Wait if its upgrade is under way, and otherwise give up.
             Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.needs_release_0_2() => {
                 self.back_off(id)
             }
             Refusal::AdminRequest(error) if call.needs_release_0_2() => {
                 self.on_unsupported_request(id, error)
             }
+
+            // Retry in a new session. A write in doubt ends instead, because a new session could execute it twice.
             Refusal::SessionExpired => self.on_session_expired(id),
-            // Nodes of 0.1.0 report in this way that the session belongs to another client. Move to a new session, but
-            // only once, because a request may also be bad for another reason.
+            // Nodes of release 0.1.0 send `BadRequest` if the session belongs to another client, so treat it as an
+            // expiry. The request may also really be bad. `was_renumbered` therefore lets a write move to a new
+            // session, with a new sequence number, only once.
             Refusal::BadRequest { .. }
                 if call.is_in_session() && (call.is_in_doubt || !call.was_renumbered) =>
             {
                 call.was_renumbered = true;
                 self.on_session_expired(id);
             }
-            // The node has no free file descriptor, and would not apply a cancellation either. End the write as
-            // unknown.
+            // The node has no free file descriptor, and would not apply a cancellation either. Park the write, and
+            // report its outcome as unknown.
             Refusal::NoDescriptors if is_write_in_doubt => self.end_without_response(id),
-            // Waiting would not help. End the call, unless an earlier attempt must be ruled out first.
+            // Waiting would not help, so end the call. A write in doubt must be cancelled first.
             Refusal::NoSpace
             | Refusal::NoDescriptors
             | Refusal::QuotaExceeded { .. }

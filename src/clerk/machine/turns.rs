@@ -11,8 +11,15 @@
 //! 2. It requests a turn on `n`, and gets the current value when the turn begins.
 //! 3. It commits with `start_transaction_in_turn`. `attach_turn` adds the turn's id to each request of that call.
 //!
-//! Servers of release 0.3.0 and earlier support neither unconfirmed reads nor turns. They get a linearizable read and a
-//! plain transaction instead.
+//! Two more helpers for sending requests are here:
+//!
+//! - `release_sequence_if_blocking` keeps a write that waits for someone else's turn from stalling this client's other
+//!   writes.
+//! - `downgrade_request` adapts a read to an older server. Servers of release 0.3.0 and earlier support neither
+//!   unconfirmed reads nor turns. They get a linearizable read and a plain transaction instead.
+//!
+//! A *call* is one operation of the application, and each request that is sent for it is an *attempt*. Each write gets
+//! a *sequence number*, by which the cluster recognizes a retry.
 
 use std::time::Duration;
 
@@ -26,12 +33,15 @@ impl ClientMachine {
     /// Starts a read of the leader's state that no quorum confirms. A deposed leader may answer it, so a commit or a
     /// linearizable read must check its result.
     pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
-        // `seen` is the highest log index that this client knows. The read must not return an older state.
+        // `seen` is the highest log index that this client knows, and the read must not return an older state.
+        // `start_node_call` sends the request as it is, and repeats it if needed.
         self.start_node_call(now, deadline, RequestBody::ReadAtLeader { at_least: self.seen, query })
     }
 
-    /// Starts a transaction that ends `turn`. Other writes wait for the turn to end, so the transaction gets the next
-    /// free sequence number.
+    /// Starts the commit of `transaction`, which ends `turn`.
+    ///
+    /// Other clients' writes wait for the turn to end, so the call is *urgent*: it goes ahead of this client's writes
+    /// that wait for a sequence number, and the limit on calls in flight does not apply to it.
     pub fn start_transaction_in_turn(
         &mut self,
         now: Duration,
@@ -39,6 +49,7 @@ impl ClientMachine {
         transaction: Transaction,
         turn: Option<TransactionTurnId>,
     ) -> CallId {
+        // Like every write, the transaction starts without a sequence number, and gets one when it is about to be sent.
         let kind = CallKind::Write { number: None, payload: WritePayload::Transaction(transaction) };
         let mut call = ClientCall::new(kind, deadline).into_urgent();
         call.turn = turn;
@@ -48,16 +59,22 @@ impl ClientMachine {
     /// Takes the sequence number away from a write that was refused as busy, if that number will soon hold up later
     /// writes. The write gets a new number at its next attempt.
     ///
-    /// New numbers must stay within a window that starts at the oldest write without an outcome. A write that another
-    /// transaction's turn holds back would so stop all writes of this client, whatever their keys. Giving up the number
-    /// is only safe if no attempt with that number can still be executed.
+    /// Sequence numbers in use must lie within a *window* of fixed size, which starts at the oldest write without an
+    /// outcome. Suppose that the leader keeps refusing write 5, because another client has a turn on its key. This
+    /// client's writes 6, 7 and so on succeed, until they reach the end of the window. From then on, writes to any key
+    /// would have to wait for write 5. Releasing number 5 lets the window move on.
     pub(super) fn release_sequence_if_blocking(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
+
+        // Keep the number while an attempt with it may still be executed, or the write could be applied twice. That is
+        // so if an attempt got no definite response (`is_in_doubt`), if the client is trying to rule such an attempt
+        // out (`cancellation`), or if any attempt has not been refused yet.
         let may_be_executed = call.is_in_doubt || call.cancellation.is_some() || !call.attempts.is_empty();
         if may_be_executed {
             return;
         }
 
+        // `will_block_window` is true once later writes have used up much of the window.
         let CallKind::Write { number, .. } = &mut call.kind else { return };
         if let Some(assigned) = *number
             && self.numbers.will_block_window(assigned)
@@ -73,7 +90,8 @@ impl ClientMachine {
             RequestBody::ReadAtLeader { query, .. } if !self.servers.supports_0_4(server) => {
                 RequestBody::Read(query)
             }
-            // A stamp only saves the leader a round of heartbeats, so the read works without it.
+            // With a *stamp*, the follower in this process vouches that it still follows the leader. That only saves
+            // the leader a round of heartbeats, so the read works without it.
             RequestBody::StampedRead { query, .. } if !self.servers.supports_0_5(server) => {
                 RequestBody::Read(query)
             }

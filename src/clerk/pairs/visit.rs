@@ -12,7 +12,17 @@
 //! 3. A request for the next page, which is left to the caller because it must wait.
 //!
 //! Every source advances the same position, so a visit can switch between them without missing or repeating a pair.
-//! `Pairs::wanted` counts down the pairs that the stream's limit still allows.
+//!
+//! # Fields of `Pairs` that a visit uses
+//!
+//! | field          | meaning                                                            |
+//! |----------------|--------------------------------------------------------------------|
+//! | `source`       | what is read: the live map, or a read snapshot (a past state)      |
+//! | `scan`         | the request for the next page, or `None` after the last page       |
+//! | `fetching`     | that request while it is in flight                                 |
+//! | `page`         | the fetched pairs that the caller has not received yet             |
+//! | `wanted`       | the number of pairs that the stream's limit still allows           |
+//! | `omits_values` | whether the caller gets empty values                               |
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
@@ -117,6 +127,7 @@ impl Pairs {
             return self.visit_lent_map(is_blocking, visit).unwrap_or(VisitStep::Fetch);
         }
 
+        // Pass on the rest of the page that was already fetched.
         for pair in std::mem::take(&mut self.page).take(self.wanted) {
             self.wanted -= 1;
             let value = if self.omits_values { &[] } else { &pair.value[..] };
@@ -127,8 +138,14 @@ impl Pairs {
         VisitStep::Continue
     }
 
-    /// Visits a page's worth of pairs in the lent map, and advances the stream's scan past them. Returns `None` if the
-    /// node must serve the next page. The node also handles any error of a table or of the request.
+    /// Visits a page's worth of pairs in the lent map, and advances the stream's scan past them.
+    ///
+    /// Every `?` in this function returns `None`, which means "request the next page from the node instead". Errors are
+    /// dropped on purpose, because that request handles or reports them. It happens if:
+    ///
+    /// - the scan has ended, or one of its keys is too long;
+    /// - no lent map is fresh enough, or it lacks the read snapshot;
+    /// - a block of a table cannot be read, for example because it is not cached.
     fn visit_lent_map<B>(
         &mut self,
         is_blocking: bool,
@@ -138,12 +155,14 @@ impl Pairs {
         let next = self.scan.as_mut()?;
         crate::clerk::reads::check_key_length(prefix.len() + next.longest_key()).ok()?;
 
-        // A read snapshot is a fixed past state of the map, so reading it needs no quorum.
+        // Take the current loan, if it is as fresh as the handle's consistency level requires. A read snapshot never
+        // changes, so any loan that has it will do.
         let reads = if snapshot.is_some() { Reads::Any } else { clerk.reads };
         let loan = clerk.read_from_lent_map(reads, |loan| Some(loan.clone()))?;
 
-        // Reading the lent map normally fails at a block that is not cached. Only a blocking call without a deadline
-        // may wait for the disk, through a clone of the map that allows it.
+        // Choose the state to read. `loan.lent` holds the map and its read snapshots, and its reads fail at a block
+        // that is not cached. A blocking call without a deadline may wait for the disk, so it reads a clone of both
+        // that does wait.
         let may_wait_for_disk = is_blocking && !clerk.has_deadline();
         let blocking = if may_wait_for_disk { Some(loan.lent.blocking_clone(snapshot)) } else { None };
         let lent = blocking.as_ref().unwrap_or(&loan.lent);
@@ -152,15 +171,19 @@ impl Pairs {
             None => lent.map.state_to_visit(),
         };
 
-        // The map has full keys, while the stream's scan and the closure see keys without the prefix.
+        // The stream's keys are relative to the handle's prefix, but the map stores full keys. Add the prefix to the
+        // scan here, and strip it below from every key that comes back.
         let limit = SCAN_PAGE_PAIRS_MAX.min(u32::try_from(self.wanted).unwrap_or(u32::MAX));
         let mut scan = Scan { limit, ..next.clone() };
         scan.prepend_prefix(prefix);
         let mut part = Visit { scan, direction, omits_values: self.omits_values };
 
-        // Run the visit. If the call has a deadline, the guard forbids reads through the page cache, which block while
-        // the disk hangs.
+        // Even a read from the operating system's page cache can block while the disk hangs. If the call has a
+        // deadline, this guard forbids such reads on this thread until the function returns.
         let _ban = clerk.page_cache_ban();
+
+        // `part` is the scan of this one part. It calls the closure for each pair, and records the last key in
+        // `part.scan.after`.
         let wanted = &mut self.wanted;
         let ended = part.run(state, |pair| {
             *wanted -= 1;

@@ -24,6 +24,21 @@
 //! that has been replaced may return old values. That is safe because the commit checks the reads anyway. An attempt
 //! that commits nothing has a quorum confirm its reads at its end.
 //!
+//! # How an attempt ends
+//!
+//! When the body returns, the first row that applies decides:
+//!
+//! | situation                                      | flag in the state    | next step                             |
+//! |------------------------------------------------|----------------------|---------------------------------------|
+//! | a read found an earlier read out of date       | `is_stale`           | wait for a turn, and run again        |
+//! | the body succeeded, with writes or conditions  |                      | commit; after a conflict, as above    |
+//! | the body failed after an unanswered read       | `is_unanswered`      | return the body's error               |
+//! | no quorum has confirmed the reads              | `needs_confirmation` | confirm them, and return the result   |
+//! | otherwise                                      |                      | return the body's result              |
+//!
+//! `select_if_reads_current` sets these flags at each read from a server. If the final confirmation fails, the body
+//! runs again with `confirms_reads`, which makes every read ask a quorum.
+//!
 //! # Types
 //!
 //! | type                      | lives for   | holds                                                    |
@@ -144,8 +159,8 @@ struct TransactionAttemptState {
     written: WriteSet,
     /// Whether a read has found that an earlier read is out of date. The attempt then cannot commit.
     is_stale: bool,
-    /// The single keys, and then the ranges, of the reads that failed because of such a conflict. They are not in the
-    /// read set, but the next attempt will probably read them, so its turn should cover them.
+    /// The `(keys, ranges)` that reads asked for but did not get, because they failed with such a conflict. They are
+    /// not in the read set, but the next attempt will probably read them, so its turn should cover them.
     missed: (Vec<Bytes>, Vec<Keys>),
     /// The values that the leader sent with this attempt's turn, and that the body has not read yet. They are dropped
     /// at the first read from a server, which may see a later state.
@@ -471,10 +486,15 @@ impl Clerk {
     /// Reads ask no quorum, because the commit checks them. If `body` writes nothing or fails, a quorum confirms its
     /// reads at its end.
     ///
-    /// If ten calls increment one key, the last one waits for nine round trips and then commits. Other keys do not
-    /// wait. A turn ends with the commit, or after twice the time of the attempt or turn before it, between 0.1 s and 1
-    /// s. A client that stalls or dies holds up a key for that long, and its other waiting calls can add 0.2 s. A body
-    /// that takes over a second can keep conflicting. A call without a turn retries after a backoff of up to 64 ms.
+    /// If ten calls increment one key, the last one waits for nine round trips and then commits. Writes to other keys
+    /// do not wait. The timing of turns is as follows:
+    ///
+    /// - A turn ends with its commit, or else when its time is up.
+    /// - That time is twice the failed attempt's duration or twice the previous turn's length, whichever is longer. It
+    ///   is at least 0.1 s and at most 1 s. A body that takes over a second can therefore keep conflicting.
+    /// - If a client stalls or dies during its turn, the keys are held up until the turn's time is up. Other calls of
+    ///   that client that wait for a turn can add 0.2 s.
+    /// - A call that gets no turn retries after a random pause of up to 64 ms.
     ///
     /// Turns have these limits:
     ///
@@ -559,9 +579,11 @@ impl Clerk {
 
 /// The state that one call of [`Clerk::transact`] carries from one attempt to the next.
 struct TransactionCall {
-    /// A handle without a prefix, whose reads are linearizable.
+    /// The caller's handle, without its prefix and with linearizable reads. It sends no requests, and serves only to
+    /// create `bound`.
     clerk: Clerk,
-    /// The same handle, bound to the cluster of the current attempt. Versions are valid in one cluster only.
+    /// The handle that sends the requests. Its calls fail if the cluster is restored or bootstrapped again, because the
+    /// versions that an attempt has read would then mean nothing. It is created anew after each conflict.
     bound: Clerk,
     budget: TransactionTimeBudget,
     /// Whether each read asks a quorum.
@@ -666,7 +688,8 @@ impl TransactionCall {
         };
 
         if let Some(turn) = &mut self.turn {
-            // The values are in the order of the keys. An attempt has no use for their TTLs.
+            // The turn comes with one value for each of `turn_keys`, in order, and `None` for an absent key. Keep the
+            // values for the next attempt, without their TTLs.
             let with_ttls = turn.found.take().unwrap_or_default();
             let values = with_ttls.into_iter().map(|value| value.map(|with_ttl| with_ttl.found));
             self.turn_values = self.turn_keys.iter().cloned().zip(values).collect();

@@ -12,6 +12,9 @@
 //! changed up to an index. That call therefore *hurries* the task, which then asks at once and delivers whatever it
 //! gets. For example, the watch has reached index 100, and the reader calls `next_until(120)`. The hurried task
 //! delivers no events and the index 125, so the call returns `None` without waiting for the long poll to end.
+//!
+//! Two log indexes track the progress. The task has fetched all changes up to `cursor.after`, and the reader has
+//! received the deliveries up to `Watch::reached`. The deliveries in the channel make up the difference.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -37,7 +40,7 @@ const BUFFERED_WATCH_RESPONSES_MAX: usize = 8;
 /// `Error::NotConnected` if the servers refuse the client for good: its key is revoked, its CA was dropped, or it is
 /// pinned to another cluster id.
 ///
-/// Watches and mirrors have these limits:
+/// A [`Mirror`](crate::Mirror), which keeps a local copy of some keys, polls in the same way. Both have these limits:
 ///
 /// | item | limit |
 /// |---|---|
@@ -89,6 +92,8 @@ impl Clerk {
         let bound = self.with_one_cluster();
         let now = bound.applied_index_for_consistency(self.reads).await?;
         let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
+
+        // The first request has a wait of 0 ms, so the member responds at once.
         let response = bound.request_changes(cursor.next_request(0)).await?;
         let events = cursor.apply_response(response).into_iter();
 
@@ -117,9 +122,10 @@ struct Delivery {
 
 /// The background task of a [`Watch`].
 struct WatchTask {
-    /// The handle on which the watch was created.
+    /// The handle on which the watch was created. It serves to create a new `bound` after a change of cluster.
     clerk: Clerk,
-    /// The same handle, bound to the cluster whose log `cursor` refers to.
+    /// The handle that sends the requests. Its calls fail once the servers are restored or bootstrapped again, because
+    /// the log index in `cursor` then means nothing.
     bound: Clerk,
     cursor: WatchCursor,
     /// Notified when the reader wants a response without waiting for a change.
@@ -170,22 +176,28 @@ impl WatchTask {
         let long_request = cursor.next_request(LONG_POLL_WAIT_MS);
         let immediate_request = cursor.next_request(0);
         let mut long_poll = pin!(bound.request_changes_with_retry(&long_request));
+
+        // Usually the long poll simply ends, and the reader never hurries.
         tokio::select! {
             response = &mut long_poll => return (response, false),
             () = hurry.notified() => {}
         }
 
-        // Ask again without a wait, but keep the long poll running.
+        // The reader is in a hurry. Send a second request, which the member answers at once, and take the first usable
+        // response of the two.
         //
-        // The member's history may have moved past the cursor meanwhile, through changes of other keys. The long poll
-        // has been waiting there, and knows that it missed nothing. The new request would report a gap, so its response
-        // counts only if it has none.
+        // The long poll must keep running. Suppose that it has waited since index 100, while writes to other keys have
+        // moved the start of the member's history to 500. The long poll was there all along, and knows that it missed
+        // nothing. The second request finds no history for 100, and would report a false gap. So its response counts
+        // only if it starts exactly at the cursor.
         let at_once = async {
             match bound.request_changes(immediate_request).await {
                 Ok(response) if response.after == cursor.after => Some(response),
                 Ok(_) | Err(_) => None,
             }
         };
+
+        // If `at_once` yields `None`, its branch is disabled, and only the long poll is awaited.
         tokio::select! {
             response = long_poll => (response, true),
             Some(response) = Box::pin(at_once) => (Ok(response), true),
@@ -211,10 +223,12 @@ impl Watch {
     /// # Errors
     /// As [`next`](Self::next).
     pub async fn next_until(&mut self, index: u64) -> Result<Option<Event>> {
-        // The value of `reached` when the task was last hurried.
+        // The value of `reached` when the task was last hurried, to detect a response that brings no progress.
         let mut asked_at = None;
         loop {
             self.deliveries.clerk.check_usable()?;
+
+            // Answer from the events at hand, if they suffice.
             match self.events.as_slice().first() {
                 Some(Event::Changes { index: next, .. }) if *next > index => return Ok(None),
                 Some(Event::Changes { .. } | Event::Gap { .. }) => return Ok(self.events.next()),
@@ -228,6 +242,8 @@ impl Watch {
             }
             asked_at = Some(self.reached);
 
+            // Hurry the task, and wait for one whole delivery. `poll_next` returns the first `Some` that the closure
+            // gives it, so the identity closure yields the next delivery itself.
             self.hurry.notify_one();
             let delivery =
                 std::future::poll_fn(|context| self.deliveries.poll_next(context, |delivered| delivered));
@@ -245,6 +261,8 @@ impl Stream for Watch {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { events, reached, deliveries, .. } = self.get_mut();
+        // `poll_next` first calls the closure with `None`, to ask for an event that is left from the last delivery. It
+        // then calls the closure with each new delivery, until the closure returns an event.
         deliveries.poll_next(context, |delivered| {
             if let Some(delivery) = delivered {
                 *events = delivery.events.into_iter();

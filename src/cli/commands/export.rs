@@ -20,9 +20,20 @@
 //! A large map is stored in *tables*, the sorted files of an LSM tree. With `--skip-damaged`, a directory with damaged
 //! tables still gives the pairs that are *certain*: those that no unreadable block can have overwritten or deleted.
 //!
-//! The library reads backups and directories through a method `for_each`, which calls a closure for each pair and
-//! returns two nested results. The outer error means that the source is unreadable. The inner error is the closure's
-//! own, and has ended the iteration early.
+//! # Library calls
+//!
+//! `restore::look_with_progress` reads a data directory, and returns the recovered map as a [`Found`].
+//! `restore::look_past_damage` does so despite damaged tables, and returns what is left as [`Remains`]. `library` and
+//! `restore` are modules of the library. `backup` and `super::restore` are the sibling commands, whose `to_failure`
+//! turns a library error into a message and an exit code.
+//!
+//! Backups and directories are read through a method `for_each`, which calls a closure for each pair:
+//!
+//! | result of `for_each` | meaning                                               |
+//! |----------------------|-------------------------------------------------------|
+//! | `Ok(Ok(()))`         | the closure has seen every pair                       |
+//! | `Ok(Err(value))`     | the closure has stopped early by returning that error |
+//! | `Err(error)`         | the source is unreadable                              |
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -147,13 +158,15 @@ pub(super) fn has_certain_pair(dir: &Path) -> bool {
         return false;
     }
 
-    // The callback ends the iteration at the first pair, by returning an error.
+    // The closure stops the iteration at the first pair by returning an error, so `Ok(Err(()))` means that there is a
+    // pair.
     let stop_at_pair =
         |item: ExportedItem<'_>| if matches!(item, ExportedItem::Pair { .. }) { Err(()) } else { Ok(()) };
     matches!(remains.for_each(b"", stop_at_pair), Ok(Err(())))
 }
 
-/// Returns the failure for a data directory at `path` that cannot be read, with advice on what may still work.
+/// Returns the failure for a data directory at `path` that cannot be read, with advice on what may still work. Damage
+/// gets `CliExitCode::No`, which is exit code 1.
 fn directory_failure(error: RestoreError, path: &Path, skip_damaged: bool) -> CliFailure {
     match error {
         RestoreError::Damaged { what, is_in_tables, .. } => {
@@ -272,6 +285,7 @@ impl ExportSource {
         prefix: &[u8],
         mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
+        // In each `??`, the first `?` returns an error of the source, and the second an error of `take`.
         match self {
             Self::Cluster(clerk) => export_by_scan(clerk, prefix, take).await?,
             Self::Backup { file, elapsed } => {
@@ -329,7 +343,8 @@ async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<D
         return Ok(Duration::ZERO);
     }
 
-    // Find a key with a TTL. The callback ends the iteration by returning that key as an error.
+    // Find the first key with a TTL. The closure stops the iteration by returning the key and its TTL as an error, so
+    // an inner `Ok` means that no key has a TTL.
     let first_with_ttl = copy.for_each(|pair, ttl| ttl.map_or(Ok(()), |ttl| Err((pair.key.to_vec(), ttl))));
     let Err((key, ttl_in_copy)) = first_with_ttl.map_err(backup::to_failure)? else {
         return Ok(Duration::ZERO);
@@ -359,6 +374,7 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
         found => found?,
     };
 
+    // `current` is the key's value and remaining TTL at the second read, or `None` if the key is gone.
     let mut lines = Vec::new();
     for (pair, current) in page.pairs.iter().zip(found) {
         if let Some(WithTtl { found, left, .. }) = current {
@@ -400,6 +416,8 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
             ExportItem::Line { json, bytes: pair_bytes } => {
                 count += 1;
                 bytes += pair_bytes as u64;
+                // `push` takes one closure for human-readable text and one for JSON. This list prints only JSON, so the
+                // first is never called.
                 list.push(String::new, || json)?;
             }
             ExportItem::Skipped => {}
@@ -427,6 +445,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
         .append_message("import it with --partial, and take the keys named above from a backup"));
     }
 
+    // The trailer marks the export as complete.
     list.push(String::new, || pairs::export_trailer_json(count, index))?;
     list.end(&[])?;
     Ok(CliExitCode::Done)

@@ -5,8 +5,8 @@
 //!
 //! 1. The *active tree* (the memtable) holds the latest changes. All writes go here.
 //! 2. The *frozen tree*, if there is one, is the previous active tree while a snapshot writes it to a table.
-//! 3. The *tables* are immutable sorted files. A table's name is a range of log indexes: it holds the keys that changed
-//!    `after` one index, as they were at the index `through`.
+//! 3. The *tables* are immutable sorted files. Each holds the keys that changed within one range of log indexes. That
+//!    range is also the table's name: `TableName { after: 100, through: 200 }` stands for entries 101 to 200.
 //!
 //! Each layer has pairs and *tombstones*, which record that a key was removed. The newest layer that has a key decides.
 //!
@@ -38,6 +38,11 @@
 //! completes that *map of changes* with the member's own older tables.
 //!
 //! The layers are not replicated state: members with different layers have the same pairs, outcomes and digest.
+//!
+//! # Types
+//!
+//! [`StateMachine`] is the whole map, and its `PairStore` holds the active tree. `StorageLayers` adds the active tree's
+//! tombstones, and points to `ImmutableLayers`, which are the [`FrozenTree`] and the tables.
 //!
 //! # Reading tables
 //!
@@ -75,8 +80,9 @@ pub(super) struct StorageLayers {
     /// The memory of the newest layer's pairs and tombstones in bytes. Each counts with its key, its value and a fixed
     /// overhead.
     tree_bytes: u64,
-    /// An estimate of the table reads that a restart would repeat to rebuild the newest layer from the log. A key that
-    /// a range clear removes costs 1, and a lookup costs `CLEARED_KEYS_PER_LOOKUP`.
+    /// An estimate of the table reads that the writes since the last freeze have needed. After a restart the node
+    /// replays those writes from the log, and repeats the reads. Looking up one key costs `CLEARED_KEYS_PER_LOOKUP`. A
+    /// key that is removed by clearing a range costs only 1, because a range is read sequentially.
     replay_cost: u64,
     /// The frozen tree and the tables, shared with clones of the map.
     older: Arc<ImmutableLayers>,
@@ -179,8 +185,9 @@ impl FrozenTree {
 
     /// Returns the log index above which the tree has a tombstone for every removal.
     ///
-    /// This is 0, except for a map's first frozen tree. A map without layers keeps no tombstones, so that tree lacks
-    /// those of all removals up to its last index.
+    /// A map without layers keeps no tombstones. If it is first frozen at index 100, that tree therefore does not show
+    /// which keys entries 1 to 100 have removed, and the result is 100. Every later tree has all its tombstones, and
+    /// the result is 0.
     pub fn tombstone_horizon_index(&self) -> u64 {
         if self.name.after == 0 { self.name.through } else { 0 }
     }
@@ -190,7 +197,12 @@ impl FrozenTree {
         self.bytes
     }
 
-    /// Returns the records of the table to write, part by part, and each part in key order.
+    /// Returns the records of the table to write, part by part, and each part in key order. A *part* is the records or
+    /// the tombstones of one key space.
+    ///
+    /// The versions of TTLs may be raised. Suppose that entry 50 set a TTL, and that TTLs are allowed in tables from
+    /// entry 250 on. The TTL first appears in the table for 201..=300, with version 250. A member that asks for the
+    /// changes since index 220 thus receives it.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
         // A TTL that was set while TTLs stayed in memory has no version, and no earlier table holds it. A lagging
         // member is sent only the records with versions above its own index, and would miss that TTL. So every TTL
@@ -333,7 +345,8 @@ impl StateMachine {
     /// Fails if a block is not cached and could not be requested. The caller can then fall back on
     /// [`warm_block_cache`](Self::warm_block_cache).
     pub fn announce_lookup(&self, key: &[u8]) -> ReadResult<()> {
-        // `Announced` means that the disk has begun to read a block. The key may then exist, and have a TTL.
+        // `Announced` is an error only in that the lookup has no answer yet. Here it is a success: the disk has begun
+        // to read the block. The key may exist, so go on to request the block of its TTL.
         match self.pairs.find(key) {
             Ok(None) => return Ok(()),
             Ok(Some(_)) | Err(TableError::Announced) => {}
@@ -365,14 +378,16 @@ impl StateMachine {
             return;
         }
 
-        // Take the pairs and the tombstones. `retained` is a running total of the memory that clients' open read
-        // snapshots keep alive, so the new tree continues it.
+        // Move the pairs and the tombstones out, which leaves an empty active tree. `retained` is a running total of
+        // the memory that is kept alive only for clients that read a past state. It must not start again at 0, so the
+        // new tree inherits it.
         let tables = self.tables().to_vec();
         let pairs = std::mem::take(&mut self.pairs.tree);
         self.pairs.tree.retained = pairs.retained.clone();
         let tombstones = self.pairs.layers.take().map(|layers| layers.tombstones).unwrap_or_default();
 
-        // Take the TTLs too, if they go into tables.
+        // Move both key spaces of the TTLs out too, if TTLs go into tables. Otherwise they stay where they are, and the
+        // frozen tree gets empty ones.
         let (ttls, expiries, queue) = match self.pairs.ttls.in_tables_since {
             Some(in_tables_since) => {
                 let active = Arc::make_mut(&mut self.pairs.ttls);
@@ -382,7 +397,8 @@ impl StateMachine {
             None => (None, TtlLayer::default(), TtlLayer::default()),
         };
 
-        // The trees are in the order of `TablePart`.
+        // `FrozenTree::tree` indexes this array by `TablePart`, so the order must be that of the enum: for each key
+        // space, first the records and then the tombstones.
         let trees =
             [pairs, tombstones, expiries.records, expiries.tombstones, queue.records, queue.tombstones];
         let older = ImmutableLayers::new(Some(FrozenTree { name, trees, bytes, ttls }), tables);
@@ -442,14 +458,19 @@ impl StateMachine {
         self.missing_tables_through_index() <= available_through
     }
 
-    /// Returns whether this map can be installed after `other`, if both were received from a leader. A map of changes
-    /// needs older tables beneath it, so it cannot follow a map that is entirely in memory.
+    /// Returns whether this map could still be installed if `other` were installed first. Both are snapshots that this
+    /// member has received from a leader.
+    ///
+    /// A map of changes needs this member's older tables beneath it. Installing an `other` that is entirely in memory
+    /// would leave the member without any tables.
     pub fn can_follow(&self, other: &Self) -> bool {
         other.has_tables() || self.missing_tables_through_index() == 0
     }
 
-    /// Completes this map with the tables that it lacks. They come from `older`, an earlier state of the same log that
-    /// [has them](Self::can_stack_on_tables_of).
+    /// Completes this map of changes with the tables that it lacks, which it takes from `older`.
+    ///
+    /// `older` must be an earlier state of the same log, and the caller must have checked
+    /// [`can_stack_on_tables_of`](Self::can_stack_on_tables_of). This map must have no frozen tree.
     pub fn stack_on_tables_of(&mut self, older: &Self) {
         let is_lacking = |table: &&Table| table.name().after < self.missing_tables_through_index();
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();

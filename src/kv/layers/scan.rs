@@ -11,6 +11,10 @@
 //! The scan looks tombstones up, but never iterates over them. Each release of a lock leaves a tombstone in the range
 //! that the next holder scans, so iterating would make locks slower and slower.
 //!
+//! A *log index* is the position of an entry in the Raft log, and `index` always means that here. A tombstone stores
+//! the log index of its removal. A *key space* is one of the three sorted collections in each layer: the pairs, the
+//! TTLs by key, and the TTLs by expiry time. A scan reads one key space.
+//!
 //! # Hints
 //!
 //! The scan does have to step over removed pairs that are still in a table. A range that is used as a queue has many of
@@ -26,6 +30,15 @@
 //! - A clone of an older state, such as index 60, still has some of those pairs. It ignores a hint with a later index.
 //! - The leader tries some writes out on a clone, and those removals may never happen. So a hint rests only on
 //!   *settled* removals, whose entries are committed and fully applied.
+//!
+//! # Limits on skipping
+//!
+//! `skip_removed` normally skips any number of removed pairs. There are two exceptions:
+//!
+//! - A *non-blocking* scan runs on a thread that must not wait. After too many removed pairs it fails, and the caller
+//!   repeats it on another thread.
+//! - An *impatient* scan, which searches for expired keys, stops skipping and may return a removed pair. See
+//!   [`MergedScan::impatient_from`].
 
 use bytes::Bytes;
 use raftmap_storage::table::{
@@ -91,7 +104,11 @@ pub(in crate::kv) struct MergedScan<'a> {
     /// The number of keys that were skipped because they are removed.
     removed_key_count: u32,
     /// The number of records that were skipped, minus the number that `current_pair` has returned. If this is positive,
-    /// the caller keeps less than half of each block that the scan reads from a table.
+    /// the caller keeps less than half of each block that the scan reads from a table, and `current_pair` copies the
+    /// pairs.
+    ///
+    /// `advance_layer` adds 1 for every record that it passes, whether skipped or returned. `current_pair` subtracts 2,
+    /// so a returned record counts as -1 in all.
     skipped_minus_returned: i64,
 }
 
@@ -105,9 +122,11 @@ struct LayerCursor<'a> {
 /// The position of a [`LayerCursor`].
 #[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 enum LayerPairSource<'a> {
-    /// The current pair of a tree, or `None` at the end, and an iterator over the pairs after it.
+    /// A layer in memory. The first field is the current pair with the tree page that stores it, or `None` at the end.
+    /// The second field yields the pairs after it.
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
-    /// A table's cursor, and the run of removed pairs that it has just skipped, if any.
+    /// A layer on disk. The first field is the position in the table. The second field is the run of removed pairs that
+    /// the cursor has just skipped, if any.
     Table(TableCursor, Option<RemovedRun>),
 }
 
@@ -258,8 +277,8 @@ impl<'a> MergedScan<'a> {
         })
     }
 
-    /// Returns the length of the current value in bytes, and `true` if the value is in a table or `false` if it is in
-    /// memory.
+    /// Returns `(length, is_in_table)` for the current value: its length in bytes, and whether it is in a table instead
+    /// of in memory. Returns `(0, false)` at the end.
     pub(in crate::kv) fn locate_current_value(&mut self) -> ReadResult<(usize, bool)> {
         Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
             None => (0, false),
@@ -285,7 +304,7 @@ impl<'a> MergedScan<'a> {
 
     /// Returns the current pair in a form that outlives the scan, or `None` at the end.
     pub(in crate::kv) fn current_pair(&mut self) -> ReadResult<Option<Pair>> {
-        // Count the pair as returned, and cancel the 1 that advancing past it will add.
+        // A returned pair must count as -1, and `advance_layer` will add 1 when it moves past the pair.
         self.skipped_minus_returned -= 2;
 
         Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
@@ -348,6 +367,7 @@ impl<'a> MergedScan<'a> {
                 return Err(TableError::NotCached);
             }
 
+            // Only a settled removal may become part of a hint.
             let settled_removal = if index < self.settled_below { Some(index) } else { None };
             self.skip_current_key(settled_removal)?;
         }
@@ -367,6 +387,8 @@ impl<'a> MergedScan<'a> {
     /// Advances the cursor `cursors[at]`, and restores the order of `cursors`. `removal` is as for `skip_current_key`.
     fn advance_layer(&mut self, at: usize, removal: Option<u64>) -> ReadResult<()> {
         self.skipped_minus_returned += 1;
+
+        // `layer` is the cursor to advance, and `later` are the cursors behind it in the sorted list.
         let Some((layer, later)) = self.cursors.get_mut(at..).and_then(<[_]>::split_first_mut) else {
             return Ok(());
         };
@@ -391,7 +413,8 @@ impl<'a> MergedScan<'a> {
             }
         }
 
-        // Drop the cursor if it is exhausted. Otherwise move it behind the cursors that now come before it.
+        // Drop the cursor if it is exhausted. Otherwise sort it back in. If the cursors were at `a`, `c` and `f`, and
+        // the first has moved on to `d`, it has overtaken one cursor. Rotating `[d, c]` gives `c`, `d`, `f`.
         if layer.key().is_none() {
             self.cursors.remove(at);
         } else {
@@ -448,7 +471,13 @@ impl RemovedRun {
             return cursor.step();
         };
 
-        // With a hint, jump over it. `near` is the end of the hint that the scan reaches first.
+        // With a hint, jump over it. A hint's `first` and `last` are in ascending order, while `near` and `far` are the
+        // same keys in the scan's order. There are two cases, with the scan moving to the right:
+        //
+        // ```text
+        // near ... self.from ... key ... far     the hint covers the run
+        // self.from ... near ... key ... far     the run began before the hint
+        // ```
         sometimes!("a scan jumped over removed pairs");
         let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
         self.latest_removal = self.latest_removal.max(index);

@@ -4,9 +4,16 @@
 //! pairs, the sessions and the TTLs. The `format` module describes the bytes. The content may come from a damaged disk
 //! or from the network, so every record is validated as untrusted input.
 //!
-//! The caller feeds the content to a [`SnapshotDecoder`] in chunks of any size. The decoder always expects one *item*:
-//! the version byte, a record's header, or a record's body. It buffers bytes until that item is complete, processes it,
-//! and derives the next item from the counts in the head.
+//! The caller feeds the content to a [`SnapshotDecoder`] in chunks of any size. The decoder always expects one *item*,
+//! and buffers bytes until that item is complete. The items come in this order:
+//!
+//! ```text
+//! version byte -> head -> pairs, or one tables record -> sessions -> TTLs -> end
+//! ```
+//!
+//! Every record is two items: a *header* with its kind and length, and then its body. The *head* is not a header but
+//! the first record, whose counts tell how many records of each kind follow. The *format version* is that of the
+//! content, while a pair's *version* is the log index of its last write.
 //!
 //! A map that is larger than memory keeps its pairs, and possibly its TTLs, in LSM tables. That affects both ends:
 //!
@@ -14,6 +21,13 @@
 //!   say so.
 //! - The decoder may be told not to *keep* the pairs or the TTLs. If the content has them, the decoder *passes* them to
 //!   a callback, which can write them to a table.
+//!
+//! Four flags of the decoder record this:
+//!
+//! | set by                   | for pairs       | for TTLs                |
+//! |--------------------------|-----------------|-------------------------|
+//! | the content's first byte | `omits_pairs`   | `omits_ttls`            |
+//! | the constructor          | `is_for_tables` | `is_for_ttls_in_tables` |
 //!
 //! | constructor                                | kept in memory        | usual last call                       |
 //! |--------------------------------------------|-----------------------|---------------------------------------|
@@ -112,8 +126,11 @@ pub struct SnapshotDecoder {
     is_for_tables: bool,
     /// From the content's first byte: whether the content has no pair records.
     omits_pairs: bool,
-    /// Whether the TTLs are passed on instead of kept. This is the caller's choice for a content with pairs. A content
-    /// without pairs decides for itself, by whether it omits its TTLs.
+    /// Whether the finished map has its TTLs in tables, so that the decoder passes TTL records on instead of keeping
+    /// them.
+    ///
+    /// The constructor sets this. If the content omits its pairs, its tables already exist and leave no choice, so
+    /// `read_version` overwrites this with `omits_ttls`.
     is_for_ttls_in_tables: bool,
     /// From the content's first byte: whether the content has no TTL records, because its TTLs are in tables.
     omits_ttls: bool,
@@ -250,7 +267,8 @@ impl SnapshotDecoder {
         let at = self.record;
         let map = self.into_state_machine()?;
 
-        // Now that the tree is built, check that every TTL belongs to a pair.
+        // Now that the tree is built, check that every TTL belongs to a pair. `expiries.records` has one record for
+        // each key with a TTL.
         for (_, ttl) in map.pairs.ttls.expiries.records.ascending(&[]) {
             if map.pairs.tree.get(ttl.key).is_none() {
                 return Err(SnapshotDecodeError::Damaged { at, what: TTL_OF_ABSENT_KEY_MESSAGE });
@@ -403,11 +421,13 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Reads the content's first byte.
+    /// Reads the content's first byte, which has the format version in its low bits and two flags in its high bits.
     fn read_version(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         match bytes {
+            // The pairs are in tables, but the caller wants a map in memory.
             [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(SnapshotDecodeError::NeedsTables),
-            // The pairs are in tables. Note the flags, and read the byte again without them.
+            // The pairs are in tables. Note the flags, and call this function once more with the bare format version,
+            // which one of the arms below then checks.
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
                 self.omits_ttls = Self::has_ttls_in_tables(bytes);
@@ -526,7 +546,8 @@ impl SnapshotDecoder {
             self.ttls.count = self.head.ttls as usize;
         }
 
-        // The keys with a TTL are among all keys, and so cannot be longer in total.
+        // The keys with a TTL are among all keys, and so cannot be longer in total. `data_bytes` is `Some` here, so the
+        // comparison is of the two numbers.
         self.require(body.is_empty() && self.data_bytes >= Some(self.ttls.key_bytes), "wrong sizes")
     }
 
@@ -555,6 +576,8 @@ impl SnapshotDecoder {
                 version: self.head.applied.index.0,
             });
         } else {
+            // Add the TTL in memory. The first `None` says that the key had no TTL before. The second is the log index,
+            // which only TTLs in tables need.
             self.ttls.replace(key, None, Some(expires_at), None);
         }
         Ok(())

@@ -11,6 +11,16 @@
 //! - A larger map keeps them in LSM tables, which are scanned. That reads the disk, and is done for backups, digests
 //!   and transfers to other members.
 //! - A map with tables that only compacts its log leaves the pairs out, because they are already on disk.
+//!
+//! # Maps with tables
+//!
+//! Such a map consists of *layers*: a tree in memory that takes the writes, and the table files below it. For a
+//! snapshot, the node *freezes* that tree, writes it to a new table, and then writes the content without pairs. Each
+//! table or frozen tree is named after the log entries whose changes it holds, and `name().through` is the last of
+//! those. The TTLs are either in the tables too, or all in memory.
+//!
+//! An image keeps its layers alive. The `release_*` methods let go of them early, and nothing but their documentation
+//! keeps a caller from reading the pairs afterwards.
 
 use std::sync::Arc;
 
@@ -74,14 +84,16 @@ impl SnapshotImage {
         self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)
     }
 
-    /// Drops the image's references to the frozen tree and the tables, once all are durable. Afterwards the image
-    /// supports only [`into_chunks_without_pairs`](Self::into_chunks_without_pairs).
+    /// Drops the image's references to the frozen tree and the tables, once all are durable.
+    ///
+    /// Afterwards the caller may only use [`into_chunks_without_pairs`](Self::into_chunks_without_pairs), which needs
+    /// just the counts of the pairs. Any other content would silently lack the pairs.
     pub(crate) fn release_pairs(&mut self) {
         self.machine.pairs.layers = Some(StorageLayers::above_tables(Vec::new(), self.applied().index.0));
     }
 
     /// Drops the image's references to the table files, so that they can be deleted. The frozen tree can still be
-    /// written.
+    /// written, but any read that needs a table file fails.
     pub(crate) fn release_table_files(&mut self) {
         self.machine.take_table_files();
     }
@@ -110,6 +122,8 @@ impl SnapshotImage {
     /// not copy that page for a later write.
     pub fn into_chunks(self) -> SnapshotChunks {
         let start = self.encoded_head();
+
+        // A map with tables is scanned. For a map in memory, `SnapshotChunks::new` takes the pages instead.
         let scan = if self.has_tables() {
             let pairs = Box::new(self.machine.pairs.clone_allowing_blocking_reads());
             Some(PairReader { pairs, next_scan: Scan::prefix("") })
@@ -125,6 +139,8 @@ impl SnapshotImage {
     fn ttl_reader(&self) -> TtlReader {
         let pairs = self.machine.pairs.clone_allowing_blocking_reads();
         let layers = pairs.ttl_layers().cloned();
+        // Build a store that has only what a read of TTLs needs: those in memory, and the older layers if they hold
+        // TTLs.
         let store = Box::new(PairStore { layers, ttls: pairs.ttls, ..PairStore::default() });
         TtlReader { store, next_key: Bytes::new() }
     }
@@ -142,7 +158,8 @@ impl SnapshotImage {
     pub fn into_chunks_without_pairs(mut self) -> SnapshotChunks {
         let omits_ttls = self.machine.allows_ttls_in_tables();
 
-        // The content begins with the flagged version, the head, and the sizes of what it omits.
+        // The content begins with the version byte, the head, and the sizes of what it omits. The flags are the two
+        // highest bits of the version byte, which no version uses, so adding a flag sets its bit.
         let flags = SNAPSHOT_HAS_TABLES_FLAG + if omits_ttls { SNAPSHOT_TTLS_IN_TABLES_FLAG } else { 0 };
         let mut start = vec![flags + self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
@@ -186,8 +203,15 @@ impl SnapshotImage {
 /// An iterator over the content of a [`SnapshotImage`], chunk by chunk. After an error, the next call retries the chunk
 /// that failed.
 ///
-/// The records come from four sources, each of which is used up before the next: the pages of a map in memory, the scan
-/// of a map with tables, the sessions, and the TTLs.
+/// The records come from four sources, each of which is used up before the next. Three of them are read in batches, and
+/// have a second field for the current batch:
+///
+/// | records                    | source     | current batch |
+/// |----------------------------|------------|---------------|
+/// | pairs of a map in memory   | `pages`    | `page`        |
+/// | pairs of a map with tables | `scan`     | `scanned`     |
+/// | sessions                   | `sessions` |               |
+/// | TTLs                       | `ttls`     | `read_ttls`   |
 pub struct SnapshotChunks {
     /// The bytes with which the next chunk begins: the version and the head at first, and later the completed part of a
     /// chunk that has failed.
@@ -250,7 +274,8 @@ impl SnapshotChunks {
         {
             let found = reader.pairs.scan(&reader.next_scan)?;
 
-            // Keep the reader only if more pairs follow.
+            // The read has succeeded, so move the reader past these pairs. `next` returns `None` after the last group,
+            // in which case the reader stays taken and its memory is freed.
             if let Some(PairReader { pairs, next_scan }) = self.scan.take()
                 && let Some(next_scan) = next_scan.next(&found)
             {

@@ -14,8 +14,26 @@
 //! that key adds 160 + 2 * 4 = 168 more. A transaction that deletes such a pair without a TTL, and stores a new pair
 //! with a footprint of 200, has a *gross* growth of 200 and a *net* growth of 32.
 //!
+//! # TTLs in memory
+//!
 //! Until all members run release 0.5.0 or later (cluster version 5), TTLs cannot be stored in LSM tables and must fit
-//! in memory. Their share of the footprint has a bound of its own, and is therefore also measured separately.
+//! in memory. Their share of the footprint has a limit of its own, and is therefore also measured separately.
+//!
+//! A new counter is charged for a TTL even if it has none yet. Suppose that a rate limiter creates a counter with one
+//! write, and gives it a TTL with the next. If only the second write were refused, the counter would never expire. So
+//! the first write is refused instead. `ttl_bytes_growth_bound` applies this rule in stage 1, to the encoded steps.
+//! `new_counter_ttl_bytes` applies it in stage 2, to the decoded steps.
+//!
+//! # Measures
+//!
+//! | what is measured | current size | growth in stage 1        | growth in stage 2 |
+//! |------------------|--------------|--------------------------|-------------------|
+//! | pairs and TTLs   | `footprint`  | `footprint_growth_bound` | `net`, `gross`    |
+//! | TTLs in memory   | `ttl_bytes`  | `ttl_bytes_growth_bound` | `ttl_net`         |
+//!
+//! `pair_records_bytes` and `table_record_bytes` are no footprints. They give the size of the data in a snapshot.
+//!
+//! # Steps
 //!
 //! The steps of a transaction that matter here are *add*, which increments a decimal counter; *replace*, which stores a
 //! value and keeps the TTL; *insert*, which generates its key from a prefix; and *clear*, which removes a range.
@@ -93,6 +111,8 @@ impl PairStore {
         self.ttls.count as u64 * TTL_FOOTPRINT_BYTES + KEY_COPIES_PER_TTL * self.ttls.key_bytes
     }
 
+    /// Returns the part of the footprint that is due to pairs. `bytes` is the length of all keys and values, and
+    /// `length` is the number of pairs.
     fn footprint_without_ttls(&self) -> u64 {
         self.bytes + self.length as u64 * PAIR_FOOTPRINT_BYTES
     }
@@ -157,8 +177,7 @@ fn ttl_footprint_bound(key: &[u8]) -> u64 {
 
 /// Returns whether a step changes a value and leaves its TTL alone, as the steps of a counter do.
 ///
-/// Such a step is charged for a TTL if it creates its key. A new counter, such as a rate limit, often gets its TTL with
-/// the next write. If that write were refused, the counter would never expire and would block its client for ever.
+/// Such a step is charged for a TTL if it creates its key. The module's documentation gives the reason.
 fn keeps_ttl(step: &TransactionStepRef<'_>) -> bool {
     matches!(step.verb, StepKind::Add { .. } | StepKind::Replace)
 }
@@ -174,7 +193,8 @@ impl StateMachine {
     pub(crate) fn ttl_bytes_growth_bound(&self, operation: WriteOperation<'_>) -> u64 {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
 
-        // Charge each step that may lead to a TTL, unless its key already has one. An insert always creates a new key.
+        // Charge each step that may lead to a TTL, unless its key already has one. `expiries.records` holds the keys
+        // with a TTL that are in memory. An insert always creates a new key.
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some() || keeps_ttl(step));
         let new = with_ttl.filter(|step| {
             step.verb == StepKind::Insert || self.pairs.ttls.expiries.records.get(step.key).is_none()

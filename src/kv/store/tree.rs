@@ -29,7 +29,14 @@
 //!
 //! A large tree spends most of its time waiting for memory. Code that is about to visit many nodes therefore first
 //! reads a word of each, in a loop so short that the cache misses overlap. Reading a reference count often serves for
-//! that.
+//! that, because the count lies at the start of the node's allocation. The values that are read mean nothing, and a
+//! call of `force_prefetch_loads` never changes a result.
+//!
+//! # Iterators
+//!
+//! All three iterators over pages walk the tree depth first, with a stack that holds the unvisited children of each
+//! level. [`LeafPageIter`] borrows the pages in ascending order, `pages_back_from` in descending order, and
+//! [`IntoPages`] owns them.
 
 mod whole_pages;
 
@@ -254,6 +261,8 @@ impl PairTree {
         // Descend to the first page, and remember at each level the children that come after the path.
         loop {
             let rest = &branch.children[branch.separators.child_index(key)..];
+            // `rest` begins with the child that would hold `key`. If that child is a branch, go down into it. Otherwise
+            // `rest` are pages, and the descent is over.
             let [TreeChild::Branch(below), later @ ..] = rest else {
                 path.push(rest.iter());
                 return LeafPageIter { path };
@@ -276,6 +285,7 @@ impl PairTree {
         loop {
             let through = key.and_then(|key| branch.children.get(..=branch.separators.child_index(key)));
             let rest = through.unwrap_or(&branch.children);
+            // `rest` ends with the child that would hold `key`. If that child is a branch, go down into it.
             let [earlier @ .., TreeChild::Branch(below)] = rest else {
                 path.push(rest.iter());
                 break;
@@ -339,7 +349,10 @@ fn make_branch_writable<'a>(
     Arc::make_mut(branch)
 }
 
-/// Performs the memory reads behind `values`, and keeps the compiler from removing them as unused.
+/// Performs the memory reads behind `values`, only to load the processor's cache.
+///
+/// The compiler would remove reads whose results are unused. XOR cheaply makes one number depend on all of them, and
+/// `black_box` makes the compiler assume that this number is needed.
 fn force_prefetch_loads(values: impl Iterator<Item = usize>) {
     black_box(values.fold(0, |sum, value| sum ^ value));
 }
@@ -391,6 +404,7 @@ impl TreeBranch {
     fn put(&mut self, pair: StoredPair<'_>, retained: &mut RetainedMemory) -> Option<usize> {
         let at = self.separators.child_index(pair.key);
         let replaced = match self.children.get_mut(at) {
+            // Store the pair further down, and split the child if that has made it too wide.
             Some(TreeChild::Branch(below)) => {
                 let below = make_branch_writable(below, retained);
                 let replaced = below.put(pair, retained);
@@ -400,13 +414,16 @@ impl TreeBranch {
                 }
                 replaced
             }
+            // Store the pair in this page. A page that overflows splits off up to two new pages, which `split_off`
+            // holds as `[Option<LeafPage>; 2]`.
             Some(TreeChild::Page(page)) => {
                 let held_bytes = retained.held_page_bytes(page);
                 let old_records = page.records().as_ptr();
                 let (replaced, split_off) = page.put(pair);
 
-                // A read snapshot is left with the old page only if the map no longer uses it. The map does keep
-                // a full page if the pair goes before or after all of its records.
+                // If a read snapshot holds the old page, count it as retained, unless the map still uses it too. That
+                // happens if the pair goes before or after all records of a full page: the pair then gets a new page,
+                // and the old page stays as it is. The address of the records tells whether a page is the old one.
                 if held_bytes > 0 {
                     let mut pages = iter::once(&*page).chain(split_off.iter().flatten());
                     let is_still_used = pages.any(|new| new.records().as_ptr() == old_records);
@@ -458,6 +475,9 @@ impl TreeBranch {
     fn split(&mut self) -> (CompactKey, TreeChild) {
         let keys = self.separators.keys();
         let half = self.children.len() / 2;
+
+        // Separator `i` lies between children `i` and `i + 1`. With 4 children, `half` is 2: the left half keeps
+        // separator 0, separator 1 moves up to the parent, and the right half gets separator 2.
         let right = Self::new(&keys[half..], self.children.split_off(half));
 
         self.children.shrink_to_fit();
@@ -483,6 +503,7 @@ impl TreeBranch {
                 .get(neighbour)
                 .is_some_and(|other| size + other.size_and_limit().0 <= merged_size_max)
         };
+        // `left` is the position of the first of the two children to merge.
         let left = if at > 0 && fits_with(at - 1) {
             at - 1
         } else if fits_with(at + 1) {
@@ -495,6 +516,8 @@ impl TreeBranch {
         retained.bytes +=
             self.children[left..=left + 1].iter().map(|child| retained.held_child_bytes(child)).sum::<u64>();
 
+        // Put the merged node in the place of the left child. When two branches merge, the separator between them moves
+        // down into the result. Siblings are always of one kind, so the last arm is never taken.
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
             (TreeChild::Page(one), TreeChild::Page(next)) => TreeChild::Page(one.concat(next)),
             (TreeChild::Branch(one), TreeChild::Branch(next)) => {
@@ -541,7 +564,8 @@ impl Drop for TreeBranch {
 }
 
 impl TreeChild {
-    /// Returns the child's size and the limit of that size: in children for a branch, and in bytes for a page.
+    /// Returns `(size, limit)`: the child's size, and the size above which it is split. Both count children for a
+    /// branch, and bytes for a page.
     fn size_and_limit(&self) -> (usize, usize) {
         match self {
             Self::Branch(branch) => (branch.children.len(), BRANCH_CHILDREN_MAX),

@@ -6,12 +6,21 @@
 //! - Keys that occur twice (`duplicates`).
 //! - The cluster's limits on the size of keys and values.
 //! - The key prefixes that this client's certificate may write.
-//! - *Inserted keys*, into which the transaction step `insert` has put a log index of the exporting cluster. This
-//!   cluster's log must be able to catch up with that index (`versions`).
+//! - Inserted keys that are too far ahead of this cluster's log, as explained below.
 //!
-//! The input is thus read twice, so a pipe is first copied to a temporary file (*spooled*). The exception is a piped
-//! export of raftmap, or piped JSON lines with `--partial`. Those are *streamed*: imported as they arrive, without this
-//! pass. The choice is made from the *head*, the first bytes of the input.
+//! # Inserted keys
+//!
+//! The transaction step `insert` builds a key from a prefix and the current log index, so that later keys sort after
+//! earlier ones. Suppose that the file has a key that was inserted at index 5,000, while this cluster's log ends
+//! at 100. New keys would sort before the imported key, and one could overwrite it. The import prevents that by writing
+//! 4,900 empty log entries (`LogIndexAdvancer`). This pass refuses the file if it would need more such entries than
+//! `--max-advance` allows.
+//!
+//! # Pipes
+//!
+//! The input is read twice, so a pipe is first copied to a temporary file (*spooled*). The exception is a piped export
+//! of raftmap, or piped JSON lines with `--partial`. Those are *streamed*: imported as they arrive, without this pass.
+//! The choice is made from the *head*, the first bytes of the input.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -32,8 +41,13 @@ use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 impl ImportArgs {
     /// Returns whether a pipe that starts with `head` is streamed instead of spooled.
     ///
-    /// Only JSON lines are streamed, and only if nothing suggests that they will be refused at their end, when their
-    /// pairs are already written. That would happen if they lack a count of pairs, or have keys without values.
+    /// Only JSON lines are streamed. Two checks can refuse them at their very end, when streamed pairs would already be
+    /// written. A pipe is therefore streamed only if it is expected to pass both:
+    ///
+    /// - The last line must state the number of pairs. An export of raftmap has that line, and `--partial` waives the
+    ///   check.
+    /// - An export of etcd must have values, because it may otherwise have been made with `--keys-only`. The head can
+    ///   show that it has some, and `--empty-values` waives the check.
     fn may_stream(&self, format: ImportFormat, head: &[u8]) -> bool {
         if format != ImportFormat::Jsonl {
             return false;
@@ -62,6 +76,7 @@ impl ImportArgs {
         clerk: &Clerk,
         versions: &mut LogIndexAdvancer<'_>,
     ) -> Result<ImportInput, CliFailure> {
+        // Take the format from the command line, or else detect it from the file's name and head.
         let given = self.given_format()?;
         let unreadable = |error: io::Error| self.invalid_input(format!("cannot be opened: {error}"));
         let mut input = files::open_text_file(&self.file).map_err(unreadable)?;
@@ -77,24 +92,31 @@ impl ImportArgs {
             return Ok(ImportInput { format, input, replaced: BTreeSet::new() });
         }
 
+        // From here on the input is read twice. `reopen` starts again at its beginning, in the spooled copy if it is a
+        // pipe.
         let copy = if is_pipe { Some(self.spool_pipe(&head, &mut input)?) } else { None };
         let reopen = || match &copy {
             Some(file) => read_from_start(file),
             None => files::open_text_file(&self.file),
         };
 
+        // Ask the cluster for its size limits. `limits` stays a `Result`, whose error is reported only after the
+        // validation.
         let limits = match clerk.limits().await {
             // Release 0.1.0 does not report its limits, so a violation shows only when the pair is written.
             Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
             limits => limits,
         };
 
-        // Validate even if the cluster did not answer, so that an error in the file is reported first.
+        // If the cluster did not answer, validate against the widest limits, so that an error in the file is reported
+        // first.
         let input = reopen().map_err(unreadable)?;
         let mut duplicates = DuplicateKeyDetector::default();
         let checked =
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
         let (summary, inserted) = checked?;
+
+        // The file is valid. Only now fail if the cluster did not answer above.
         limits?;
         versions.reject_unreachable_insert_version(inserted).await?;
 
@@ -116,12 +138,14 @@ impl ImportArgs {
         let unit = format.position_unit();
         let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
         let mut inserted = None;
-        // A restricted certificate may write only the keys with certain prefixes. A private map (`--dir`) has no
-        // certificates.
+        // A restricted certificate may write only the keys with certain prefixes. `self.cluster` holds the flags that
+        // select the map. With `--dir` they select a local map without a network, which has no certificates.
         let rights = if self.cluster.dir.is_none() { self.cluster.certificate_rights() } else { None };
-        // The format's reader passes on only an error's text, so the exit code is kept here.
+        // The callback below can fail only with a text. If it refuses a pair for lack of permission, it also changes
+        // this exit code.
         let mut exit = CliExitCode::Usage;
 
+        // `read` parses the input, calls the callback for each pair, and stops at the first error.
         let summary = format.read(input, &self.options(), &mut |pair| {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
@@ -137,7 +161,10 @@ impl ImportArgs {
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
             }
 
+            // Track the highest log index in an inserted key. An ordinary key gives `None`, which is below every
+            // `Some`.
             inserted = inserted.max(inserted_key_version(&pair));
+
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
         });
