@@ -252,8 +252,8 @@ impl Clerk {
 
     /// Gives the client the cell in which the in-process node publishes its lent map. Callers then read that clone of
     /// the map on their own threads.
-    pub(crate) fn set_lent_map_cell(&self, shelf: Arc<LentMapCell>) {
-        self.shared.lent_map_reader.attach(shelf);
+    pub(crate) fn set_lent_map_cell(&self, cell: Arc<LentMapCell>) {
+        self.shared.lent_map_reader.attach(cell);
     }
 
     /// Attaches the in-process node as the client's first server. `local` gets the receiver of the node's responses,

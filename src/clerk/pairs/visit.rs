@@ -152,8 +152,8 @@ impl Pairs {
         visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> Option<VisitStep<B>> {
         let VisitSource { clerk, prefix, snapshot, direction } = self.source.for_visit();
-        let next = self.scan.as_mut()?;
-        crate::clerk::reads::check_key_length(prefix.len() + next.longest_key()).ok()?;
+        let stream_scan = self.scan.as_mut()?;
+        crate::clerk::reads::check_key_length(prefix.len() + stream_scan.longest_key()).ok()?;
 
         // Take the current loan, if it is as fresh as the handle's consistency level requires. A read snapshot never
         // changes, so any loan that has it will do.
@@ -164,17 +164,17 @@ impl Pairs {
         // that is not cached. A blocking call without a deadline may wait for the disk, so it reads a clone of both
         // that does wait.
         let may_wait_for_disk = is_blocking && !clerk.has_deadline();
-        let blocking = if may_wait_for_disk { Some(loan.lent.blocking_clone(snapshot)) } else { None };
-        let lent = blocking.as_ref().unwrap_or(&loan.lent);
+        let waiting_clone = if may_wait_for_disk { Some(loan.lent.blocking_clone(snapshot)) } else { None };
+        let readable = waiting_clone.as_ref().unwrap_or(&loan.lent);
         let state = match snapshot {
-            Some(id) => lent.snapshots.state_to_visit(id)?,
-            None => lent.map.state_to_visit(),
+            Some(id) => readable.snapshots.state_to_visit(id)?,
+            None => readable.map.state_to_visit(),
         };
 
         // The stream's keys are relative to the handle's prefix, but the map stores full keys. Add the prefix to the
         // scan here, and strip it below from every key that comes back.
         let limit = SCAN_PAGE_PAIRS_MAX.min(u32::try_from(self.wanted).unwrap_or(u32::MAX));
-        let mut scan = Scan { limit, ..next.clone() };
+        let mut scan = Scan { limit, ..stream_scan.clone() };
         scan.prepend_prefix(prefix);
         let mut part = Visit { scan, direction, omits_values: self.omits_values };
 
@@ -191,7 +191,7 @@ impl Pairs {
         });
 
         // Record the progress even after an error, so that the node does not return the visited pairs again.
-        next.after = part.scan.after.map(|key| key.slice(prefix.len()..));
+        stream_scan.after = part.scan.after.map(|key| key.slice(prefix.len()..));
         Some(match ended.ok()? {
             VisitEnd::Broken(result) => VisitStep::End(Some(result)),
             VisitEnd::Exhausted => VisitStep::End(None),

@@ -106,7 +106,7 @@ pub struct Attempt {
     /// end.
     confirms_reads: bool,
     /// The attempt's state, with the read set and the write set. All clones share it.
-    notes: Arc<Mutex<TransactionAttemptState>>,
+    state: Arc<Mutex<TransactionAttemptState>>,
     /// The lock that lets only one read run at a time, because each read carries the results of all earlier reads as
     /// conditions.
     reads: Arc<tokio::sync::Mutex<()>>,
@@ -470,7 +470,7 @@ impl Attempt {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, TransactionAttemptState> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -638,7 +638,7 @@ impl TransactionCall {
             prefix,
             budget: self.budget,
             confirms_reads: self.confirms_reads,
-            notes: Arc::new(Mutex::new(state)),
+            state: Arc::new(Mutex::new(state)),
             reads: Arc::default(),
         }
     }

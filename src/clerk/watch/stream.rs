@@ -90,8 +90,8 @@ impl Clerk {
         // A log index means nothing in a cluster that was restored or bootstrapped again. So all requests go through a
         // *bound* handle, whose calls fail if the client moves to such a cluster.
         let bound = self.with_one_cluster();
-        let now = bound.applied_index_for_consistency(self.reads).await?;
-        let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
+        let current_index = bound.applied_index_for_consistency(self.reads).await?;
+        let mut cursor = WatchCursor { keys, after: after.unwrap_or(current_index) };
 
         // The first request has a wait of 0 ms, so the member responds at once.
         let response = bound.request_changes(cursor.next_request(0)).await?;
@@ -224,7 +224,7 @@ impl Watch {
     /// As [`next`](Self::next).
     pub async fn next_until(&mut self, index: u64) -> Result<Option<Event>> {
         // The value of `reached` when the task was last hurried, to detect a response that brings no progress.
-        let mut asked_at = None;
+        let mut reached_when_hurried = None;
         loop {
             self.deliveries.clerk.check_usable()?;
 
@@ -237,10 +237,10 @@ impl Watch {
             }
 
             // If the last response brought no progress, pause: the member is behind, or the log is not that long yet.
-            if asked_at == Some(self.reached) {
+            if reached_when_hurried == Some(self.reached) {
                 tokio::time::sleep(WATCH_RETRY_PAUSE).await;
             }
-            asked_at = Some(self.reached);
+            reached_when_hurried = Some(self.reached);
 
             // Hurry the task, and wait for one whole delivery. `poll_next` returns the first `Some` that the closure
             // gives it, so the identity closure yields the next delivery itself.

@@ -152,21 +152,21 @@ impl<'a> MergedScan<'a> {
     /// This is safe to call while an entry is being applied, or tried out on a clone, because the current entry does
     /// not count as settled.
     pub(in crate::kv) fn new(
-        space: LayeredSpace<'a>,
+        layered: LayeredSpace<'a>,
         range: (&'a [u8], Option<&'a [u8]>),
         direction: Direction,
     ) -> ReadResult<Self> {
-        Self::without_cursors(space, range, direction).begin(space)
+        Self::without_cursors(layered, range, direction).begin(layered)
     }
 
     /// Begins a scan like [`new`](Self::new), for a read between two entries. The last applied entry counts as settled.
     pub(in crate::kv) fn of_applied_state(
-        space: LayeredSpace<'a>,
+        layered: LayeredSpace<'a>,
         range: (&'a [u8], Option<&'a [u8]>),
         direction: Direction,
     ) -> ReadResult<Self> {
-        let settled_below = space.layers.index.saturating_add(1);
-        Self { settled_below, ..Self::without_cursors(space, range, direction) }.begin(space)
+        let settled_below = layered.layers.index.saturating_add(1);
+        Self { settled_below, ..Self::without_cursors(layered, range, direction) }.begin(layered)
     }
 
     /// Begins an *impatient* ascending scan from `start`. Below the key `impatient_from` it is an ordinary scan. From
@@ -175,12 +175,12 @@ impl<'a> MergedScan<'a> {
     /// This suits the search for expired keys. Beyond the current time, that search needs only a lower bound of the
     /// remaining keys.
     pub(in crate::kv) fn impatient_from(
-        space: LayeredSpace<'a>,
+        layered: LayeredSpace<'a>,
         start: &'a [u8],
         impatient_from: Option<&'a [u8]>,
     ) -> ReadResult<Self> {
-        Self { impatient_from, ..Self::without_cursors(space, (start, None), Direction::Ascending) }
-            .begin(space)
+        Self { impatient_from, ..Self::without_cursors(layered, (start, None), Direction::Ascending) }
+            .begin(layered)
     }
 
     /// Creates a scan that has no cursors yet.

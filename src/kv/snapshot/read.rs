@@ -27,7 +27,7 @@
 //! | set by                   | for pairs       | for TTLs                |
 //! |--------------------------|-----------------|-------------------------|
 //! | the content's first byte | `omits_pairs`   | `omits_ttls`            |
-//! | the constructor          | `is_for_tables` | `is_for_ttls_in_tables` |
+//! | the constructor          | `passes_pairs`  | `passes_ttls`           |
 //!
 //! | constructor                                | kept in memory        | usual last call                       |
 //! |--------------------------------------------|-----------------------|---------------------------------------|
@@ -123,7 +123,7 @@ pub struct SnapshotDecoder {
     /// The head record, or a default until it has been read.
     head: SnapshotHeadRecord,
     /// The caller's choice: whether the pairs are passed on instead of kept, because the map will have them in tables.
-    is_for_tables: bool,
+    passes_pairs: bool,
     /// From the content's first byte: whether the content has no pair records.
     omits_pairs: bool,
     /// Whether the finished map has its TTLs in tables, so that the decoder passes TTL records on instead of keeping
@@ -131,7 +131,7 @@ pub struct SnapshotDecoder {
     ///
     /// The constructor sets this. If the content omits its pairs, its tables already exist and leave no choice, so
     /// `read_version` overwrites this with `omits_ttls`.
-    is_for_ttls_in_tables: bool,
+    passes_ttls: bool,
     /// From the content's first byte: whether the content has no TTL records, because its TTLs are in tables.
     omits_ttls: bool,
     /// The total length of all keys and values, as the *tables record* states it. A content that omits its pairs has
@@ -145,7 +145,7 @@ pub struct SnapshotDecoder {
     fed: u64,
     /// The byte offset of the current record in the content, which errors report. After the last record, this is the
     /// content's length.
-    record: u64,
+    record_offset: u64,
     /// The first error, which every later call returns too.
     failed: Option<SnapshotDecodeError>,
 }
@@ -196,15 +196,15 @@ impl SnapshotDecoder {
             ttls_at: 0,
             version: FIRST_SNAPSHOT_FORMAT_VERSION,
             head,
-            is_for_tables: false,
+            passes_pairs: false,
             omits_pairs: false,
-            is_for_ttls_in_tables: false,
+            passes_ttls: false,
             omits_ttls: false,
             data_bytes: None,
             next: ExpectedSnapshotItem::Version,
             pending: Vec::new(),
             fed: 0,
-            record: 0,
+            record_offset: 0,
             failed: None,
         }
     }
@@ -212,13 +212,13 @@ impl SnapshotDecoder {
     /// Creates a decoder that keeps no pairs, for a map that will have them in tables. It also accepts a content
     /// without pairs.
     pub fn without_keeping_pairs() -> Self {
-        Self { is_for_tables: true, ..Self::new() }
+        Self { passes_pairs: true, ..Self::new() }
     }
 
     /// Creates a decoder that keeps neither pairs nor TTLs. It passes the TTLs on after the pairs, as records of
     /// [`TablePart::Expiries`].
     pub fn without_keeping_ttls() -> Self {
-        Self { is_for_ttls_in_tables: true, ..Self::without_keeping_pairs() }
+        Self { passes_ttls: true, ..Self::without_keeping_pairs() }
     }
 
     /// Returns whether a content that begins with the bytes `start` leaves its TTLs to tables.
@@ -264,7 +264,7 @@ impl SnapshotDecoder {
     /// # Errors
     /// [`SnapshotDecodeError::Incomplete`] if the content is truncated, or the error that [`SnapshotDecoder::feed`] returned.
     pub fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
-        let at = self.record;
+        let at = self.record_offset;
         let map = self.into_state_machine()?;
 
         // Now that the tree is built, check that every TTL belongs to a pair. `expiries.records` has one record for
@@ -291,7 +291,11 @@ impl SnapshotDecoder {
     /// [`without_keeping_ttls`](Self::without_keeping_ttls) has kept.
     pub(crate) fn finish_without_pairs(self) -> Result<SnapshotWithoutPairs, SnapshotDecodeError> {
         self.check_complete_with_pairs()?;
-        Ok(SnapshotWithoutPairs { ttls_at: self.ttls_at, end: self.record, map: self.into_state_machine()? })
+        Ok(SnapshotWithoutPairs {
+            ttls_at: self.ttls_at,
+            end: self.record_offset,
+            map: self.into_state_machine()?,
+        })
     }
 
     /// Checks that the whole content has been fed without an error.
@@ -339,7 +343,7 @@ impl SnapshotDecoder {
         let length = self.head.pairs as usize;
         let bytes = self.data_bytes.unwrap_or(pairs.bytes);
         let ttls = Arc::new(Ttls {
-            in_tables_since: self.is_for_ttls_in_tables.then_some(self.head.applied.index.0),
+            in_tables_since: self.passes_ttls.then_some(self.head.applied.index.0),
             ..self.ttls
         });
 
@@ -399,7 +403,7 @@ impl SnapshotDecoder {
                 }
 
                 self.next = self.next_expected_record();
-                self.record = self.fed;
+                self.record_offset = self.fed;
                 Ok(())
             }
             ExpectedSnapshotItem::End => Ok(()),
@@ -425,19 +429,19 @@ impl SnapshotDecoder {
     fn read_version(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         match bytes {
             // The pairs are in tables, but the caller wants a map in memory.
-            [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(SnapshotDecodeError::NeedsTables),
+            [_] if Self::needs_tables(bytes) && !self.passes_pairs => Err(SnapshotDecodeError::NeedsTables),
             // The pairs are in tables. Note the flags, and call this function once more with the bare format version,
             // which one of the arms below then checks.
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
                 self.omits_ttls = Self::has_ttls_in_tables(bytes);
-                self.is_for_ttls_in_tables = self.omits_ttls;
+                self.passes_ttls = self.omits_ttls;
                 self.read_version(&[version & !(SNAPSHOT_HAS_TABLES_FLAG | SNAPSHOT_TTLS_IN_TABLES_FLAG)])
             }
             [version @ FIRST_SNAPSHOT_FORMAT_VERSION..=NEWEST_SNAPSHOT_FORMAT_VERSION] => {
                 self.version = *version;
                 self.next = ExpectedSnapshotItem::Header(SnapshotRecordKind::Head);
-                self.record = self.fed;
+                self.record_offset = self.fed;
                 Ok(())
             }
             [found, ..] => Err(SnapshotDecodeError::Version { found: *found }),
@@ -505,7 +509,7 @@ impl SnapshotDecoder {
         self.require(pair.key > self.pairs.last_key(), "keys out of order")?;
         self.require((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
 
-        if self.is_for_tables {
+        if self.passes_pairs {
             self.pairs.count_without_storing(pair);
             pass(TableRecord {
                 part: TablePart::Pairs,
@@ -563,10 +567,10 @@ impl SnapshotDecoder {
 
         key.clone_into(&mut self.last_ttl_key);
         if self.ttls.count == 0 {
-            self.ttls_at = self.record;
+            self.ttls_at = self.record_offset;
         }
 
-        if self.is_for_ttls_in_tables {
+        if self.passes_ttls {
             self.ttls.count += 1;
             self.ttls.key_bytes += key.len() as u64;
             pass(TableRecord {
@@ -606,6 +610,6 @@ impl SnapshotDecoder {
 
     /// Returns the error for damage in the current record.
     fn damage_error(&self, what: &'static str) -> SnapshotDecodeError {
-        SnapshotDecodeError::Damaged { at: self.record, what }
+        SnapshotDecodeError::Damaged { at: self.record_offset, what }
     }
 }

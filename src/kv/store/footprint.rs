@@ -276,8 +276,8 @@ impl StateMachine {
             Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 // A compare-and-put is a put with a condition on the key's version.
                 let mut command = CommandRef::from(&write.command);
-                if let MapCommandKind::CompareAndPut { version } = command.verb {
-                    conditions.push(Condition::at(command.key, version));
+                if let MapCommandKind::CompareAndPut { version: expected } = command.verb {
+                    conditions.push(Condition::at(command.key, expected));
                     command.verb = MapCommandKind::Put;
                 }
                 trial.execute_command(command, version, &self.limits, &mut observer)?;

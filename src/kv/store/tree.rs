@@ -433,11 +433,11 @@ impl TreeBranch {
                 }
 
                 // Add the pages that were split off, each after the one before it.
-                for (at, right) in (at..).zip(split_off.into_iter().flatten()) {
-                    if let TreeChild::Page(left) = &self.children[at] {
+                for (left_at, right) in (at..).zip(split_off.into_iter().flatten()) {
+                    if let TreeChild::Page(left) = &self.children[left_at] {
                         let separator =
                             separators::shortest_separator_between(left.last_key(), right.first_key());
-                        self.insert_after(at, &separator, TreeChild::Page(right));
+                        self.insert_after(left_at, &separator, TreeChild::Page(right));
                     }
                 }
                 replaced
