@@ -3,23 +3,30 @@
 //!
 //! If the file is missing or corrupt, the time for which the map was closed does not count, and nothing else is lost.
 //!
-//! [`wall_clock`](crate::node::core::replica::wall_clock) has the rules that use the file's content. Its terms are:
+//! For example, a key has 60 seconds left when its map is closed. The file says what the machine's clocks showed at a
+//! known moment of the map's own clock. If the map is opened 45 seconds later, it computes that from the file, and the
+//! key has 15 seconds left.
 //!
-//! - *Log time* is the clock that log entries carry, and in which TTLs are measured.
-//! - The *anchor* is what the file stores: a log time, and what the machine's clocks showed at that moment. From it,
-//!   the next run computes how much time has passed.
+//! This module only stores the data. [`wall_clock`](crate::node::core::replica::wall_clock) computes with it.
+//!
+//! - *Log time* is the map's own clock, which log entries carry and in which TTLs are measured.
+//! - The *anchor* is the file's content: a log time, and what the machine's clocks showed at that moment.
 //! - A *setting* is an offset between the wall clock and log time. Each jump of the wall clock adds a setting.
-//! - A *gap* is the time between two boots of the machine, which only the wall clock can measure.
-//! - A *run* lasts from an open to its close, and leads in a new Raft term. The anchor names the term of the last run
-//!   that has used it. If the log has a later term, a run has ignored the wall clock, and the anchor is out of date.
+//! - A *run* lasts from an open to its close. Each run has a higher Raft term than the run before.
 //!
-//! The file has two records, whose layout is in `storage/FORMAT.md`:
+//! # Layout
 //!
-//! - The *short* record has one log time and one wall-clock time. Releases before 0.6.0 read and overwrite only this
-//!   record, so they can run between two runs of this release.
-//! - The *full* record has the whole anchor, with the boot id, the uptime and all settings.
+//! The file has two records. Sizes are in bytes, and integers are little-endian.
 //!
-//! Both records lie within one sector, so they take one write and one sync.
+//! ```text
+//! short := magic (12), disk id (16), term (8), log time (8), wall clock (8), hash (32)    84 bytes
+//! full  := magic (12), disk id (16), boot id (16), term (8), log time (8), uptime (8),
+//!          number of settings (8), 4 slots (24 each), hash (32)                          204 bytes
+//! slot  := offset_ms (8), lasted_ms (8), gap_after (8)                                   one setting, or zeros
+//! ```
+//!
+//! The *full* record has the whole anchor. The *short* record exists for releases before 0.6.0, which read and
+//! overwrite only that record. Both records lie within one sector, so they take one write and one sync.
 
 use std::time::Duration;
 
@@ -39,16 +46,17 @@ const SHORT_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
 /// The magic and format version of the full record.
 const FULL_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x02\0\0\0";
 
-/// The length of the short record in bytes.
+/// The length of the short record in bytes. The module's layout adds it up.
 const SHORT_RECORD_BYTES: usize = 84;
 
-/// The length of both records together in bytes.
+/// The length of both records together in bytes: 84 and 204.
 const CLOCK_FILE_BYTES: usize = 288;
 
 /// The encoding of an unknown boot id.
 const NO_BOOT: BootId = BootId([0; 16]);
 
-/// The encoding of `None` in `ClockSetting::gap_after`, which is the last log index before a gap.
+/// The encoding of `None` in `ClockSetting::gap_after`. That field is the last log index before a *gap*, a time between
+/// two boots of the machine that log time has not counted.
 const NO_GAP: Index = Index(u64::MAX);
 
 /// The anchor as releases before 0.6.0 know it: a log time and a wall-clock time that were the same moment.
@@ -111,14 +119,18 @@ impl<F: Fs> StateFiles<F> {
         self.read_clock_anchor(logged).is_some()
     }
 
-    /// Returns the stored anchor, unless it is out of date: the log's last term, `logged`, is of a later run that did
-    /// not follow the wall clock.
+    /// Returns the stored anchor, unless it is out of date. `logged` is the term of the log's last entry.
+    ///
+    /// Suppose that the run of term 5 stores the anchor, and the run of term 6 is opened without wall-clock TTLs. The
+    /// second run advances log time, but leaves the file alone. The anchor's term is then below `logged`, and its times
+    /// no longer match the log.
     fn read_clock_anchor(&self, logged: Term) -> Option<WallClockAnchor> {
         self.read_optional(LOG_CLOCK_FILE, CLOCK_FILE_BYTES, decode_clock_file)
             .filter(|anchor| anchor.term >= logged)
     }
 
-    /// Writes `anchor` to `CLOCK` and syncs the file. Returns `false` if the disk is full.
+    /// Writes `anchor` to `CLOCK` and syncs the file. Returns `Ok(true)` if the anchor is stored, and `Ok(false)` if
+    /// the disk is full.
     ///
     /// # Errors
     /// The disk has failed. The error gives the reason.
@@ -146,8 +158,9 @@ fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
         _ => None,
     };
 
-    // An older release may have overwritten the short record. It raises the term at each open, but changes the times
-    // only when it stops using this anchor.
+    // A release before 0.6.0 may have run since the full record was written. Such a release updates only the short
+    // record: it raises the term at each open, and changes the times when it stops using this anchor. So the times tell
+    // whether the full record is still valid.
     let anchor = match full {
         // The times still agree, so the full record is valid, and only its term may be behind.
         Some(anchor) if short.has_times_of(&anchor) => {
@@ -167,6 +180,7 @@ fn encode_short_record(disk: DiskId, ShortRecord { term, log_time, wall_ms }: Sh
 
 /// Reverses [`encode_short_record`]. Returns `None` if the record is corrupt.
 fn decode_short_record(bytes: &[u8]) -> Option<(DiskId, ShortRecord)> {
+    // Check and remove the magic and the hash, and split off the 16 bytes of the disk id.
     let (disk, rest) = strip_magic_and_hash(bytes, SHORT_RECORD_MAGIC)?.split_first_chunk()?;
 
     // Exactly three numbers of eight bytes must remain.
@@ -180,7 +194,8 @@ fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
     let WallClockAnchor { term, log_time, boot, uptime_ms, settings } = anchor;
     let numbers = [term.0, log_time.0, *uptime_ms, settings.len() as u64].map(u64::to_le_bytes);
 
-    // The record has a fixed length, so that it can be overwritten in place.
+    // The record has a fixed length, so that it can be overwritten in place. It always has all slots, each with three
+    // numbers of eight bytes.
     let mut slots = [[[0; 8]; 3]; CLOCK_SETTINGS_MAX];
     for (slot, ClockSetting { offset_ms, lasted_ms, gap_after }) in slots.iter_mut().zip(settings) {
         *slot =
@@ -194,14 +209,15 @@ fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
 
 /// Reverses [`encode_full_record`]. Returns `None` if the record is missing or corrupt.
 fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
+    // Check and remove the magic and the hash, and split off the two ids of 16 bytes each.
     let (disk, rest) = strip_magic_and_hash(bytes, FULL_RECORD_MAGIC)?.split_first_chunk()?;
     let (boot, rest) = rest.split_first_chunk()?;
 
-    // The rest consists of numbers of eight bytes: four for the anchor, and then three for each slot. Only the first
-    // `count` slots hold a setting.
+    // Cut the rest into numbers of eight bytes. The first four belong to the anchor itself.
     let (numbers, slots) = rest.as_chunks::<8>().0.split_first_chunk::<4>()?;
     let [term, log_time, uptime_ms, count] = numbers.map(u64::from_le_bytes);
 
+    // Group the remaining numbers into slots of three. Only the first `count` slots hold a setting.
     let used_slots = slots.as_chunks::<3>().0.get(..usize::try_from(count).ok()?)?;
     let settings = used_slots.iter().map(decode_setting).collect();
 

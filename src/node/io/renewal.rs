@@ -11,8 +11,15 @@
 //! 3. While a member presents a certificate from the old CA, the node keeps trusting that CA.
 //! 4. Once no member holds anything back, the wanted identity is in use.
 //!
-//! [`Identity::step_towards`] decides each step. If a part of the identity must wait, a task keeps trying, so that a
-//! rotation ends even in a program that reloads only once.
+//! [`Identity::step_towards`] decides each step, and this module gathers its inputs and applies its result.
+//!
+//! # Entry points
+//!
+//! - `reload` reads the files, and takes one step. New files set `is_unreported`, and the first `reload` that finds the
+//!   rotation complete clears it.
+//! - `follow_files` calls `reload` every ten seconds.
+//! - `take_remaining_steps` is a task that `reload` starts after an incomplete step, so that a rotation ends even in a
+//!   program that reloads only once. `has_task` prevents a second such task.
 
 use std::io;
 use std::panic::RefUnwindSafe;
@@ -43,8 +50,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a member may take to accept or refuse a new certificate.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of consecutive trials in which a connected member that stays silent counts as refusing, since it may only
-/// be slow. After that the member holds nothing back, because a trial may never reach a member behind a NAT.
+/// For this many consecutive trials, a connected member that stays silent counts as refusing, since it may only be
+/// slow. After that the member is ignored, because a trial may never reach a member behind a NAT.
 const SILENT_TRIALS_MAX: u32 = 6;
 /// How often a step checks whether the members that are reconnecting are back.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -75,7 +82,7 @@ struct ReloadProgress {
     wanted: Identity,
     /// The identity that the node uses: `wanted`, or a step on the way there.
     in_use: Identity,
-    /// Whether `wanted` is new, in that no reload has yet reported it as in use.
+    /// Whether `reload` has yet to tell its caller that `wanted` is in use.
     is_unreported: bool,
     /// The number of consecutive trials of `wanted` in which some member has stayed silent.
     silent_trials: u32,
@@ -106,8 +113,8 @@ impl IdentityReloader {
     /// since the last successful call.
     ///
     /// # Errors
-    /// The files are unreadable or invalid, or a part of the identity cannot be used yet. In the last case, a
-    /// background task takes the remaining steps.
+    /// The files are unreadable or invalid, or a part of the identity must wait for other members. The wait is also
+    /// reported as `IdentityError::Io`, and a background task then takes the remaining steps.
     pub(in crate::node) async fn reload(
         self: &Arc<Self>,
         peers: Weak<PeerTransport>,
@@ -145,7 +152,8 @@ impl IdentityReloader {
             });
         }
 
-        // If the node has stopped meanwhile, the step did nothing, so no change is reported.
+        // A step also returns `Ok` if the node has stopped, and has then changed nothing. The transport is dropped when
+        // the node stops, so a remaining strong reference shows that the rotation is complete.
         progress.is_unreported = false;
         Ok(peers.strong_count() > 0)
     }
@@ -189,8 +197,13 @@ impl IdentityReloader {
         }
     }
 
-    /// Switches to as much of the wanted identity as the members allow. The error names the members for which the rest
-    /// waits.
+    /// Switches to as much of the wanted identity as the members allow.
+    ///
+    /// Returns `Ok` if the wanted identity is fully in use, or if the node has stopped. Two errors name the members for
+    /// which the rotation waits:
+    ///
+    /// - `Refused`: these members reject the new certificate, or have not answered.
+    /// - `Strangers`: these members still present a certificate from a CA that the wanted identity drops.
     ///
     /// The transport is not kept alive during a trial, because it must release its port when the node stops.
     async fn take_step(
@@ -198,6 +211,8 @@ impl IdentityReloader {
         progress: &mut ReloadProgress,
         peers: &Weak<PeerTransport>,
     ) -> Result<(), RenewError> {
+        // 1. Try the new certificate on each member. No trial is needed if the old and the new certificate have the
+        //    same CA.
         let members = settled_member_certificates(peers).await;
         let TrialOutcome { mut refusing, mut silent } =
             match progress.in_use.trial_identity_for(&progress.wanted) {
@@ -206,7 +221,8 @@ impl IdentityReloader {
             };
         let Some(peers) = peers.upgrade() else { return Ok(()) };
 
-        // A silent member whose connection has ended meanwhile is down, and holds nothing back.
+        // 2. Decide which members count as refusing. A silent member counts only while it is still connected, and only
+        //    for the first few trials.
         let members = peers.member_certificates();
         silent.retain(|id| members.iter().any(|member| member.id == *id && !member.is_reconnecting));
         progress.silent_trials = if silent.is_empty() { 0 } else { progress.silent_trials.saturating_add(1) };
@@ -215,19 +231,22 @@ impl IdentityReloader {
         }
         refusing.sort_unstable();
 
+        // 3. Switch. The step presents the old certificate if any member refuses the new one, and keeps trusting the
+        //    old CAs that members still use. `step.identity` is `None` if nothing changes.
         let is_refused = !refusing.is_empty();
         let step = progress.in_use.step_towards(&progress.wanted, &members, is_refused);
         if let Some(identity) = step.identity {
             peers.renew(&identity)?;
             self.endpoint.renew(&identity)?;
 
-            // Otherwise the other members would report the old certificate as this node's when they stop trusting it.
+            // Make this node's own client reconnect with the new certificate. Otherwise the other members would report
+            // the old certificate as this node's when they stop trusting it.
             self.endpoint.close_connections();
             progress.in_use = identity;
         }
 
-        // Name the members that hold the rotation up. While one refuses the new certificate, the others keep their old
-        // certificates too, and are not to blame.
+        // 4. Report the members that hold the rotation up. Refusing members come first: they force the others to keep
+        //    their old certificates too.
         let waits_for = if is_refused { refusing } else { step.outdated_members };
         *lock(&self.shared.authorities) = loaded_authorities(&progress.in_use, waits_for.clone());
 
@@ -261,9 +280,10 @@ impl IdentityReloader {
         while let Some(ended) = trials.join_next().await {
             let Ok(Some((id, cause))) = ended else { continue };
             match cause {
+                // The handshake has failed: the two sides share no CA, or the key is revoked.
                 ConnectFailureKind::Stranger | ConnectFailureKind::Revoked => outcome.refusing.push(id),
                 ConnectFailureKind::Silence => outcome.silent.push(id),
-                // These failures come after the certificate was accepted.
+                // The member has accepted the certificate, and then declined the connection for another reason.
                 ConnectFailureKind::Refusal | ConnectFailureKind::OtherCluster => {}
             }
         }

@@ -4,30 +4,43 @@
 //! *guests*, which send their requests to the host over a Unix socket. The host is whichever process holds the
 //! directory's locks, so each process repeats these steps:
 //!
-//! 1. Try to take the [`Seat`], which consists of the locks and the socket. On success, open the node, and serve guests
-//!    until the map is closed or the node stops.
+//! 1. Try to take the directory's locks and its socket, which together are the [`Seat`]. On success, open the node, and
+//!    serve guests until the map is closed or the node stops.
 //! 2. Otherwise connect to the host. Once the host has *welcomed* (accepted) this process, stay its guest until the
 //!    connection ends. Then return to step 1, which is how a guest *takes over* from a host that has exited.
 //! 3. If no host accepts the connection, pause and return to step 1.
 //!
-//! The process keeps the same [`Clerk`] throughout; only the server behind it changes. [`Succession`] decides when to
-//! try the locks and how long to wait, and this module performs the I/O.
+//! The application keeps the same client, a [`Clerk`], throughout; only the server behind it changes.
 //!
-//! A process's [`Role`] decides how it takes step 1. An `Heir`, an ordinary program, takes it as described, and a
-//! `Guest` skips it. The `raftmap` command must never keep a program out of its directory, so it has two roles of its
-//! own:
+//! # Roles
 //!
-//! - A command that writes runs a *stand-in*: a host that serves only the command, and *gives way* to any program.
-//! - A command that only reads is a `Reader`. After it has lost its host, it opens the files without a lock.
+//! The opener is either an application (a *program*) or the `raftmap` command-line tool (the *command*). Only the
+//! command sets `options.command_timeout`. The [`Role`] says what each opener does in step 1:
 //!
-//! These terms occur:
+//! | role      | opener                               | step 1                                               |
+//! |-----------|--------------------------------------|------------------------------------------------------|
+//! | `Heir`    | a program that writes                | hosts the map for all processes                      |
+//! | `Guest`   | an opener that never runs the map    | skipped                                              |
+//! | `StandIn` | the command, when it writes          | hosts for itself, until a program wants the map      |
+//! | `Reader`  | the command, when it only reads      | after losing its host, reads the files without locks |
 //!
-//! - A process has *joined* once any host has welcomed it. Until then a failure ends its *initial open*. Afterwards the
-//!   process keeps searching for a host.
-//! - A *lease* is a key with a TTL that its client keeps renewing, such as a lock.
-//! - A process's *presence* is its lock on the file `LOCK`. A new host that finds no other presence knows that all
-//!   earlier clients are gone, and removes their sessions and leases.
-//! - A *proof* is an open descriptor of the map's file `NODE`, whose mode shows the host whether a guest may write.
+//! A stand-in *gives way* to a program: it stops its node and releases the directory.
+//!
+//! # States
+//!
+//! ```text
+//! follow_hosts            the loop over the three steps
+//! ├─ try_running_map      step 1; if another process has the locks, go to step 2
+//! │  ├─ run_as_host       Heir: ends the loop
+//! │  ├─ read_alone        Reader: ends the loop
+//! │  └─ run_stand_in      StandIn: after giving way, go to step 2
+//! ├─ visit_host           step 2; if no host welcomes the process, go to step 3
+//! │  └─ run_as_guest      when the connection ends, go to step 1
+//! └─ wait_before_retry    step 3; then go to step 1
+//! ```
+//!
+//! A process has *joined* once any host has welcomed it. Until then it is in its *initial open*, and a failure is
+//! returned to the application. After joining, the process keeps searching for a host whatever fails.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -71,14 +84,22 @@ pub(super) struct SharingProcess {
     options: OpenOptions,
     /// The application's client, which is attached to each host in turn.
     clerk: Clerk,
-    /// Decides when this process tries to host, and how long it waits for a host.
+    /// The timers of the search for a host: when to try the locks, how long to pause, and when to give up. Also records
+    /// whether this process has joined.
     succession: Succession,
     /// Reports the result of the open to the application. `None` once the result has been sent.
     open_result: Option<oneshot::Sender<Result<(), StartError>>>,
     /// The application's request to leave the map. Holds `None` while the map is to stay open.
     ending: watch::Receiver<Option<Ending>>,
-    /// This process's lock on the file `LOCK`. It is held for as long as this process may believe that it has a lease,
-    /// or may have a write with an unknown outcome.
+    /// This process's shared lock on the file `LOCK`, which tells a new host that this client is still alive.
+    ///
+    /// A new host that finds no other holder removes all earlier sessions and *leases* (keys with a TTL that their
+    /// client keeps renewing). So the lock is held while this process may rely on a lease, or has a write with an
+    /// unknown outcome.
+    ///
+    /// - Taken on becoming the host (`try_running_map`) or a guest that may write (`run_as_guest`).
+    /// - Released early when a host leaves the map (`run_as_host`), or for a program that opens the map unshared
+    ///   (`give_way_to`).
     presence: Option<Presence>,
     /// The process id of the last host that has welcomed this process.
     known_host: Option<u32>,
@@ -92,11 +113,12 @@ struct Hosting {
     seat: Seat,
 }
 
-/// What follows an attempt to run the map in this process.
+/// The outcome of step 1, the attempt to run the map in this process.
 enum AfterAttempt {
     /// The process does not run the map, and looks for a host.
     Search,
-    /// The process has run the map, and its part is over. Holds the reason if the node has stopped by itself.
+    /// The process has run the map, and the loop ends. Holds the node's reason if it has stopped by itself, and `None`
+    /// if the application has closed the map.
     End(Option<StopReason>),
 }
 
@@ -108,7 +130,7 @@ struct OwnHost {
     gate: RequestGate,
 }
 
-/// How an attempt to be a guest has ended.
+/// The outcome of step 2, the attempt to be a guest.
 enum Visit {
     /// The connection to the host has ended, or the application is closing the map.
     Ended,
@@ -152,8 +174,8 @@ impl SharingProcess {
         self.succession.takeover_timeout()
     }
 
-    /// Takes part in the map until it is closed or the open fails. If this process ran the node, and the node stopped
-    /// by itself, returns the reason.
+    /// Takes part in the map until it is closed or the open fails. Returns `Some` only if this process ran the node,
+    /// and the node stopped by itself.
     pub(super) async fn run(&mut self) -> Option<StopReason> {
         self.follow_hosts().await.unwrap_or_else(|error| {
             self.finish_open(Err(error));
@@ -175,12 +197,15 @@ impl SharingProcess {
         }
     }
 
-    /// Acts as a guest of one host after another, until the map is closed or this process has run the map itself.
-    /// Returns the reason if this process's node stopped by itself, and an error only if the initial open fails.
+    /// Repeats the module's three steps until the map is closed or this process has run the map itself.
+    ///
+    /// - `Ok(None)`: the application has closed the map.
+    /// - `Ok(Some(reason))`: this process's node has stopped by itself.
+    /// - `Err`: the initial open has failed.
     async fn follow_hosts(&mut self) -> Result<Option<StopReason>, StartError> {
         while self.ending.borrow().is_none() {
-            // Try to become the host. A failure ends the initial open, but a former guest carries on, because another
-            // process may succeed in taking over.
+            // Step 1: try to become the host. A failure ends the initial open, but a former guest carries on, because
+            // another process may succeed in taking over.
             if self.succession.tries_lock() {
                 let began = Instant::now();
                 match self.try_running_map().await {
@@ -191,13 +216,16 @@ impl SharingProcess {
                 }
             }
 
-            // This process is not the host, so look for the process that is.
+            // Step 2: connect to the process that is the host.
             let began = Instant::now();
             if let Visit::NotJoined(error) = self.visit_host(None).await? {
-                // A host that leaves before its welcome has failed to take over, so the wait for it counts.
+                // The host exited before it could welcome this process. Count that wait against the timeout, or a
+                // series of failing hosts would be waited for without end.
                 if matches!(error, JoinError::HostLeft) {
                     self.succession.on_wait_in_vain(began.elapsed());
                 }
+
+                // Step 3.
                 self.wait_before_retry(error).await?;
             }
         }
@@ -228,11 +256,14 @@ impl SharingProcess {
             JoinError::Silent(_) => true,
             JoinError::NoHost | JoinError::HostLeft | JoinError::Refused(_) => false,
         };
+        // An `Obstacle` turns the failure into an explanation for the user.
         let obstacle = Obstacle { dir: &self.dir, path: &self.path, role: self.options.role(), error };
         if is_final && !self.succession.has_joined() {
             return Err(obstacle.into_open_error());
         }
 
+        // The timeout has not passed (`Pause`), or has passed before (`GiveUp`) or after (`Overdue`) this process has
+        // joined.
         let pause = match self.succession.on_no_host() {
             Vacancy::GiveUp => return Err(obstacle.into_open_error()),
             Vacancy::Pause(pause) => pause,
@@ -250,6 +281,7 @@ impl SharingProcess {
     /// Returns whether the owner and the permissions of the map's files allow this process to host. If the map does not
     /// exist yet, any process may create and host it.
     fn files_allow_hosting(&self) -> bool {
+        // `prove_access` opens the map's file `NODE`, so the operating system checks the permissions.
         match self.dir.prove_access(Access::Write) {
             Ok(proof) => proof.allows_hosting(),
             // Any other error is left for the open of the node to report.
@@ -323,7 +355,7 @@ impl SharingProcess {
 
     /// Runs a stand-in: a host that serves only this process, until the map is closed or a program wants the directory.
     async fn run_stand_in(&mut self, seat: Seat, options: NodeOptions) -> Result<AfterAttempt, StartError> {
-        // Recover the map. A program that arrives meanwhile cancels the recovery.
+        // The doorkeeper accepts connections on the socket, and reports the first program that wants the directory.
         let mut doorkeeper = Doorkeeper::default();
         let cancellation = async {
             tokio::select! {
@@ -339,17 +371,19 @@ impl SharingProcess {
             }
         };
 
-        // Connect to the stand-in as its guest, so that giving way looks like any other takeover to the client. Both
-        // sides end when the map is closed, or when the stand-in has given way.
+        // Connect to the stand-in as its guest, so that giving way looks like any other takeover to the client.
         let (socket, host_end) = stand_in::socket_pair()
             .map_err(|source| StartError::Io { path: self.path.to_path_buf(), source })?;
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
         let gate = RequestGate::new(self.clerk.clone());
         let serve = stand_in::serve(*node, seat, doorkeeper, gate.clone(), host.serve(host_end));
+
+        // Run the host's side and the guest's side together. Neither is cancelled: both end by themselves when the map
+        // is closed, the node stops, or the stand-in has given way.
         let (end, visit) = tokio::join!(serve, self.visit_host(Some(OwnHost { socket, gate })));
         let StandInEnd { program, fault } = end;
 
-        // A failure to join is an error only if neither a program nor a fault explains it.
+        // A waiting program or a stopped node (`fault`) explains a failure to join. Any other failure is an error.
         match visit? {
             Visit::NotJoined(error) if program.is_none() && fault.is_none() => {
                 Err(StartError::NotShared { dir: self.path.to_path_buf(), why: error.to_string() })
@@ -381,6 +415,8 @@ impl SharingProcess {
             Some(OwnHost { socket, gate }) => (Some(socket), Some(gate)),
             None => (None, None),
         };
+
+        // Closing the map abandons the attempt to connect. `biased` lets the close win if both are ready.
         let joined = tokio::select! {
             biased;
             _ = self.wait_for_ending() => return Ok(Visit::Ended),
@@ -402,6 +438,8 @@ impl SharingProcess {
         &self,
         own_socket: Option<ParentOnly<UnixStream>>,
     ) -> Result<(HostConnection, Option<Presence>), JoinError> {
+        // The proof is an open descriptor of the map's file `NODE`. Its mode shows the host whether this guest may
+        // write.
         let proof = self.dir.prove_access(self.options.access())?;
         let access = proof.access;
         let may_host = self.options.role() == Role::Heir && proof.allows_hosting();
@@ -411,6 +449,7 @@ impl SharingProcess {
             None => self.connect()?,
         };
 
+        // Wait for the welcome. Giving up drops the handshake, and with it the socket.
         let connection = tokio::select! {
             opened = HostConnection::open(socket, &self.dir, proof, may_host) => opened?,
             why = self.give_up_on_silent_host() => return Err(JoinError::Silent(why)),
@@ -557,8 +596,8 @@ impl SharingProcess {
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
         let mut guests = JoinSet::new();
 
-        // Hosts that were killed may have left a directory that is much larger than the map. As for any private map,
-        // the open waits until that is compacted. Guests are served meanwhile.
+        // Phase 1: open. Hosts that were killed may have left a directory that is much larger than the map. The open is
+        // reported once that is compacted, or once the application asks to leave.
         let open_and_wait = async {
             tokio::select! {
                 () = node.compact_if_wasteful() => {}
@@ -567,7 +606,9 @@ impl SharingProcess {
             self.finish_open(Ok(()));
             self.wait_for_ending().await
         };
-        // `ending` is the application's request to leave, or `None` if the node has stopped by itself.
+        // Phase 2: serve. Guests are accepted from the start, while phase 1 still runs. `ending` is the application's
+        // request to leave, or `None` if the node has stopped by itself. The guests' tasks live in `guests`, so they
+        // outlast this `select!`.
         let ending = tokio::select! {
             () = host.accept_guests(&seat.listener, &mut guests) => None,
             _ = node.stop_reason() => None,
@@ -583,8 +624,9 @@ impl SharingProcess {
             self.presence = None;
         }
 
-        // A host with guests closes like any private map, but keeps serving its guests until its node has stopped. It
-        // first gives their backups and counts a moment to finish.
+        // Phase 3: stop the node. A host without guests simply stops it. A host with guests *hands over*: it lets their
+        // backups and counts finish for a moment, tells the replica to stop, and serves guests until the node has
+        // stopped.
         let hand_over = async {
             node.mark_stopping();
             tokio::join!(node.compact_if_wasteful(), host.wait_for_long_reads());
@@ -603,7 +645,8 @@ impl SharingProcess {
 
         let reason = node.stop_reason().await;
 
-        // Release the locks before disconnecting the guests, so that a guest can take over as soon as it notices.
+        // Phase 4: release the locks before disconnecting the guests, so that a guest can take over as soon as it
+        // notices.
         drop(seat);
         guests.shutdown().await;
         reason

@@ -10,19 +10,18 @@
 //! 4. If the directory was restored from a backup, check whether its log has writes of its own.
 //! 5. Check the options against the log, and build the Raft core and the replica, in the submodule `build`.
 //!
-//! These terms occur:
+//! # Kinds of node
 //!
-//! - The *cluster name* is the [`ClusterId`] in a node's certificate and in its data directory. Peers must have the
-//!   same name.
-//! - The *development identity* is the certificate that a node without a configured identity uses on loopback.
-//! - A *private map* is a single node without a network.
-//! - The *hello* is the first message that a node sends on a connection to a peer.
-//! - The *cluster version* is the protocol version that all members have agreed on. At version 1 the members are fixed
-//!   by the bootstrap entry. From version 2 on, *configuration* entries in the log define them.
-//! - A *sibling* is another cluster that was restored from the same original cluster. Only one of the two may continue.
-//!   The other *gives way*: it moves its files to the subdirectory `damaged/`, and joins the first.
-//! - *Tables* are the sorted files that hold the pairs of a map that is larger than memory.
-//! - The log's *bound* is its size limit, the option `max_raft_state`. A *segment* is one of the log's files.
+//! A *member* belongs to a cluster and has a certificate. The certificate and the data directory both hold a
+//! [`ClusterId`], which the comments call the *cluster name*. Two other kinds of node change some steps:
+//!
+//! - A *private map* (`options.private`) is a single node without a network. It has no certificate and no peers. It
+//!   also starts with small log files, and shares its process's memory with other maps.
+//! - A *read-only* map keeps whatever it would write in memory, so it neither writes tables nor protects its files from
+//!   deletion.
+//!
+//! *Tables* are the sorted files that hold the pairs of a map that is larger than memory. A *segment* is one of the
+//! log's files, and the log's *bound* is its size limit, the option `max_raft_state`.
 
 mod build;
 
@@ -67,7 +66,7 @@ pub struct OpenedNode<F: Fs> {
     pub wal: Wal<F>,
     /// The replica, which contains the Raft core and the map.
     pub replica: Replica,
-    /// The hello that this node sends to peers.
+    /// The first message that this node sends on each connection to a peer.
     pub hello: MemberHello,
     /// The small state files beside the log.
     pub files: StateFiles<F>,
@@ -84,9 +83,8 @@ pub struct OpenedNode<F: Fs> {
 
 /// Opens or creates the data directory of a node whose certificate has the cluster name `cluster`. Blocks on the disk.
 ///
-/// The development identity only proves that all nodes run on this machine, and may be regenerated at any time. A node
-/// with that identity therefore takes the cluster name from its log. Members of different clusters still refuse each
-/// other's hello.
+/// A node without a configured identity (certificate) generates a development identity for use on loopback. That
+/// identity may be regenerated at any time, so such a node takes the cluster name from its log instead.
 ///
 /// If the directory names another node or another cluster, the open goes on as follows:
 ///
@@ -102,14 +100,16 @@ pub fn open_node<F: Fs>(
     options: &NodeOptions,
     cluster: ClusterId,
 ) -> Result<OpenedNode<F>, StartError> {
+    // Refuse an unsuitable directory. For a read-only map, raise the log's bound so that the existing log triggers no
+    // snapshot.
     directory::check_directory(fs, options)?;
     let for_reading = options.is_read_only().then(|| directory::read_only_options(fs, options));
     let options = for_reading.as_ref().unwrap_or(options);
     let config = &options.config;
     let sizes = choose_sizes(fs, options);
 
-    // A private map has no certificate, and `cluster` is a random name for a new log. Prefer the name of an existing
-    // log, or every reopening would take two attempts.
+    // `expected_cluster` is the name for the first attempt. For a member it is `cluster`. For a private map, `cluster`
+    // is only a random name for a new log, so the name in an existing directory takes precedence.
     let mut expected_cluster = cluster;
     if options.private.is_some()
         && let Ok(stored) = raftmap_storage::read_data_dir_identity(fs, &config.dir)
@@ -123,8 +123,10 @@ pub fn open_node<F: Fs>(
         return opened;
     };
 
-    // The directory names another node or another cluster. An earlier start may have had a wrong id or a wrong secret,
-    // so the directory can still be reassigned if its node has never joined a cluster.
+    // The directory belongs to `found_node` of `found_cluster`, which is not what was expected. There are three cases.
+    //
+    // Case 1: a member's id or configured certificate contradicts the directory. An earlier start may have had a wrong
+    // id or a wrong secret. If that start never joined a cluster, reassign the directory and try again.
     let is_of_other_node = found_node.0 != config.id;
     let is_mismatch = is_of_other_node || config.identity.is_some();
     if is_mismatch && options.private.is_none() {
@@ -133,11 +135,13 @@ pub fn open_node<F: Fs>(
             return open_registered(fs, options, cluster, &sizes);
         }
     }
+
+    // Case 2: the directory belongs to another node, and stays so. Return the first attempt's error.
     if is_of_other_node {
         return opened;
     }
 
-    // Only the cluster name differs. Without a configured identity, the name in the log decides.
+    // Case 3: only the cluster name differs. Without a configured certificate, try again under the directory's name.
     match &config.identity {
         None => open_registered(fs, options, *found_cluster, &sizes),
         Some(identity) => Err(StartError::OtherCluster {
@@ -245,13 +249,20 @@ struct NodeOpener<'a, F: Fs> {
 }
 
 /// A locked data directory whose log and state files have been read.
+///
+/// Step 1 creates this value, and three later methods complete it:
+///
+/// - `bootstrap_or_wait` may add the first entry to `log` and `wal`, and notes that in `membership`.
+/// - `complete_configurations` adds the snapshot's configuration to `configurations`.
+/// - `update_lineage` sets `membership.lineage`.
 struct RecoveredDirectory<F: Fs> {
     /// What the state files say about the node's membership.
     membership: RecoveredMembership,
     files: StateFiles<F>,
     /// How often a node has been started from this directory.
     boot_count: u64,
-    /// The cluster's configurations, each with its log index, oldest first. Empty at cluster version 1.
+    /// The cluster's configurations (its lists of members), each with its log index, oldest first. Empty at cluster
+    /// version 1, the oldest protocol, in which the bootstrap entry fixes the members.
     configurations: Vec<(Index, Arc<Configuration>)>,
     /// The content of the log.
     log: RecoveredLog,
@@ -275,13 +286,13 @@ enum LogState {
 enum FilesVerdict {
     /// The node runs on the files.
     Keep,
-    /// The files are a restored copy that has given way to a sibling, and are moved to `damaged/`.
+    /// The files are moved to the subdirectory `damaged/`, and the node starts empty. See `update_lineage`.
     SetAside,
 }
 
 impl<F: Fs> NodeOpener<'_, F> {
-    /// Recovers the data directory. If it holds a restored copy that has given way to a sibling, moves the files to
-    /// `damaged/`, and starts over with the empty directory.
+    /// Recovers the data directory. If step 4 decides to set the files aside, moves them to `damaged/`, and starts over
+    /// with the empty directory.
     fn open(&self) -> Result<OpenedNode<F>, StartError> {
         loop {
             match self.try_open()? {
@@ -335,8 +346,9 @@ impl<F: Fs> NodeOpener<'_, F> {
             None => sizes.log,
         };
 
-        // Recover the log. Before storage changes any file, it runs `check_whole`, which refuses a directory whose
-        // files do not belong together. It also returns the log's configuration entries.
+        // Recover the log. The module `whole` refuses an incomplete directory, such as that of an interrupted restore.
+        // Storage runs `check_whole` before it changes any file. `keep` makes storage also return the log's
+        // configuration entries.
         let starts_alone =
             options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
         whole::check_not_restoring(fs, dir)?;
@@ -352,7 +364,8 @@ impl<F: Fs> NodeOpener<'_, F> {
             log_new_directory(options);
         }
 
-        // Read the state files. `hold` keeps the essential ones in memory, in case another program deletes them.
+        // Read the state files. The log's `guard` keeps the directory locked for as long as they can be written. `hold`
+        // keeps the essential files in memory, in case another program deletes them.
         let boot_count = self.count_boot(log.fresh).map_err(|error| self.io_error(error))?;
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         files.hold().map_err(|error| self.io_error(error))?;
@@ -472,7 +485,8 @@ impl<F: Fs> NodeOpener<'_, F> {
             return loader.load_recorded_snapshot(snapshot);
         }
 
-        // Without a snapshot the map has no tables, so unlink any that an earlier run has left.
+        // Without a snapshot the map has no tables. `recover(0)` keeps the tables up to log index 0, that is, none, and
+        // so unlinks any that an earlier run has left.
         if !log.fresh {
             table_dir.recover(0).map_err(|error| {
                 OpenError::from_snapshot_error(error, &options.config.dir, Position::ZERO)
@@ -508,8 +522,13 @@ impl<F: Fs> NodeOpener<'_, F> {
         Ok(())
     }
 
-    /// Updates the *lineage* of a restored directory, which records whether its log has writes of its own. Returns
-    /// whether the node keeps the directory's files, or sets them aside to join a sibling.
+    /// Updates the *lineage* of a restored directory, a state file that records whether its log has writes of its own.
+    /// Returns whether the node keeps the directory's files.
+    ///
+    /// Suppose that an operator restores backups of one cluster on two nodes. Each node then begins a cluster of its
+    /// own. These clusters are *siblings*, and only one may continue. When they meet, a node without writes of its own
+    /// *gives way*: it sets `has_yielded` in its lineage, and stops. At its next start, this method tells it to set its
+    /// files aside, so that it can join the sibling.
     fn update_lineage(
         &self,
         recovered: &mut RecoveredDirectory<F>,
@@ -533,9 +552,13 @@ impl<F: Fs> NodeOpener<'_, F> {
             return Ok(FilesVerdict::Keep);
         };
 
-        // `has_yielded` means that the last run has stopped to give way to a sibling. Setting the files aside is safe
-        // only if they still have no writes. It helps only if `damaged/` holds no earlier files, and the node knows
-        // where to join. Otherwise the node keeps its files, and the flag stays cleared.
+        // A node that has given way sets its files aside only if all of these hold:
+        //
+        // - The files still have no writes, so nothing is lost.
+        // - `damaged/` holds no earlier files (`quarantine`).
+        // - The node knows another node to join.
+        //
+        // Otherwise the node keeps its files, and `has_yielded` stays cleared.
         let has_yielded = std::mem::take(&mut lineage.has_yielded);
         let has_no_writes = lineage.no_writes_through.is_some();
         let knows_other_nodes = !options.join.is_empty() || options.members().len() > 1;

@@ -13,8 +13,14 @@
 //! A member is *stuck* if its own tables have grown too large to be merged on its disk. A stuck member also awaits
 //! repair, so that the leader sends it the whole map.
 //!
-//! *Tables* are the immutable sorted files of a map that is larger than memory. The disk's *budget* says what fits
-//! beside them. A *sweep* is the background job that deletes replaced tables, and then measures the disk.
+//! # Terms
+//!
+//! - *Tables* are the immutable sorted files of a map that is larger than memory.
+//! - A member that *awaits repair* serves and applies nothing until a leader has replaced its map. Damage, dropped
+//!   tables and being stuck all lead to this state, because the remedy is the same.
+//! - The disk's *budget* says what fits beside the tables.
+//! - A *sweep* is the background job that deletes replaced (*retired*) tables, and then measures the disk.
+//! - The *recorded* snapshot is this member's own snapshot from which a restart would begin.
 
 use std::time::Duration;
 
@@ -83,10 +89,14 @@ impl Tables {
         self.intake.wants_whole_map && self.refused_snapshot(map).is_some()
     }
 
-    /// Records a refusal, and takes step 1 or step 2 of this module if either applies.
+    /// Records a refusal, requests a measurement of the disk, and takes step 1 or step 2 of this module if either
+    /// applies.
     ///
-    /// Returns `true` if only step 3 is left, and would help. The caller then checks that the other members can replace
-    /// the tables, and calls [`drop_all`](Self::drop_all).
+    /// Returns whether the caller should try step 3:
+    ///
+    /// - `true`: the caller checks that the other members can replace the tables, and calls
+    ///   [`drop_all`](Self::drop_all).
+    /// - `false`: an earlier step was taken, or no step would help now. The member waits for the leader's next offer.
     pub fn on_snapshot_refused(
         &mut self,
         map: &StateMachine,
@@ -148,7 +158,9 @@ impl Tables {
     pub fn recheck_refused_snapshot(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) {
         let Some(refused) = self.refused_snapshot(map) else { return };
 
-        // Use only the measurement of this very sweep. An older one may be from before the refusal.
+        // The caller has just passed the same `now` to `on_swept`, which stores it in `measured_at` unless it discards
+        // the measurement. So equal times mean that this sweep has measured. An older measurement may be from before
+        // the refusal.
         let is_measured = self.disk.measured_at == Some(now);
         if is_measured && self.budget_or_unlimited(map, view).free() >= refused.needed {
             self.intake.has_found_space = true;
@@ -178,7 +190,8 @@ impl Tables {
     pub(super) fn on_tables_dropped(&mut self, map: &StateMachine) {
         self.intake.dropped_through = Some(map.applied_index());
 
-        // Treat the tables as missing, so that the usual repair replaces them.
+        // The repair that fetches a leader's map is driven by a record of damage. So describe the dropped tables as one
+        // missing table that covers the whole log. `is_dropped` tells this record from real damage.
         let table = TableName { after: 0, through: map.applied_index().0 };
         let description = "the tables were deleted to make room for the leader's map".into();
         let damage =
@@ -205,12 +218,14 @@ impl Tables {
             return false;
         }
 
-        // The disk takes no more entries, and a quorum has already committed entries that this member lacks.
+        // The disk takes no more entries, so this member cannot catch up by itself. A quorum without it has committed
+        // later entries (`is_outrun`), and so has everything that its tables hold.
         if view.is_disk_full && view.is_outrun {
             return true;
         }
 
-        // Otherwise, stop serving only if the whole map would fit on this disk, and the others can take the writes.
+        // A stuck member stops serving. That is worthwhile only if this disk could hold and merge the whole map, and
+        // the other members can take the writes meanwhile.
         budget.holds_map(self.snapshots.recorded().live_bytes) && others_have_free_space()
     }
 

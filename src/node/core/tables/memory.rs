@@ -1,16 +1,23 @@
 //! Divides the memory and the file descriptors of a process among its maps.
 //!
-//! A program may open many maps, and together they must stay within the limits of the process. Each map reports its
-//! [`MapUsage`]. A [`ProcessUsage`] adds up the reports, and gives each map a [`ProcessShare`], from which the map
-//! derives its size limits. If a map cannot fit at all, the result is a [`MemoryShortage`].
+//! A program may open many maps, and together they must stay within the limits of the process. The division takes four
+//! steps:
+//!
+//! 1. Each map reports its [`MapUsage`].
+//! 2. A [`ProcessUsage`] collects the reports.
+//! 3. [`ProcessUsage::common_share`] computes the values that are the same for all maps.
+//! 4. [`MapUsage::share`] adapts those values to one map. The map derives its size limits from the resulting
+//!    [`ProcessShare`].
+//!
+//! A map that was opened with a memory limit of its own takes part only in the division of file descriptors. All other
+//! maps are the *sharing* maps. If a map cannot fit at all, the result is a [`MemoryShortage`].
 //!
 //! # When a map moves to tables
 //!
 //! A map that outgrows its memory *moves* to tables on disk, and never moves back. Only a *private* map, one without a
 //! network, makes way for other maps. It moves when both of these hold:
 //!
-//! - The maps that have no memory of their own are *crowded*: together they exceed the size at which a single map would
-//!   move.
+//! - The sharing maps are *crowded*: together they exceed the size at which a single map would move.
 //! - The map itself exceeds an equal part of that size.
 //!
 //! For example, if a single map would move at 100 MiB, maps of 80 and 10 MiB both stay in memory. If the second grows
@@ -32,14 +39,14 @@ use crate::kv::StateMachine;
 const USAGE_STEP_BYTES: u64 = 64 << 10;
 /// The memory for the buffers of the log and of the jobs, in each map that has been written to.
 const BUFFER_BYTES_PER_MAP: u64 = 4 << 20;
-/// The tables of all maps may take one part in this many of the process's limit on open files.
+/// The tables of all maps may take a quarter of the process's limit on open files.
 const OPEN_FILES_TO_TABLES_RATIO: u64 = 4;
 /// The number of tables that a map may have however few descriptors are left. With fewer, a merge would follow every
 /// flush.
 const TABLES_MIN: usize = 8;
-/// The maps keep at least one part in this many of their memory, however much their stacks and buffers take.
+/// At least a quarter of the memory is left for the maps' data, however much their stacks and buffers take.
 const SHARED_MEMORY_MIN_DIVISOR: u64 = 4;
-/// A map that stays in memory needs one part in this many of its size in addition, for the rest of the node.
+/// A map that stays in memory needs an eighth of its size in addition, for the rest of the node.
 const IN_MEMORY_MARGIN_DIVISOR: u64 = 8;
 /// A map with tables needs this many times the memory of its TTLs. The block cache and the changes in memory take up to
 /// as much as the TTLs.
@@ -69,7 +76,7 @@ pub struct MapUsage {
     pub has_tables: bool,
     /// The largest size that the map has had in memory since it was opened.
     pub peak_bytes: u64,
-    /// The memory that the map would have if it were alone in its process.
+    /// The memory limit that the map would have if it were alone in its process. This is not memory in use.
     pub memory_bytes: u64,
 }
 
@@ -86,13 +93,16 @@ pub struct ProcessLimits {
 /// The part of its process that a map may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessShare {
-    /// The number of maps among which the memory is divided.
+    /// The number of sharing maps, among which the memory is divided.
     pub maps: u64,
-    /// The memory that these maps have together, less the stacks and buffers of all maps but one.
+    /// The memory limit of all sharing maps together, after deducting the stacks and buffers of all maps but one.
     pub memory_bytes: u64,
     /// Whether these maps together are larger than a single map may be in memory.
     pub is_crowded: bool,
-    /// The memory that the TTLs of the other maps with tables take.
+    /// The memory that TTLs take in the other maps with tables.
+    ///
+    /// The intermediate result of [`ProcessUsage::common_share`] belongs to no map yet, so there every map counts as
+    /// another map.
     pub others_ttl_bytes: u64,
     /// The number of tables for which the map has file descriptors.
     pub tables_max: usize,
@@ -112,7 +122,7 @@ impl ProcessShare {
 /// The usage of all maps in a process.
 #[derive(Clone, Debug, Default)]
 pub struct ProcessUsage {
-    /// The maps that have no memory of their own.
+    /// The sharing maps: all maps except those with [`MemorySource::Own`].
     sharing: Vec<(MemorySource, MapUsage)>,
     /// The number of maps that have tables, wherever their memory comes from.
     maps_with_tables: u64,
@@ -127,13 +137,14 @@ impl ProcessUsage {
         }
     }
 
-    /// Adds up `bytes_of` over the maps that have no memory of their own.
+    /// Adds up `bytes_of` over the sharing maps.
     fn sum(&self, bytes_of: impl Fn(MemorySource, MapUsage) -> u64) -> u64 {
         self.sharing.iter().fold(0, |sum, (source, usage)| sum.saturating_add(bytes_of(*source, *usage)))
     }
 
-    /// Checks that `memory_bytes` can hold the threads and buffers of all these maps. The check applies only under a
-    /// limit that counts thread stacks, such as `ulimit -v`, where a failed allocation would abort the process.
+    /// Checks that the memory limit `memory_bytes` can hold the threads and buffers of all sharing maps but the first.
+    /// The check applies only under a limit that counts thread stacks, such as `ulimit -v`, where a failed allocation
+    /// would abort the process.
     ///
     /// # Errors
     /// The threads and buffers need more than `memory_bytes`.
@@ -144,8 +155,8 @@ impl ProcessUsage {
         MemoryNeed::ManyMaps.check(further_maps * bytes_per_map, memory_bytes)
     }
 
-    /// Returns the bytes that the other maps keep in the memory that the given map uses, or 0 unless that map is
-    /// private and uses the memory of the process. The map must have been [added](Self::add) with this `usage`.
+    /// Returns the sum of [`MapUsage::bytes`] over the other sharing maps, for a map that was [added](Self::add) with
+    /// this `source` and `usage`. Returns 0 unless `source` is [`MemorySource::Shared`].
     pub fn others_bytes(&self, source: MemorySource, usage: MapUsage) -> u64 {
         if source != MemorySource::Shared {
             return 0;
@@ -153,21 +164,24 @@ impl ProcessUsage {
         self.sum(|_, map| map.bytes) - usage.bytes
     }
 
-    /// Returns the part of a share that is equal for all private maps that divide `memory_bytes`. Its
-    /// `others_ttl_bytes` is the sum over all maps, from which [`MapUsage::share`] subtracts a map's own TTLs.
+    /// Returns the values that all sharing maps have in common under the memory limit `memory_bytes`. Pass the result
+    /// to [`MapUsage::share`] to get the share of one map.
     pub fn common_share(&self, memory_bytes: u64, limits: ProcessLimits) -> ProcessShare {
         let maps = (self.sharing.len() as u64).max(1);
 
-        // Each map but the first takes its stacks from the common memory, and its buffers once it has been written to.
+        // The memory for data. Each map but the first costs its thread stacks, and its buffers once it has been written
+        // to.
         let written_maps = self.sum(|_, map| u64::from(map.has_tables || map.peak_bytes > 0));
         let overhead =
             (maps - 1) * limits.stack_bytes_per_map + written_maps.saturating_sub(1) * BUFFER_BYTES_PER_MAP;
         let memory_bytes =
             memory_bytes.saturating_sub(overhead).max(memory_bytes / SHARED_MEMORY_MIN_DIVISOR);
 
-        // Find out whether the maps are crowded. A map in memory counts with its peak. A map with tables counts with
-        // what its cache and its changes may fill: an equal part if it is private, and everything if it is a member of
-        // a cluster.
+        // Crowding. Add up what the maps may occupy, to compare it with the size at which a single map would move:
+        //
+        // - A map in memory counts with its peak.
+        // - A cluster member with tables never shrinks its cache and buffers, so it counts with that whole size.
+        // - A private map with tables counts with an equal part of that size, or with its peak if that is larger.
         let move_threshold = TableSizeLimits::for_memory(Some(memory_bytes)).map_bytes;
         let total_bytes = self.sum(|source, map| match (source, map.has_tables) {
             (_, false) => map.peak_bytes,
@@ -175,7 +189,7 @@ impl ProcessUsage {
             (MemorySource::Own | MemorySource::Shared, true) => map.peak_bytes.max(move_threshold / maps),
         });
 
-        // The maps with tables divide the file descriptors equally.
+        // File descriptors. The maps with tables divide them equally.
         let descriptors_for_tables = limits.open_files.unwrap_or(u64::MAX) / OPEN_FILES_TO_TABLES_RATIO;
         let descriptors_per_map = descriptors_for_tables / self.maps_with_tables.max(1);
 
@@ -198,7 +212,8 @@ impl MapUsage {
     /// Returns this map's share of the process, given the [common](ProcessUsage::common_share) share.
     pub fn share(self, source: MemorySource, common: ProcessShare) -> ProcessShare {
         let tables_max = if self.has_tables { common.tables_max } else { TABLES_MAX };
-        // A map that need not make way for others is limited only in its file descriptors.
+        // Only a private map that shares its memory with other maps must make way. Any other map is limited only in its
+        // file descriptors.
         if source != MemorySource::Shared || common.maps == 1 {
             return ProcessShare { tables_max, ..ProcessShare::WHOLE };
         }
@@ -286,6 +301,7 @@ impl Tables {
     fn unflushable_bytes(&self, map: &StateMachine) -> u64 {
         if !map.has_tables() {
             map.footprint()
+        // Merges are enabled for every map that is not read-only.
         } else if self.sizes().merges_enabled {
             map.ttl_bytes()
         } else {
@@ -333,7 +349,14 @@ impl Tables {
         view: ReplicaView,
         others_bytes: u64,
     ) -> Result<(), MemoryShortage> {
-        // Find the reason why memory cannot be saved by a move. Without such a reason, there is nothing to check here.
+        // Find the reason why a move to tables cannot save memory:
+        //
+        // - The map is read-only, which is the only case in which merges are disabled.
+        // - The map has moved already, and its TTLs stay in memory.
+        // - The settings and the cluster version allow tables (`are_allowed`), but the disk is too small for the first
+        //   table and a merge of it (`holds_first_table`).
+        //
+        // In any other case there is nothing to check here.
         let need = if !self.sizes().merges_enabled {
             MemoryNeed::ReadOnly
         } else if map.has_tables() {

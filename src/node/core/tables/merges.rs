@@ -18,14 +18,29 @@
 //! # Terms
 //!
 //! - *Live* records are those that are still part of the map.
-//! - The *slack* is the size of superseded records that is never worth a merge, so that a small map is not merged all
+//! - The *slack* is an amount of superseded records that is never worth a merge, so that a small map is not merged all
 //!   the time.
 //! - The *budget* ([`DiskBudget`]) says what fits on the disk. The disk is *low* if it has no space beyond what the
 //!   next flush and a full merge need.
-//! - A *sweep* is the background job that deletes replaced tables and measures the disk. Replaced tables that a reader
-//!   has held for seconds are *pinned*: their space is not expected back.
-//! - To *plan* is to check which merges are due, in [`Tables::next_merges`]. The check runs only after
-//!   [`Merges::invalidate_plan`].
+//! - A *sweep* is the background job that deletes replaced tables and measures the disk.
+//! - A table has three sizes: its *file* bytes on the disk, its *unpacked* bytes (the file without compression), and
+//!   its *record* bytes (the unpacked bytes without the indexes). Merges reserve unpacked bytes, because their output
+//!   may compress badly.
+//! - `view` is a [`ReplicaView`], a few facts about the rest of the replica.
+//!
+//! # When merges begin
+//!
+//! [`Tables::next_merges`] checks which merges are due. It skips the check until [`Merges::invalidate_plan`] says that
+//! something has changed, such as the end of a merge or a sweep.
+//!
+//! Two callers can ask for a full merge ahead of time:
+//!
+//! - [`Tables::request_full_merge`] sets `full_merge_through`, for a compaction or to make space for a leader's
+//!   snapshot.
+//! - A write that does not fit on the disk sets `write_lacks_space`.
+//!
+//! A successful full merge clears the requests that it satisfies. The check clears them too if the merge would gain too
+//! little or does not fit, so that no caller waits for ever.
 
 use raftmap_storage::table::{KeySpace, Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
@@ -77,11 +92,11 @@ pub(super) struct Merges {
 /// A merge whose job is running.
 #[derive(Clone, Copy, Debug)]
 struct RunningMerge {
-    /// The name of the output, which is the range of log indexes that the inputs cover.
+    /// The name of the output: the inputs cover the log indexes above `name.after`, up to and including `name.through`.
     name: TableName,
     /// The largest possible size of the output's file. This much disk space is promised to the merge.
     bytes: u64,
-    /// The most bytes of records that the output should have, according to the plan.
+    /// The most record bytes that the output should have. Only a debug assertion reads this.
     record_bytes: u64,
     /// The size of the map's live records when the merge began.
     live_bytes: u64,
@@ -144,9 +159,10 @@ impl Merges {
 }
 
 impl Tables {
-    /// Returns whether a compaction of the data directory should include a full merge. It should if an operator has
-    /// asked for the compaction (`is_asked`), or if the tables [are bloated](Self::are_bloated) for a map of
-    /// `map_bytes`.
+    /// Returns whether a compaction of the data directory should merge all tables. That is so in two cases:
+    ///
+    /// - An operator has asked for the compaction (`is_asked`), and the map has tables.
+    /// - The tables [are bloated](Self::are_bloated) for a map of `map_bytes`.
     pub fn compaction_merges(&self, map: &StateMachine, is_asked: bool, map_bytes: u64) -> bool {
         (is_asked && map.has_tables()) || self.are_bloated(map, map_bytes)
     }
@@ -187,11 +203,13 @@ impl Tables {
         Contents::of(self.recorded_tables(map), self.snapshots.recorded().live_bytes)
     }
 
-    /// Plans a full merge for the moment when the running jobs have ended.
+    /// Works out whether a full merge is due, what it would write and free, and whether it would fit once the running
+    /// jobs have ended. Starts nothing.
     fn plan_full_merge(&self, map: &StateMachine, view: ReplicaView, urgency: Urgency) -> FullMerge {
         let budget = self.budget_or_unlimited(map, view);
 
-        // Replaced tables will be closed by then, unless readers have pinned them.
+        // `settled` assumes that no merge is running and that all replaced tables are closed. But replaced tables that
+        // a reader has held for seconds (*pinned* tables) may stay open, so their space remains taken.
         let replaced = if self.sweeps.is_pinned() { budget.replaced } else { 0 };
         DiskBudget { replaced, ..budget.settled() }.plan_full_merge(self.contents(map), urgency, view)
     }
@@ -215,13 +233,14 @@ impl Tables {
     /// Returns whether the next flush must wait, because merges have fallen behind, or because a merge must free disk
     /// space first. The writers then have to wait too, once the changes fill the memory.
     pub fn flush_awaits_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        // Until a repair nothing is merged, and one more table may be needed before the log can be compacted.
+        // A node that waits for a leader to replace its damaged tables merges nothing, so waiting would not help. It
+        // may also need one more table before it can compact its log.
         if self.awaits_repair() {
             return false;
         }
 
-        // If no merge is running, none may fit on the disk. Allow more tables then, because a merge can fit only after
-        // deletes have been flushed.
+        // Too many tables. If no merge is running, the reason may be that no merge fits on the disk. Only flushed
+        // deletes can make a merge smaller, so the limit is higher then.
         let usual_max = self.sizes().tables_max;
         let tables_max =
             if self.merges.is_running() { usual_max } else { TABLES_WITHOUT_MERGE_RATIO * usual_max };
@@ -243,15 +262,17 @@ impl Tables {
         let live_bytes = merge.live_bytes.max(self.snapshots.recorded().live_bytes);
         let slack_bytes = RUNNING_MERGE_SLACK_RATIO * self.sizes().slack_bytes;
 
-        // Half a map has been written since the merge's newest input, enough to make the next full merge due.
+        // The tables that were flushed after the merge's inputs hold more than half a map, which may already make the
+        // next full merge due.
         let tables = map.tables();
         let first_newer = tables.partition_point(|table| table.name().through <= merge.name.through);
         if record_bytes(&tables[first_newer..]) > live_bytes / 2 + slack_bytes {
             return true;
         }
 
-        // A program that is killed again and again never finishes the merge, and may add less than half a map in each
-        // run. So for a merge that earlier runs have left, the superseded records of all runs count.
+        // A program that is killed again and again never finishes the merge, yet may add less than half a map between
+        // two kills. So if all inputs were written before this start of the node (`has_inherited`), limit the
+        // superseded records in all tables as well.
         self.run.has_inherited(merge.name.through) && self.contents(map).superseded > live_bytes + slack_bytes
     }
 
@@ -274,6 +295,11 @@ impl Tables {
     }
 
     /// Returns the merges that are due, and counts them as running.
+    ///
+    /// 1. If a full merge is due and can fit, only that merge may begin.
+    /// 2. Otherwise the requests for a full merge are given up, unless a full merge is running.
+    /// 3. Merges by size begin.
+    /// 4. If a merge has to wait for the disk or for another member, a later check is scheduled.
     pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
         // Nothing is merged in a read-only map, in a damaged map, or in a private map that has not been written to
         // since it was opened.
@@ -283,8 +309,8 @@ impl Tables {
         }
         self.merges.is_plan_current = true;
 
-        // A full merge comes first. While it waits for a running job, no other merge may begin, or there might always
-        // be a job to wait for.
+        // Step 1. While the full merge waits for a running job, no other merge may begin, or there might always be a
+        // job to wait for.
         let urgency = self.urgency(map, view);
         let full = self.plan_full_merge(map, view, urgency);
         let is_full_merge_running = self.merges.running.iter().any(RunningMerge::is_full);
@@ -293,7 +319,7 @@ impl Tables {
                 return Vec::from_iter(self.begin_full_merge(map, view, full));
             }
 
-            // A full merge would gain too little, or does not fit. Give up the requests for it.
+            // Step 2. A requested merge counts as failed only if it was due, and so did not fit.
             self.merges.write_lacks_space = false;
             if urgency == Urgency::Requested {
                 self.merges.full_merge_through = None;
@@ -301,7 +327,7 @@ impl Tables {
             }
         }
 
-        // Then come the merges by size.
+        // Step 3.
         let mut jobs = Vec::new();
         while self.merges.running.len() < RUNNING_MERGES_MAX
             && let Some(tier) = self.next_tier(map, view)
@@ -309,12 +335,13 @@ impl Tables {
             jobs.extend(self.begin_merge(tier, full.tombstones, unpacked_bytes(tier), record_bytes(tier)));
         }
 
+        // Step 4.
         self.schedule_next_plan(map, view, full);
         jobs
     }
 
-    /// Schedules a sweep, whose end leads to a new plan, if a merge waits for something that no input reports. Without
-    /// that, an idle node would never plan again.
+    /// Arranges another check for due merges in a few seconds, by scheduling a sweep. No event tells an idle node that
+    /// another program has freed disk space, or that a member has caught up, so the node has to poll.
     fn schedule_next_plan(&mut self, map: &StateMachine, view: ReplicaView, full: FullMerge) {
         let needs_merge = full.is_due || self.recorded_tables(map).len() >= self.sizes().tables_max;
         if needs_merge && !self.merges.is_running() {
@@ -339,16 +366,16 @@ impl Tables {
         }
     }
 
-    /// Begins the planned full merge. Returns `None` if the merge must wait for a running job, whose end leads to a new
-    /// plan.
+    /// Begins the merge that `full` describes. Returns `None` if the merge must wait for a running job. The end of that
+    /// job leads to a new check.
     fn begin_full_merge(
         &mut self,
         map: &StateMachine,
         view: ReplicaView,
         full: FullMerge,
     ) -> Option<TableJob> {
-        // Wait for the other merges. Also wait for a sweep that frees space, if the merge would take the space of the
-        // next flush.
+        // Wait for the other merges. If the output would take the space that the next flush needs, also wait for a
+        // sweep that is about to free space.
         let delays_flush = full.output_bytes > self.budget_or_unlimited(map, view).free_beside_flush();
         if self.merges.is_running() || (delays_flush && self.sweeps.will_free_space()) {
             return None;
@@ -418,6 +445,7 @@ impl Tables {
             );
 
             let bytes = merged.file_bytes();
+            // `adopt` puts the output in the place of its inputs, and returns `false` if the map has no use for it.
             let is_adopted = self.adopt(map, merged);
             if is_adopted {
                 sometimes!("tables were merged");

@@ -2,17 +2,27 @@
 //! it frees.
 //!
 //! The records in the tables are either *live*, and part of the map, or *superseded*: overwritten pairs, deleted pairs,
-//! and the tombstones that mark the deletes. A full merge is due when the superseded records exceed a *tolerated* size,
-//! which depends on the [`Urgency`]. The merge drops them, but may keep tombstones, because a member that was away can
-//! be sent only the changes as long as its leader still has every tombstone since that member left.
+//! and the tombstones that mark the deletes. The plan follows from four sizes:
+//!
+//! ```text
+//! superseded = all records - live records
+//! tolerated  = a part of the live records, which depends on the urgency
+//! kept       = the tombstones that the merge keeps
+//! dropped    = superseded - kept
+//! ```
+//!
+//! The merge is due when `superseded` exceeds `tolerated`. It writes all records but the `dropped` ones.
+//!
+//! Tombstones are kept for members that lag. A leader can send such a member only the changes that it has missed, as a
+//! *stream* of records from the tables. That works only while the leader still has the tombstone of every delete that
+//! the member has missed. Otherwise the leader must send the whole map.
 //!
 //! For example, take 100 MB of live records and 60 MB of superseded ones, of which 10 MB are tombstones. Usually about
 //! 50 MB are tolerated, so a merge is due. The tombstones are less than half of the tolerated size, and are kept. The
 //! merge writes 110 MB, and frees 50 MB.
 //!
-//! Such a member receives a *stream*: records that the leader reads from its tables. The plan also depends on the
-//! [`DiskBudget`], which says what fits on the disk. That disk is *low* if it has no space beyond what the next flush
-//! and a full merge need.
+//! The plan also depends on the [`DiskBudget`], which says what fits on the disk. The disk is *low* if it has no space
+//! beyond what the next flush and a full merge need.
 //!
 //! Everything that waits for a full merge, or counts on its gain, uses [`DiskBudget::plan_full_merge`]. A merge that is
 //! due drops at least half of the records that made it due, so merges cannot repeat for ever.
@@ -42,9 +52,9 @@ pub(super) struct Contents {
     records: u64,
     /// The records that a full merge drops if it keeps no tombstone: overwritten pairs, deleted pairs and tombstones.
     pub(super) superseded: u64,
-    /// The tombstones in all tables.
+    /// The size of the tombstones in all tables.
     tombstones: u64,
-    /// The tombstones in the oldest table, which have outlived an earlier merge.
+    /// The size of the tombstones in the oldest table, which have outlived an earlier merge.
     old_tombstones: u64,
     /// The size of the files on the disk.
     files: u64,
@@ -131,7 +141,15 @@ impl Contents {
         }
     }
 
-    /// Chooses the tombstones that a full merge keeps for members that lag.
+    /// Chooses the tombstones that a full merge keeps for members that lag. The first row that matches applies:
+    ///
+    /// | situation                                                      | kept                                  |
+    /// |----------------------------------------------------------------|---------------------------------------|
+    /// | there is no other member, or the merge was requested           | none                                  |
+    /// | a stream is being sent, and the disk is not low                | all                                   |
+    /// | a stream is being sent, and the merge gains enough regardless  | all                                   |
+    /// | the disk is low                                                | none                                  |
+    /// | otherwise                                                      | up to half of the tolerated size      |
     fn tombstones_to_keep(self, urgency: Urgency, view: ReplicaView) -> TombstonePolicy {
         // No other member needs the tombstones, or all space is wanted.
         if view.is_sole_member || urgency == Urgency::Requested {
@@ -140,8 +158,8 @@ impl Contents {
         let tolerated = self.tolerated_bytes(urgency);
         let is_low = urgency == Urgency::LowDisk;
 
-        // A member that is being sent a stream of these tables needs every later tombstone, or it would be sent the
-        // whole map again and again. Drop them only if a low disk has too little else to gain.
+        // A member that is being sent a stream needs every later tombstone, or it would be sent the whole map again and
+        // again.
         let gains_enough = self.superseded - self.kept_bytes(TombstonePolicy::KeepAll) > tolerated;
         if view.is_streaming && (gains_enough || !is_low) {
             return TombstonePolicy::KeepAll;
@@ -185,7 +203,8 @@ impl DiskBudget {
         merge
     }
 
-    /// Computes the sizes of a full merge that keeps the given `tombstones`. The returned merge is not marked as due.
+    /// Computes the sizes of a full merge under the policy `tombstones`. Leaves `is_due` false for the caller to set,
+    /// because during a stream it depends on these sizes.
     fn size_full_merge(self, contents: Contents, tombstones: TombstonePolicy) -> FullMerge {
         let dropped_bytes = contents.superseded - contents.kept_bytes(tombstones);
         let output_bytes = contents.output_bytes(contents.records - dropped_bytes).min(contents.unpacked);

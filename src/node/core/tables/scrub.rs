@@ -12,6 +12,23 @@
 //!
 //! A block in which any read has found damage becomes the *suspect*. The pass then waits, and the steps *recheck* the
 //! suspect instead, until it is intact again or its table is replaced.
+//!
+//! # States
+//!
+//! | state          | recognized by               | next state                                           |
+//! |----------------|-----------------------------|------------------------------------------------------|
+//! | no tables      | `timing` is `None`          | pausing, at the first tick with tables               |
+//! | pausing        | `running_step` is `None`    | reading, when `next_scrub_job` finds the pause over  |
+//! | reading        | `running_step` is `Some`    | pausing, when `on_scrubbed` receives the result      |
+//!
+//! # The mark
+//!
+//! A table's name is the range of log indexes whose changes it holds, and `name().through` is the last of them. Newer
+//! tables have higher indexes. The mark, a [`ScrubResumeMark`], has three fields:
+//!
+//! - `through_index`: the last index of the newest table in the pass, or 0 between two passes.
+//! - `next`: the table and the offset at which the pass continues.
+//! - `suspect`: the block to recheck, if any.
 
 use std::time::Duration;
 
@@ -24,8 +41,8 @@ use crate::config::duration_to_ticks;
 use crate::kv::StateMachine;
 use crate::node::core::stop::chain;
 
-/// The first step after a start waits for one part in this many of the period, which is a minute of a week. So does the
-/// step after a recheck or a failed step.
+/// The period divided by this number is the default pause, which is about a minute for a period of a week. It applies
+/// when the pause cannot be derived from bytes read: after a start, a recheck, or a failed step.
 const FIRST_SCRUB_STEP_PERIOD_DIVISOR: u32 = 10_000;
 
 /// The progress of the scrub. For a map without tables, everything but the period is zero.
@@ -74,8 +91,8 @@ struct ScrubTiming {
     pass_ended_at: Duration,
     /// When the latest step began.
     step_started_at: Duration,
-    /// The bytes that the latest step has read for the pass. `None` if that step is running, has failed, or was a
-    /// recheck.
+    /// The bytes by which the latest step has advanced the pass, which determine the next pause. `None` if the step has
+    /// not advanced the pass, for whatever reason.
     bytes: Option<u64>,
 }
 
@@ -180,7 +197,12 @@ impl Tables {
             return Some(Duration::ZERO);
         };
 
-        // The pause depends on the latest step: it has found damage, has read some bytes of the pass, or neither.
+        // Choose the pause:
+        //
+        // - With known damage, `repair` lengthens the pause with each recheck. A missing file is never rechecked.
+        // - A suspect from before the restart is rechecked at once.
+        // - A step that has advanced the pass is followed by its part of the period.
+        // - Anything else is followed by the default pause.
         let pause = if self.damage().is_some() {
             self.repair.recheck_backoff()?
         } else if self.scrub.must_recheck_suspect {
@@ -199,7 +221,8 @@ impl Tables {
         Some(duration_to_ticks(wait).saturating_add(1))
     }
 
-    /// Returns the job for the next step, if that step is due. Called once per tick.
+    /// Advances the scrub's clock to `now`. If a step is due, counts it as running and returns its job. Called once per
+    /// tick.
     pub(super) fn next_scrub_job(&mut self, now: Duration, map: &StateMachine) -> Option<TableJob> {
         if map.tables().is_empty() {
             self.scrub.timing = None;
@@ -226,7 +249,7 @@ impl Tables {
     }
 
     /// Chooses what the next step reads: the suspect if its table is still in the map, or else the next bytes of the
-    /// pass.
+    /// pass. Also updates the mark: forgets an obsolete suspect, and ends or begins a pass.
     fn next_scrub_step<'a>(&mut self, map: &'a StateMachine) -> Option<(&'a Table, ScrubStep)> {
         let tables = map.tables();
         if let Some(from) = self.scrub.mark.suspect
@@ -236,8 +259,9 @@ impl Tables {
             return Some((table, ScrubStep { from, bytes: 1, is_recheck: true }));
         }
 
-        // Any suspect's table has been replaced. But until that table is unlinked, a restart may still begin with it,
-        // so the suspect is forgotten only then.
+        // If there is a suspect, its table has left the map. A crash could still bring that table back, until the log
+        // has recorded the latest snapshot and a sweep (the job that deletes replaced tables) has run. Forget the
+        // suspect only after both.
         if !self.snapshots.awaits_record() && !self.sweeps.is_pending() {
             self.scrub.mark.suspect = None;
         }

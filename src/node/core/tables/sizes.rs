@@ -16,6 +16,9 @@
 //!
 //! [`TableSizeLimits::for_memory`] computes the limits. [`TableSizeLimits::within_process`] lowers them for a map that
 //! shares its process with other maps, and [`TableSizeLimits::within_disk`] for a small disk.
+//!
+//! Most constants below are the ratio, minimum or maximum for one field of [`TableSizeLimits`]. The fields say what is
+//! limited, so read those first.
 
 use raftmap_storage::table::TABLE_BLOCK_BYTES;
 
@@ -31,11 +34,11 @@ const UNLIMITED_SHARE_BYTES: u64 = 256 << 20;
 /// few writes.
 const SHARE_BYTES_MIN: u64 = 768 << 10;
 
-/// A map moves to tables once it exceeds its memory share by one part in this many. That is more than locks may take
-/// beyond the quota, so a map within its automatic quota stays in memory.
+/// A map moves to tables once it exceeds its memory share by an eighth. Clients' locks may exceed the quota, but by
+/// less than that, so a map within its automatic quota stays in memory.
 const MOVE_MARGIN_DIVISOR: u64 = 8;
 
-/// A memory share is this many times the size at which the tree is frozen. The share holds two trees, and each may grow
+/// The tree is frozen at a third of a memory share. The share holds the active and the frozen tree, and each may grow
 /// to one and a half times that size.
 const SHARE_TO_TREE_RATIO: u64 = 3;
 
@@ -51,13 +54,14 @@ const LOG_TO_TREE_RATIO: u64 = 2;
 /// The lowest log bound that follows from a small memory.
 const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
 
-/// The compacted log that is kept for a lagging member is this many times the size of a tree.
+/// The *trailing log* may be eight times the size of a tree. It consists of entries that a snapshot has made obsolete,
+/// but that a leader keeps so that a lagging member can catch up without a snapshot.
 const TRAILING_LOG_TO_TREE_RATIO: u64 = 8;
 
-/// The most compacted log that is kept for a lagging member outside a transfer.
+/// The largest trailing log outside a transfer.
 const TRAILING_LOG_BYTES_MAX: u64 = 256 << 20;
 
-/// The bytes of memory that are allowed for each index of the log that is kept for lagging members.
+/// The bytes of memory that are allowed for each index of the trailing log.
 const MEMORY_PER_LOG_INDEX: u64 = 16;
 
 /// The number of tables at which flushes wait for merges. Each table holds a file descriptor.
@@ -90,8 +94,8 @@ const BATCH_KEYS_MIN: u64 = 64;
 /// The highest value of [`TableSizeLimits::batch_keys`].
 const BATCH_KEYS_MAX: u64 = 1_024;
 
-/// One `append` or `clear` is allowed in a log entry for this many bytes of the tree. At a mebibyte each, the entry
-/// then fills a quarter of the tree.
+/// A log entry may hold one *amplifying write* for every 4 MiB of the tree. These are `append` and `clear`: short
+/// commands that may each put a mebibyte into the tree. One entry thus fills at most about a quarter of the tree.
 const TREE_BYTES_PER_AMPLIFYING_WRITE: u64 = 4 << 20;
 
 /// The lowest value of [`TableSizeLimits::amplifying_writes`].
@@ -103,7 +107,8 @@ const AMPLIFYING_WRITES_MAX: u64 = 16;
 /// The bytes that the scrub reads at once. It needs as much memory for them.
 const SCRUB_STEP_BYTES: u64 = 1 << 20;
 
-/// A limit that is never reached, and is still small enough to be multiplied without overflow.
+/// Turns off a limit that other code multiplies, where `u64::MAX` would overflow. In contrast, `map_bytes` and
+/// `memory_bytes` are turned off with `u64::MAX`.
 const NO_LIMIT: u64 = u64::MAX / 16;
 
 /// The size limits of a node's tables. Sizes are in bytes.
@@ -120,15 +125,17 @@ pub struct TableSizeLimits {
     pub lookups_max: u64,
     /// The log bound, unless the configured bound is lower. A restart applies the whole log to the tree.
     pub log_bytes: u64,
-    /// The compacted log that a leader keeps on its disk for a member that lags, or is being sent a snapshot.
+    /// The size of the trailing log: obsolete entries that a leader keeps on its disk for a member that lags, or is
+    /// being sent a snapshot.
     pub trailing_bytes: u64,
-    /// The most log indexes that this compacted log may span. Each index takes memory.
+    /// The most log indexes that the trailing log may span. Each index takes memory.
     pub trailing_indexes: u64,
     /// The size of the block cache.
     pub cache_bytes: u64,
     /// The memory that TTLs may take while they cannot be stored in tables. See [`ttl_memory_limit`].
     pub ttl_bytes: u64,
-    /// The memory of trees that are already written to tables, but that clients' read snapshots may keep alive.
+    /// The memory that old trees may take. A client's read snapshot keeps the tree of its moment alive, even after that
+    /// tree has been written to a table.
     pub held_tree_bytes: u64,
     /// The size of a block in a table.
     pub block_bytes: usize,
@@ -199,15 +206,19 @@ impl TableSizeLimits {
     }
 
     /// Returns these limits, lowered to the part of its process that a map may use beside other maps.
+    ///
+    /// `self` has the limits of a map that is alone. With four maps, for example, each gets the cache and the tree that
+    /// a quarter of the memory share allows.
     #[must_use]
     pub fn within_process(self, share: ProcessShare) -> Self {
+        // File descriptors limit the number of tables, however the memory is divided.
         let own = Self { tables_max: self.tables_max.min(share.tables_max), ..self };
         if share.maps == 1 {
             return own;
         }
 
-        // `common` has the limits of all maps together, and `part` the limits for an equal part of their memory. The
-        // cache is as large as a memory share, so it stands for that share here.
+        // Compute the limits of all maps together, and from them the limits for one equal part. The size of a memory
+        // share is not stored, but `cache_bytes` always equals it.
         let common = Self::for_memory(Some(share.memory_bytes.min(self.memory_bytes)));
         let part = Self::for_share(None, (common.cache_bytes / share.maps).max(SHARE_BYTES_MIN));
 
@@ -217,7 +228,8 @@ impl TableSizeLimits {
             return Self { cache_bytes, ..own };
         }
 
-        // The move to tables is permanent, so a map is held to its part only once all maps together are too large.
+        // The move to tables is permanent, so a map is held to its part only once all maps together are too large
+        // (`is_crowded`). A map that never moves stays that way.
         let map_bytes = if self.map_bytes == u64::MAX {
             u64::MAX
         } else if share.is_crowded {
@@ -283,8 +295,9 @@ impl TableSizeLimits {
 
 /// Returns the memory limit for TTLs in bytes, or `None` if TTLs are stored in tables and need no limit.
 ///
-/// TTLs always get `half_share`, half of a memory share. While the pairs are small, TTLs get all that the pairs leave
-/// of a whole share. So a map that would fit in memory can have as many TTLs as it could have there.
+/// TTLs get what the pairs leave of a whole memory share, but at least `half_share`, half of that share. With a share
+/// of 100 MiB, pairs of 20 MiB leave 80 MiB for TTLs, and pairs of 50 MiB or more leave 50 MiB. So a map that would fit
+/// in memory can have as many TTLs as it could have there.
 pub fn ttl_memory_limit(map: &StateMachine, half_share: u64) -> Option<u64> {
     if map.allows_ttls_in_tables() {
         return None;

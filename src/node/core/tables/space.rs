@@ -10,13 +10,22 @@
 //!
 //! # Terms
 //!
-//! - *Capacity* is the free space plus the space that the map's own files take: its tables, or the whole data directory
-//!   for a map in memory. Unlike the free space, it does not change as the map grows.
+//! - *Capacity* is the free space plus the space that the map's own files take. Unlike the free space, it does not
+//!   change as the map grows.
+//! - A *budget* is a capacity, together with the *claims* on it: the existing tables, the next flush, the growth of the
+//!   log, and the output of a full merge.
 //! - A *sweep* is the background job that deletes replaced tables, and then measures the capacity.
-//! - Replaced tables that a reader has held for seconds are *pinned*: their space is not expected back.
 //! - The *reclaimable* bytes are the overwritten and deleted records that a full merge would drop, if that merge is
 //!   worthwhile and fits.
 //! - The *quota* limits the size of the map. By default it is a third of the capacity.
+//! - `view` is a [`ReplicaView`], a few facts about the rest of the replica.
+//!
+//! # Two capacities
+//!
+//! | field of `Measurements` | the free space, plus     | used for                      | budget            |
+//! |-------------------------|--------------------------|-------------------------------|-------------------|
+//! | `capacity`              | the files of the tables  | tables, and the default quota | `budget`          |
+//! | `snapshot_capacity`     | the whole data directory | snapshots of a map in memory  | `snapshot_budget` |
 
 use std::time::Duration;
 
@@ -50,6 +59,7 @@ impl Tables {
     /// map has tables, because sweeps measure the disk from then on.
     pub fn on_free_bytes_changed(&mut self, map: &StateMachine, free: u64) {
         if !map.has_tables() && free > 0 {
+            // Capacity is the free space plus the tables. This map has no tables, so the two are equal.
             self.set_capacity(Some(free));
             self.raise_snapshot_capacity(Some(free));
         }
@@ -76,8 +86,9 @@ impl Tables {
 
     /// Returns the budget of this node's disk. If the size of the disk is unknown, everything fits into the budget.
     pub(super) fn budget_or_unlimited(&self, map: &StateMachine, view: ReplicaView) -> DiskBudget {
-        // The log may grow to its peak. But count at most the size of the map: a small map must not have writes refused
-        // for a log that it may never have.
+        // The log may grow to twice its size limit (`log_bound`), so claim what its files still lack of that peak. But
+        // claim at most the size of the map (`footprint`): a small map must not have writes refused for a log that it
+        // may never have.
         let log_peak = self.log_bound(map).unwrap_or(0).saturating_mul(LOG_PEAK_RATIO);
         let log = log_peak.saturating_sub(view.log_file_bytes).min(map.footprint());
 
@@ -85,11 +96,14 @@ impl Tables {
         DiskBudget {
             capacity: self.disk.capacity.unwrap_or(u64::MAX),
             tables: file_bytes(map.tables()),
+            // Tables that a merge or a snapshot has replaced take space until a sweep closes them.
             replaced: self.sweeps.retired_bytes(),
             merging: self.merges.promised_sizes().map(|(_, bytes)| bytes).sum(),
+            // The changes in memory, which the next flushes will write.
             flush: tree_bytes(map),
             log,
-            // Small blocks or very long keys give tables larger indexes than the margin allows for.
+            // The output of a full merge is the live records plus their indexes. A fixed margin usually covers the
+            // indexes. Small blocks or very long keys need more, which the existing tables show.
             full_merge: with_margin(live).max(Contents::of(map.tables(), live).output_bytes(live)),
         }
     }
@@ -114,8 +128,11 @@ impl Tables {
         DiskBudget::new(self.disk.capacity?).reported_capacity()
     }
 
-    /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows. The
-    /// disk may then limit the whole cluster, and no write would show a follower that space has been freed.
+    /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows.
+    ///
+    /// A small disk on one follower can limit the quota of the whole cluster. The leader then refuses writes, so the
+    /// follower has no flush or merge after which it would measure. It must poll to notice that an operator has freed
+    /// space.
     pub(super) fn watch_disk(&mut self, map: &StateMachine, view: ReplicaView) {
         if view.is_sole_member {
             return;
@@ -162,8 +179,10 @@ impl Tables {
         is_fresh
     }
 
-    /// Starts to free space for a write that does not fit, if that is possible. Returns `true` if the write should wait
-    /// for space, and `false` if it should be refused.
+    /// Decides what happens to a write that does not fit on the disk. Returns `true` if the write should wait, because
+    /// space may soon be free, and `false` if it should be refused.
+    ///
+    /// May also request a sweep to measure the disk again, or a full merge to free space.
     pub fn make_space_for_write(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) -> bool {
         // A new measurement or a running job may yet find space.
         let is_fresh = self.confirm_measurement(now);
@@ -178,13 +197,14 @@ impl Tables {
             return true;
         }
 
-        // Readers have held replaced tables for long. A transfer to a member will release its tables, but another
-        // reader may never do so.
+        // Readers have held replaced tables open for seconds (the tables are *pinned*). If this node is sending tables
+        // to a member (`is_streaming`), that transfer will end and release them. A client's reader may never do so.
         if self.sweeps.is_pinned() {
             return view.is_streaming;
         }
 
-        // A flush that is under way may reveal more overwritten records for a merge to drop.
+        // A flush that is under way may reveal more overwritten records for a merge to drop. A flush writes a snapshot,
+        // and then waits until the log has recorded that snapshot. A running sweep is waited for too.
         let is_flushing =
             view.is_writing_snapshot || self.snapshots.awaits_record() || self.sweeps.is_running();
         is_flushing && !view.is_disk_full
@@ -193,15 +213,21 @@ impl Tables {
     /// Checks whether too many followers are low on space for this leader to keep a quorum. Without a quorum that has
     /// space, even deletes would soon stop committing. A voter that is not connected counts as having no space.
     ///
-    /// Returns `None` if writes may go on: no voter is low, or a quorum has space and keeps up. Otherwise returns the
-    /// low follower with the largest disk, and a budget for that disk:
+    /// | situation                                               | result                                    |
+    /// |---------------------------------------------------------|-------------------------------------------|
+    /// | no voter is low, or a quorum has space and keeps up     | `None`: writes go on                      |
+    /// | a quorum has space, but only with a voter that is behind | a follower and an empty budget           |
+    /// | no quorum has space                                     | a follower and its budget under full load |
     ///
-    /// - If a quorum has space but includes a voter that is behind, the budget has no claims. The caller then lets
-    ///   writes wait for a while before it refuses them.
-    /// - If no quorum has space, it is the budget that the follower would have under load, after a full merge.
+    /// The follower is the low voter with the largest disk, and the budget has that disk's capacity. The caller
+    /// compares the budget's needed bytes with its capacity. If they fit, as they do in an empty budget, writes wait
+    /// for a while before they are refused.
     ///
-    /// `report_of` gives a voter's latest report of its disk. `is_behind` tells whether a voter has yet to acknowledge
-    /// the log up to this leader's snapshot.
+    /// The closures describe a voter:
+    ///
+    /// - `report_of` returns its latest report of its disk.
+    /// - `is_connected` returns whether this leader has a connection to it.
+    /// - `is_behind` returns whether it has yet to acknowledge the log up to this leader's snapshot.
     pub fn follower_without_space(
         &self,
         map: &StateMachine,
@@ -219,7 +245,7 @@ impl Tables {
             return None;
         }
 
-        // The quorum has space, but includes a voter that is behind.
+        // The voter that is behind may yet catch up. A budget without claims makes writes wait for that.
         if configuration.is_quorum(|voter| has_space(voter.id)) {
             return Some((id, DiskBudget::new(capacity)));
         }

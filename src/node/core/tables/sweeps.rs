@@ -14,6 +14,24 @@
 //! For example, a merge replaces the tables A and B while a backup reads A. Both are retired. The next sweep unlinks
 //! both files, and closes B. A stays in the list, and counts as pinned after five seconds. When the backup ends,
 //! another sweep closes A, and its space is free.
+//!
+//! # States of a table outside the map
+//!
+//! | state    | meaning                                          | ends when                                   |
+//! |----------|--------------------------------------------------|---------------------------------------------|
+//! | retired  | replaced, and still open                         | a sweep closes it                           |
+//! | held     | retired, and a reader has a handle to it         | the reader drops the handle                 |
+//! | pinned   | tables have been held for over five seconds      | no table is held                            |
+//! | unlisted | part of a map that a leader's snapshot replaced  | a sweep follows the record of that snapshot |
+//! | late     | part of a leader's snapshot that was not used    | the recorded snapshot reaches its index     |
+//!
+//! # Whether space is coming
+//!
+//! Each of these checks includes the one before:
+//!
+//! 1. `Sweeps::will_free_space`: a sweep is about to free space.
+//! 2. `Tables::frees_space_soon`: that, or a merge is running.
+//! 3. `Tables::is_returning_space`: that, or a sweep has freed space a moment ago.
 
 use std::time::Duration;
 
@@ -23,8 +41,8 @@ use super::jobs::TableJob;
 use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
 
-/// The ticks until a scheduled sweep runs: three seconds. Such a sweep polls for changes that no input reports, such as
-/// freed disk space, or a reader that has released a table.
+/// The ticks (of 10 ms each) until a scheduled sweep runs: three seconds. Such a sweep polls for changes that no input
+/// reports, such as freed disk space, or a reader that has released a table.
 pub const SWEEP_DELAY_TICKS: u32 = 300;
 
 /// The time after which retired tables that readers hold count as pinned. A job releases its tables soon, but a
@@ -46,7 +64,8 @@ pub(super) struct Sweeps {
     retired: Vec<Table>,
     /// The time since which readers have held at least one retired table without interruption.
     held_since: Option<Duration>,
-    /// Whether `held_since` was more than [`PINNED_AFTER`] ago at the last tick.
+    /// Whether `held_since` was more than [`PINNED_AFTER`] ago at the last tick. A sweep may have emptied `retired`
+    /// since that tick, which the method `is_pinned` takes into account.
     is_pinned: bool,
     /// The file size of the retired tables that the running sweep closes.
     closing_bytes: u64,
@@ -54,11 +73,15 @@ pub(super) struct Sweeps {
     /// sweep has freed.
     freed_ticks: u32,
     /// Whether a leader's snapshot has replaced the map, and the old tables still await their sweep. They are neither
-    /// in the map nor in `retired`, so a measurement would take their space for that of another program.
+    /// in the map nor in `retired`. A measurement adds only known tables to the free space, so it would find too small
+    /// a capacity.
     has_unlisted_tables: bool,
     /// The *late* tables: those of leaders' snapshots that arrived, but were not installed. Their files stay in the
-    /// directory. Once the recorded snapshot reaches such a table, a sweep takes it for the output of a merge, and
-    /// unlinks the tables within its range of log indexes. So the map must adopt the late table first.
+    /// directory.
+    ///
+    /// Suppose that a late table covers the indexes 1 to 900, and that this node's own tables later reach 900 too. A
+    /// sweep sees only file names, so it takes the late table for the output of a merge, and unlinks the node's own
+    /// tables in that range. The map must therefore switch to the late table (`adopt`) before that sweep.
     late: Vec<Table>,
 }
 

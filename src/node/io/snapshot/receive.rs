@@ -7,8 +7,14 @@
 //! - A [*stream*](super::stream) is a snapshot file without pairs, followed by records that go into a table. The
 //!   records are the *whole* map, or only the *changes* after a log index up to which this node has tables.
 //!
-//! The leader begins with an *offer*, which tells the form. The offer contains an *announcement*: the id of the
-//! snapshot file, the members, and the leader's term. What has arrived of a transfer so far is its *partial* state.
+//! The leader begins with an *offer*. It contains an *announcement* (the id of the snapshot file, the members, and the
+//! leader's term), and the field `changes_after`, which tells the form:
+//!
+//! | `changes_after` | form   | content                        | destination       |
+//! |-----------------|--------|--------------------------------|-------------------|
+//! | `None`          | file   | the whole map                  | memory or a table |
+//! | `Some(0)`       | stream | the whole map                  | a table           |
+//! | `Some(n)`       | stream | the changes after log index n  | a table           |
 //!
 //! Both forms take the same steps:
 //!
@@ -17,8 +23,19 @@
 //! 3. [`IncomingSnapshot::finish`] verifies the snapshot, *publishes* its files under their final names, and returns
 //!    the map for the replica to install.
 //!
-//! If the connection breaks in step 2, the [`IncomingSnapshot`] is dropped, and leaves what has arrived with the
-//! receiver. An offer of the same bytes then resumes there, and any other offer discards it.
+//! If the connection breaks in step 2, the [`IncomingSnapshot`] is dropped. Its `Drop` hands what has arrived back to
+//! the receiver. An offer of the same bytes then resumes there, and any other offer discards it.
+//!
+//! # Who owns what
+//!
+//! ```text
+//! SnapshotReceiver               one for each node
+//! └─ InterruptedTransfer         a PartialSnapshotTransfer that waits to be resumed
+//! IncomingSnapshot               one for each accepted offer
+//! └─ PartialSnapshotTransfer     what has arrived so far, either:
+//!    ├─ File                     the temporary file, and the IncomingMap that is built from it
+//!    └─ Stream                   an IncomingSnapshotStream, which writes the file and the table
+//! ```
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -227,10 +244,10 @@ impl<F: Fs> SnapshotReceiver<F> {
         Self { guard: Some(guard), ..self }
     }
 
-    /// Lets the receiver write to `tables`, and so accept streams.
+    /// Lets the receiver write to the directory `tables`, and so accept streams.
     ///
-    /// A snapshot file is then also loaded into a table instead of memory, if it has more than `bytes` bytes or the
-    /// node already has tables. The snapshot's cluster version must allow tables for that.
+    /// `bytes` is the size above which a snapshot file is loaded into a table instead of memory. A node that already
+    /// has tables loads every file into a table. In both cases the snapshot's cluster version must allow tables.
     pub fn with_tables_above(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
         Self { tables: Some(TableDestination { dir: tables, in_memory_bytes_max: bytes }), ..self }
     }
@@ -315,8 +332,11 @@ impl<F: Fs> SnapshotReceiver<F> {
         Ok(PartialSnapshotTransfer::Stream(Box::new(stream)))
     }
 
-    /// Reads the next chunk of the partly received file back from the disk, and passes it to the map in `incoming_map`.
-    /// Returns `false` if no further chunk has arrived.
+    /// Passes one more chunk of the partly received file to the map in `incoming_map`. Returns `false` if no further
+    /// chunk has arrived.
+    ///
+    /// The file has a read cursor of its own. `read_back` verifies and returns the next complete chunk, and `rewind`
+    /// moves the cursor to the first chunk.
     fn load_next_chunk(
         &self,
         file: &mut SnapshotFileReceiver<F>,
@@ -447,6 +467,7 @@ impl<F: Fs> IncomingSnapshot<F> {
     /// The bytes are invalid or cannot be stored, or the transfer has already ended. No further bytes are taken after
     /// an error.
     pub fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
+        // `partial` is put back only at the end, so any early return ends the transfer for good.
         let mut partial = self.take_partial()?;
         match &mut partial {
             PartialSnapshotTransfer::Stream(incoming) => {
@@ -465,9 +486,9 @@ impl<F: Fs> IncomingSnapshot<F> {
             }
             PartialSnapshotTransfer::File(file, incoming_map) => {
                 file.write(bytes)?;
-                // The map is built from the chunks as they are read back from the file. After a resume it starts again
-                // at the first chunk, and catches up at twice the pace of the transfer. Catching up at once would make
-                // the sender time out.
+                // Build the map from the chunks in the file. Normally each new chunk is loaded at once. After a resume
+                // the map starts again at the first chunk, and loading the whole backlog here would make the sender
+                // time out. So load at most two chunks for each chunk that arrives, until the map has caught up.
                 for _ in 0..LOADED_CHUNKS_PER_RECEIVED_CHUNK * bytes.len().div_ceil(CHUNK) {
                     let has_loaded = self.receiver.load_next_chunk(file, incoming_map)?;
                     if !has_loaded {
@@ -540,6 +561,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         &self,
         reader: &SnapshotFileReader,
     ) -> Result<Arc<Configuration>, SnapshotReceiveError> {
+        // A node's cluster name can change until a snapshot uses it. `settle` makes the name final, and returns it.
         let configuration = load::read_configuration_of_cluster(reader, self.receiver.cluster.settle())?;
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());

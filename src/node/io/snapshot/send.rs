@@ -4,13 +4,20 @@
 //!
 //! 1. Open the *body*, the bytes to send. That is a snapshot file with all pairs, or a [stream](super::stream) of
 //!    records from *tables*, the sorted files of a map that is larger than memory.
-//! 2. Hand the transport an *offer* that describes the body. The transport reads the body piece by piece, from the
-//!    offset that the member asks for.
+//! 2. Hand the transport an *offer*. It consists of the *announcement* (the snapshot file's id, the members and this
+//!    leader's term), and says whether the body is a file or a stream. The transport reads the body piece by piece,
+//!    from the offset that the member asks for.
 //! 3. Report `SnapshotSent` to the replica, with success or failure. After a failure, the replica starts a new attempt
 //!    later.
 //!
 //! An attempt may also find that this node's own snapshot file or tables are damaged. It reports that too, because
 //! every retry would otherwise fail in the same way.
+//!
+//! # Errors
+//!
+//! The transport takes errors as text, which `chain` makes from an error and all its causes. On the way to that text, a
+//! read error passes through `report_read_failure` or `report_if_snapshot_damaged`. Both also send the replica a
+//! message if they find damage.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -107,7 +114,10 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         }
     }
 
-    /// Passes the end of the transfer on to the replica. `is_file` is whether the attempt was started without a stream.
+    /// Passes the end of the transfer on to the replica.
+    ///
+    /// `is_file` is whether the attempt was started without a stream. It stays `false` if `open_body` has
+    /// fallen back from a stream to a file.
     fn on_transport_report(self: &Arc<Self>, report: SnapshotReport, is_file: bool) {
         match report {
             SnapshotReport::Progress { .. } => {}
@@ -128,6 +138,14 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     }
 
     /// Opens the bytes to send, and returns them with the offer that describes them.
+    ///
+    /// | `stream`       | this node's snapshot file | body                                 |
+    /// |----------------|---------------------------|--------------------------------------|
+    /// | already open   | not read again            | the stream                           |
+    /// | not open yet   | has no pairs              | the stream, which is opened here     |
+    /// | not open yet   | has all pairs             | that file                            |
+    /// | `None`         | has all pairs             | that file                            |
+    /// | `None`         | has no pairs              | a temporary file built from `tables` |
     fn open_body(
         self: &Arc<Self>,
         tables: Vec<Table>,
@@ -135,7 +153,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     ) -> Result<(SnapshotTransferOffer, OutgoingSnapshotBody<F>), String> {
         let Self { fs, dir, shared, threads, peer, announcement } = &**self;
         // A node that is connected with another data directory is not a member yet. If it got a log, it would be
-        // mistaken for a former member.
+        // mistaken for a former member. The oldest cluster version records no disk ids, and has a wildcard that matches
+        // any directory.
         if peer.disk != WILDCARD_DISK_ID
             && shared.connected_peer(peer.id).map(|connected| connected.disk) != Some(peer.disk)
         {
@@ -210,14 +229,17 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     /// Returns the error's text.
     fn report_read_failure(&self, error: &StreamSendError) -> String {
         match error {
+            // The snapshot file is damaged.
             StreamSendError::Load(SnapshotLoadError::File(error)) if is_snapshot_file_damage(error) => {
                 return self.report_if_snapshot_damaged(error);
             }
+            // Any other failed read, such as of a damaged table or a failing disk.
             StreamSendError::Load(SnapshotLoadError::File(error)) => {
                 if let Some(input) = input_for_read_error(error) {
                     self.tell_replica(input);
                 }
             }
+            // The replica cannot act on the remaining errors.
             StreamSendError::Load(_) | StreamSendError::Cancelled | StreamSendError::Miscounted => {}
         }
         chain(error)

@@ -34,6 +34,19 @@
 //! 7.5. The next attempt reads at 7.5 MiB. The encoder goes back to its last checkpoint before that, say at 7 MiB,
 //! continues after that checkpoint's key, and discards the first half mebibyte. Without such a checkpoint it starts
 //! over at the first record.
+//!
+//! # Offsets
+//!
+//! ```text
+//! | snapshot file | records                               | CRC |
+//! ^ stream offset 0
+//!                 ^ record offset 0
+//!                             | the encoder's buffer |
+//!                             ^ buffer_offset()      ^ end.offset
+//! ```
+//!
+//! The transport uses *stream offsets*. [`OutgoingSnapshotStream::read`] converts them to *record offsets*, which the
+//! encoder and its checkpoints use throughout.
 
 pub(super) mod incoming;
 #[cfg(test)]
@@ -160,6 +173,7 @@ impl OutgoingSnapshotStream {
         length: usize,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Bytes, StreamSendError> {
+        // A stream that has not been opened has no error of its own, and is reported as cancelled.
         let (snapshot, stream_length) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
         let file_end = snapshot.id().length;
         let end = offset + length as u64;
@@ -172,11 +186,13 @@ impl OutgoingSnapshotStream {
         }
 
         if end > file_end {
-            // From here on, offsets count from the first record.
+            // Convert the part after the file to record offsets. If the range began within the file, that part starts
+            // at 0.
             let wanted = offset.saturating_sub(file_end)..end - file_end;
             let mut kept = lock(&self.encoder);
 
-            // The encoder is taken out and put back only on success, because it must not be used after an error.
+            // The encoder is taken out of the mutex, and put back only on success. An error may leave it halfway
+            // through its work, so the next read then starts with a new encoder.
             let mut encoder = SnapshotStreamEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
             let records_length = stream_length - file_end - STREAM_CRC_BYTES;
             encoder.read(wanted, records_length, &mut out, is_cancelled)?;
@@ -197,7 +213,8 @@ fn to_stream_send_error(error: impl Into<SnapshotError>) -> StreamSendError {
 // Its fields are:
 //
 // - `records`: a cursor over the records that have not been encoded yet.
-// - `end`: the checkpoint after the last encoded record, with its offset, its key and the CRC so far.
+// - `end`: not a number, but the checkpoint after the last encoded record. It holds that point's `offset`, the record's
+//   `space` and `key`, and the `crc` of all records so far.
 // - `buffer`: the encoded bytes just before `end` that have not been read yet. A read may end within a record.
 // - `checkpoints`: recent values of `end`, oldest first.
 impl SnapshotStreamEncoder {
@@ -214,6 +231,8 @@ impl SnapshotStreamEncoder {
             None => VecDeque::new(),
         };
 
+        // Rewind. A checkpoint has all that is needed to continue: the cursor restarts after its key, and the CRC from
+        // its value. The default checkpoint is the start of the records.
         checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
         let end = checkpoints.back().cloned().unwrap_or_default();
         let records = changes.records_after(end.space, &end.key).map_err(to_stream_send_error)?;
@@ -248,13 +267,15 @@ impl SnapshotStreamEncoder {
             return Err(StreamSendError::Miscounted);
         }
 
-        // Copy the wanted part of the records.
+        // Copy the wanted part of the records. `from` and `to` are positions in the buffer, and are equal if only CRC
+        // bytes are wanted.
         let from = (wanted.start.min(records_length) - self.buffer_offset()) as usize;
         let to = (encode_to - self.buffer_offset()) as usize;
         out.extend_from_slice(&self.buffer[from..to]);
         self.buffer.drain(..to);
 
-        // Copy the wanted part of the CRC, which is complete once all records have been encoded.
+        // Copy the wanted part of the CRC, which is complete once all records have been encoded. With 100 bytes of
+        // records, the range 90..102 takes the CRC's bytes 0..2, and the range 80..90 takes none.
         let crc_from = wanted.start.saturating_sub(records_length).min(STREAM_CRC_BYTES) as usize;
         let crc_to = wanted.end.saturating_sub(records_length).min(STREAM_CRC_BYTES) as usize;
         out.extend_from_slice(&self.end.crc.to_le_bytes()[crc_from..crc_to]);
