@@ -213,17 +213,17 @@ impl IdentityReloader {
     ) -> Result<(), RenewError> {
         // 1. Try the new certificate on each member. No trial is needed if the old and the new certificate have the
         //    same CA.
-        let members = settled_member_certificates(peers).await;
+        let trial_members = settled_member_certificates(peers).await;
         let TrialOutcome { mut refusing, mut silent } =
             match progress.in_use.trial_identity_for(&progress.wanted) {
-                Some(trial) => self.try_on_members(trial, members).await?,
+                Some(trial) => self.try_on_members(trial, trial_members).await?,
                 None => TrialOutcome::default(),
             };
-        let Some(peers) = peers.upgrade() else { return Ok(()) };
+        let Some(transport) = peers.upgrade() else { return Ok(()) };
 
         // 2. Decide which members count as refusing. A silent member counts only while it is still connected, and only
         //    for the first few trials.
-        let members = peers.member_certificates();
+        let members = transport.member_certificates();
         silent.retain(|id| members.iter().any(|member| member.id == *id && !member.is_reconnecting));
         progress.silent_trials = if silent.is_empty() { 0 } else { progress.silent_trials.saturating_add(1) };
         if progress.silent_trials <= SILENT_TRIALS_MAX {
@@ -236,7 +236,7 @@ impl IdentityReloader {
         let is_refused = !refusing.is_empty();
         let step = progress.in_use.step_towards(&progress.wanted, &members, is_refused);
         if let Some(identity) = step.identity {
-            peers.renew(&identity)?;
+            transport.renew(&identity)?;
             self.endpoint.renew(&identity)?;
 
             // Make this node's own client reconnect with the new certificate. Otherwise the other members would report

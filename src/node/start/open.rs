@@ -103,8 +103,8 @@ pub fn open_node<F: Fs>(
     // Refuse an unsuitable directory. For a read-only map, raise the log's bound so that the existing log triggers no
     // snapshot.
     directory::check_directory(fs, options)?;
-    let for_reading = options.is_read_only().then(|| directory::read_only_options(fs, options));
-    let options = for_reading.as_ref().unwrap_or(options);
+    let read_only_options = options.is_read_only().then(|| directory::read_only_options(fs, options));
+    let options = read_only_options.as_ref().unwrap_or(options);
     let config = &options.config;
     let sizes = choose_sizes(fs, options);
 
@@ -128,8 +128,8 @@ pub fn open_node<F: Fs>(
     // Case 1: a member's id or configured certificate contradicts the directory. An earlier start may have had a wrong
     // id or a wrong secret. If that start never joined a cluster, reassign the directory and try again.
     let is_of_other_node = found_node.0 != config.id;
-    let is_mismatch = is_of_other_node || config.identity.is_some();
-    if is_mismatch && options.private.is_none() {
+    let contradicts_options = is_of_other_node || config.identity.is_some();
+    if contradicts_options && options.private.is_none() {
         let is_reassigned = rebind_if_unused(fs, options, cluster)?;
         if is_reassigned {
             return open_registered(fs, options, cluster, &sizes);

@@ -108,17 +108,17 @@ impl Contents {
         }
     }
 
-    /// Estimates the uncompressed file size of a table that keeps `record_bytes` of these records.
-    pub(super) fn output_bytes(self, record_bytes: u64) -> u64 {
+    /// Estimates the uncompressed file size of a table that keeps `subset_bytes` of these records.
+    pub(super) fn output_bytes(self, subset_bytes: u64) -> u64 {
         // Assume that the indexes shrink in the same proportion as the records.
         let indexes = self.unpacked.saturating_sub(self.records);
-        let kept_indexes = share_of(indexes, record_bytes, self.records);
-        record_bytes + kept_indexes + record_bytes / OUTPUT_ERROR_DIVISOR
+        let kept_indexes = share_of(indexes, subset_bytes, self.records);
+        subset_bytes + kept_indexes + subset_bytes / OUTPUT_ERROR_DIVISOR
     }
 
-    /// Estimates the disk space that `record_bytes` of these records take in the existing, compressed files.
-    pub(super) fn file_bytes_of(self, record_bytes: u64) -> u64 {
-        share_of(record_bytes, self.files, self.unpacked)
+    /// Estimates the disk space that `subset_bytes` of these records take in the existing, compressed files.
+    pub(super) fn file_bytes_of(self, subset_bytes: u64) -> u64 {
+        share_of(subset_bytes, self.files, self.unpacked)
     }
 
     /// Returns the most bytes of tombstones that a full merge keeps under the given policy.

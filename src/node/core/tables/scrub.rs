@@ -43,7 +43,7 @@ use crate::node::core::stop::chain;
 
 /// The period divided by this number is the default pause, which is about a minute for a period of a week. It applies
 /// when the pause cannot be derived from bytes read: after a start, a recheck, or a failed step.
-const FIRST_SCRUB_STEP_PERIOD_DIVISOR: u32 = 10_000;
+const DEFAULT_PAUSE_DIVISOR: u32 = 10_000;
 
 /// The progress of the scrub. For a map without tables, everything but the period is zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,7 +93,7 @@ struct ScrubTiming {
     step_started_at: Duration,
     /// The bytes by which the latest step has advanced the pass, which determine the next pause. `None` if the step has
     /// not advanced the pass, for whatever reason.
-    bytes: Option<u64>,
+    advanced_bytes: Option<u64>,
 }
 
 /// One read of the scrub.
@@ -193,7 +193,7 @@ impl Tables {
             return None;
         }
         let period = self.config.scrub_period?;
-        let Some(ScrubTiming { step_started_at, bytes, .. }) = self.scrub.timing else {
+        let Some(ScrubTiming { step_started_at, advanced_bytes, .. }) = self.scrub.timing else {
             return Some(Duration::ZERO);
         };
 
@@ -207,10 +207,10 @@ impl Tables {
             self.repair.recheck_backoff()?
         } else if self.scrub.must_recheck_suspect {
             Duration::ZERO
-        } else if let Some(bytes) = bytes {
+        } else if let Some(bytes) = advanced_bytes {
             share_of_period(period, bytes, file_bytes(map.tables()))
         } else {
-            period / FIRST_SCRUB_STEP_PERIOD_DIVISOR
+            period / DEFAULT_PAUSE_DIVISOR
         };
         Some(step_started_at.saturating_add(pause))
     }
@@ -230,7 +230,7 @@ impl Tables {
         }
 
         self.scrub.now = now;
-        let fresh_timing = ScrubTiming { pass_ended_at: now, step_started_at: now, bytes: None };
+        let fresh_timing = ScrubTiming { pass_ended_at: now, step_started_at: now, advanced_bytes: None };
         let pass_ended_at = self.scrub.timing.get_or_insert(fresh_timing).pass_ended_at;
 
         let due_at = self.next_scrub_time(map)?;
@@ -335,7 +335,7 @@ impl Tables {
         // Advance the pass.
         self.scrub.mark.next = TableFileOffset { offset: from.offset + bytes, ..from };
         if let Some(timing) = &mut self.scrub.timing {
-            timing.bytes = Some(bytes);
+            timing.advanced_bytes = Some(bytes);
         }
         self.counters.scrubbed_bytes += bytes;
         self.maybe_end_scrub_pass(map);

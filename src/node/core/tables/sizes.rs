@@ -210,49 +210,51 @@ impl TableSizeLimits {
     /// `self` has the limits of a map that is alone. With four maps, for example, each gets the cache and the tree that
     /// a quarter of the memory share allows.
     #[must_use]
-    pub fn within_process(self, share: ProcessShare) -> Self {
+    pub fn within_process(self, process: ProcessShare) -> Self {
         // File descriptors limit the number of tables, however the memory is divided.
-        let own = Self { tables_max: self.tables_max.min(share.tables_max), ..self };
-        if share.maps == 1 {
-            return own;
+        let with_table_limit = Self { tables_max: self.tables_max.min(process.tables_max), ..self };
+        if process.maps == 1 {
+            return with_table_limit;
         }
 
         // Compute the limits of all maps together, and from them the limits for one equal part. The size of a memory
         // share is not stored, but `cache_bytes` always equals it.
-        let common = Self::for_memory(Some(share.memory_bytes.min(self.memory_bytes)));
-        let part = Self::for_share(None, (common.cache_bytes / share.maps).max(SHARE_BYTES_MIN));
+        let all_maps = Self::for_memory(Some(process.memory_bytes.min(self.memory_bytes)));
+        let equal_part = Self::for_share(None, (all_maps.cache_bytes / process.maps).max(SHARE_BYTES_MIN));
 
         // A read-only map cannot flush, so only its cache can shrink.
-        let cache_bytes = self.cache_bytes.min(part.cache_bytes);
+        let cache_bytes = self.cache_bytes.min(equal_part.cache_bytes);
         if !self.merges_enabled {
-            return Self { cache_bytes, ..own };
+            return Self { cache_bytes, ..with_table_limit };
         }
 
         // The move to tables is permanent, so a map is held to its part only once all maps together are too large
         // (`is_crowded`). A map that never moves stays that way.
         let map_bytes = if self.map_bytes == u64::MAX {
             u64::MAX
-        } else if share.is_crowded {
-            common.map_bytes / share.maps
+        } else if process.is_crowded {
+            all_maps.map_bytes / process.maps
         } else {
-            common.map_bytes
+            all_maps.map_bytes
         };
 
         // TTLs get what the TTLs of the other maps leave, but at least an equal part.
-        let ttl_bytes =
-            common.ttl_bytes.saturating_sub(share.others_ttl_bytes).max(common.ttl_bytes / share.maps);
+        let ttl_bytes = all_maps
+            .ttl_bytes
+            .saturating_sub(process.others_ttl_bytes)
+            .max(all_maps.ttl_bytes / process.maps);
 
         Self {
             map_bytes,
             ttl_bytes: self.ttl_bytes.min(ttl_bytes),
             cache_bytes,
-            tree_bytes: self.tree_bytes.min(part.tree_bytes),
-            log_bytes: self.log_bytes.min(part.log_bytes),
-            held_tree_bytes: self.held_tree_bytes.min(part.held_tree_bytes),
-            slack_bytes: self.slack_bytes.min(part.slack_bytes),
-            batch_keys: self.batch_keys.min(part.batch_keys),
-            amplifying_writes: self.amplifying_writes.min(part.amplifying_writes),
-            ..own
+            tree_bytes: self.tree_bytes.min(equal_part.tree_bytes),
+            log_bytes: self.log_bytes.min(equal_part.log_bytes),
+            held_tree_bytes: self.held_tree_bytes.min(equal_part.held_tree_bytes),
+            slack_bytes: self.slack_bytes.min(equal_part.slack_bytes),
+            batch_keys: self.batch_keys.min(equal_part.batch_keys),
+            amplifying_writes: self.amplifying_writes.min(equal_part.amplifying_writes),
+            ..with_table_limit
         }
     }
 

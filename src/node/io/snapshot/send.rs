@@ -97,40 +97,43 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         tables: Vec<Table>,
         stream: Option<Arc<OutgoingSnapshotStream>>,
     ) {
-        let this = Arc::new(self);
-        let is_file = stream.is_none();
-        let attempt = this.clone();
-        let report = Box::new(move |report: SnapshotReport| attempt.on_transport_report(report, is_file));
+        let attempt = Arc::new(self);
+        let is_planned_as_file = stream.is_none();
+        let reporter = attempt.clone();
+        let on_report =
+            Box::new(move |report: SnapshotReport| reporter.on_transport_report(report, is_planned_as_file));
 
         // If the transfer does not begin, the transport reports nothing.
-        let begun = this.open_body(tables, stream).and_then(|(offer, body)| {
+        let begun = attempt.open_body(tables, stream).and_then(|(offer, body)| {
             let offer = offer.encode().map_err(|error| chain(&error))?;
             peers
-                .send_streamed_snapshot(this.peer.id.0, offer, Arc::new(body), report)
+                .send_streamed_snapshot(attempt.peer.id.0, offer, Arc::new(body), on_report)
                 .map_err(|error| chain(&error))
         });
         if begun.is_err() {
-            this.report_result(begun);
+            attempt.report_result(begun);
         }
     }
 
     /// Passes the end of the transfer on to the replica.
     ///
-    /// `is_file` is whether the attempt was started without a stream. It stays `false` if `open_body` has
+    /// `is_planned_as_file` is whether the attempt was started without a stream. It stays `false` if `open_body` has
     /// fallen back from a stream to a file.
-    fn on_transport_report(self: &Arc<Self>, report: SnapshotReport, is_file: bool) {
+    fn on_transport_report(self: &Arc<Self>, report: SnapshotReport, is_planned_as_file: bool) {
         match report {
             SnapshotReport::Progress { .. } => {}
             // Only the receiver checks the digest of the whole file, so a refusal may mean that this node's file is
             // corrupt.
-            SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_))) if is_file => {
-                let this = self.clone();
+            SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_)))
+                if is_planned_as_file =>
+            {
+                let attempt = self.clone();
                 spawn_blocking(move || {
-                    let why = match verify(&this.fs, &this.dir, &this.announcement.snapshot) {
+                    let why = match verify(&attempt.fs, &attempt.dir, &attempt.announcement.snapshot) {
                         Ok(_) => chain(&refused),
-                        Err(error) => this.report_if_snapshot_damaged(&error),
+                        Err(error) => attempt.report_if_snapshot_damaged(&error),
                     };
-                    this.report_result(Err(why));
+                    attempt.report_result(Err(why));
                 });
             }
             SnapshotReport::Ended(result) => self.report_result(result.map_err(|error| chain(&error))),
@@ -172,8 +175,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
 
         // If this node's file has all pairs, that file is sent even if a stream was planned.
-        let stream = if OutgoingSnapshotStream::lacks_pairs(&own_file) { stream } else { None };
-        let opened = match stream {
+        let usable_stream = if OutgoingSnapshotStream::lacks_pairs(&own_file) { stream } else { None };
+        let opened = match usable_stream {
             Some(stream) => stream
                 .open(own_file, || threads.is_cancelled())
                 .map(|length| self.stream_body(stream, length)),
