@@ -20,6 +20,14 @@
 //! members run release 0.5.0 or later (cluster version 5), the layers hold both key spaces too. Removing a record then
 //! leaves a *tombstone*, which hides the record in the older layers. Until then, all TTLs stay in memory.
 //!
+//! Most functions therefore have two paths, between which `PairStore::ttl_layers` chooses:
+//!
+//! |                       | all TTLs in memory | TTLs in layers                            |
+//! |-----------------------|--------------------|-------------------------------------------|
+//! | a lookup reads        | one tree           | the tree, then the older layers           |
+//! | a removal             | deletes the record | also leaves a tombstone                   |
+//! | the parameter `index` | is `None`          | is the log index of the entry that writes |
+//!
 //! # The floor
 //!
 //! Every entry must check for expired keys, and finding the head of the queue may need the disk. The map therefore
@@ -97,8 +105,9 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) floor: Bytes,
     /// The log index from which on TTLs go into tables, or `None` while they stay in memory.
     ///
-    /// The first table with TTLs records all of them as set at this index. A lagging member that is sent the changes
-    /// since any earlier index therefore receives all TTLs.
+    /// A member that lags catches up by receiving the records whose version is above its own applied index. TTLs that
+    /// were set before this index have no version, so the first table with TTLs gives them this index as their version.
+    /// A member that is further behind thus receives all of them.
     pub(in crate::kv) in_tables_since: Option<u64>,
     /// The keys that a client keeps alive by renewing their TTLs, such as locks, with their expiry times. See
     /// [`leftovers`](crate::kv::leftovers). This is not replicated state.
@@ -168,8 +177,10 @@ impl TtlLayer {
         }
     }
 
-    /// Removes a record that exists in some layer. `value` only gives the length of the record's value. `index` is the
-    /// index of the current entry, or `None` if there are no older layers.
+    /// Removes a record that exists in some layer. `index` is the log index of the current entry, or `None` if there
+    /// are no older layers.
+    ///
+    /// Only the length of `value` is used, to account for the freed memory. Callers pass any bytes of the right length.
     fn remove(&mut self, key: &[u8], value: &[u8], index: Option<u64>) {
         // Without older layers, the record must be in this tree.
         if index.is_none() || self.records.get(key).is_some() {
@@ -297,7 +308,8 @@ impl PairStore {
         let may_have_ttl = has_existed && self.ttls.count > 0;
         let previous = if may_have_ttl { self.find_expiry(key)? } else { None };
 
-        // A restart would repeat a lookup in a table, so the layers count it.
+        // After a restart, the node applies the log since the last snapshot again, and would repeat this read from
+        // disk. The layers add the read to their estimate of that work, `replay_cost`.
         let was_in_table = previous.is_some_and(|found| found.is_in_table);
         if was_in_table && let Some(layers) = &mut self.layers {
             layers.count_lookup();
@@ -368,8 +380,9 @@ impl PairStore {
             return Ok(expired);
         };
 
-        // Beyond `now`, the first key is needed only as the new floor, and even a removed key will do for that. So the
-        // scan may be *impatient* there, and stop within a long run of removed keys.
+        // A scan normally skips removed keys, and a long run of them would make it slow. Past `now` nothing has
+        // expired, and the scan only needs a new floor, for which a removed key is good enough. So from there on the
+        // scan is *impatient*: after many removed keys, it returns one of them.
         let after_now = now.0.checked_add(1).map(u64::to_be_bytes);
         let impatient_from = after_now.as_ref().map(|time| &time[..]);
         let queue = self.ttls.queue.above(layers, KeySpace::ExpiryQueue);

@@ -18,11 +18,19 @@
 //!
 //! # Terms
 //!
-//! - A member can have three addresses: the *advertised* address in its handshake, the *listed* address in the
-//!   cluster's configuration, and the *configured* address on this node's command line.
+//! A member can have four addresses:
+//!
+//! | address    | where it comes from                | in the code                            |
+//! |------------|------------------------------------|----------------------------------------|
+//! | advertised | the member's handshake             | `process.address`                      |
+//! | listed     | the cluster's newest configuration | `admission.log.newest`                 |
+//! | configured | this node's command line           | `admission.local.peers`                |
+//! | socket     | the member's connection            | `contact.socket`; this node's `listen` |
+//!
 //! - A node has *moved* if its advertised address differs from its listed address.
 //! - An *incarnation* is a node id together with the random id of one data directory, its *disk id*.
-//! - A `contact` is a connected peer's handshake, and `admission.local` is this node's own identity and command line.
+//! - A `contact` is a connected peer's handshake. Its `extension()` describes the peer's `process`, and is `None` for
+//!   releases before 0.3.0. `admission.local` describes this node itself.
 //! - A *tick* is 10 ms.
 
 use std::collections::BTreeMap;
@@ -195,6 +203,7 @@ impl Membership {
         responder: AddressProbeResult,
         effects: &mut impl MembershipEffects,
     ) {
+        // A restored node also probes, to find out whether another cluster's node uses its id (see `siblings`).
         self.on_same_id_probe(&address, &responder);
 
         let probe = self.addresses.probe_state_mut(address);
@@ -239,11 +248,14 @@ impl Membership {
             self.judge_probed_address(claim) != AddressVerdict::Confirmed
         };
 
-        // A node that is limited to protocol 1 never probes, and an address with a connection needs no probe.
+        // A node that is limited to the protocol of release 0.1.0 uses no handshake extension, and never probes. An
+        // address from which a node is connected needs no probe.
         is_in_doubt && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
     }
 
-    /// Returns the claims for all addresses that clients or the configuration may get, in order of node id.
+    /// Returns the claims for all addresses that clients or the configuration may get, in order of node id. They are
+    /// this node's advertised address, those of the connected peers, and the listed or configured address of each
+    /// member.
     fn claims_to_verify(&self) -> Vec<ExpectedNode<'_>> {
         let admission = &self.admission;
         let configuration = &self.admission.log.newest;
@@ -261,7 +273,9 @@ impl Membership {
             let address = member.address.as_ref().or(admission.local.peers.get(id))?;
             let claim = ExpectedNode { id: *id, address, liveness: self.liveness_of(incarnation) };
 
-            // A member that has moved updates its entry by itself, so its old address needs no check.
+            // Skip the listed address if the member's advertised address is confirmed. If the two differ, the member
+            // has moved, and asks the leader to update the listed address. This node also skips its own listed address
+            // while the probe of its advertised address is pending.
             let has_better_address = if matches!(claim.liveness, Liveness::ThisNode) {
                 matches!(self.judge_probed_address(own), AddressVerdict::Confirmed | AddressVerdict::Pending)
             } else {
@@ -357,8 +371,8 @@ impl Membership {
         let at_address =
             own.into_iter().chain(peers).filter(|(socket, _)| canonical_socket(*socket) == claimed);
 
-        // Prefer the claimed node, for which the key is `false`. The connection of a process that had the address
-        // before may not have timed out yet.
+        // Two nodes may match, because the connection of a process that had the address before may not have timed out
+        // yet. Prefer the claimed node: its key is `false`, which sorts before `true`.
         at_address.map(|(_, incarnation)| incarnation).min_by_key(|incarnation| incarnation.id != claim.id)
     }
 
@@ -405,6 +419,13 @@ impl Membership {
 impl Membership {
     /// Returns the address to which clients are sent for a member, or `None` if no usable address is known. `listed` is
     /// the member's address in the configuration, and `configured` is its address on the command line.
+    ///
+    /// Addresses that are known to be wrong are skipped. The order of preference is:
+    ///
+    /// - For this node: the listed address (or the configured address if none is listed), then the socket.
+    /// - For a connected member: the advertised address once it is confirmed, then the listed address, the configured
+    ///   address, and the socket.
+    /// - For any other member: the listed address, then the configured address.
     pub fn address_for_clients(
         &self,
         member: Incarnation,
@@ -417,8 +438,9 @@ impl Membership {
             !matches!(verdict, AddressVerdict::Wrong(_))
         };
 
-        // A node that has moved may run from a copy of its data directory. Its configuration then lists the addresses
-        // of the original cluster, to which its clients must not be sent.
+        // The order changes if *this* node has moved. It may then run from a copy of its data directory, whose
+        // configuration lists the addresses of the original cluster. Clients of the copy must not be sent there, so
+        // this node distrusts a listed address unless the member is known to use it.
         let has_moved = self.admission.advertises_new_address();
 
         match liveness {
@@ -480,6 +502,8 @@ impl Membership {
     }
 
     /// Checks that this node, as the leader, may write the address that it advertises into the configuration.
+    ///
+    /// Returns `AdminError::UnderWay` while a probe is pending, and `AdminError::Refused` if the address is wrong.
     pub(super) fn check_own_address(&self) -> Result<(), AdminError> {
         if self.addresses.listen.is_none() {
             return Ok(());
@@ -490,8 +514,9 @@ impl Membership {
             AddressVerdict::Confirmed => return Ok(()),
             AddressVerdict::Pending => return Err(probe_pending_error(own.address)),
             AddressVerdict::Wrong(fault) => fault,
-            // A node behind NAT may be unable to reach itself. Silence therefore counts against the advertised address
-            // only if this node does reach itself at its listed address.
+            // No node answers at the advertised address. That alone proves nothing, because a node behind NAT may be
+            // unable to reach itself at any address. So try the listed address too. If this node reaches itself there,
+            // NAT is not the cause, and the advertised address is wrong. Otherwise the advertised address is accepted.
             AddressVerdict::Inconclusive => {
                 let has_other_members = self.admission.log.newest.members.len() > 1;
                 let listed = if has_other_members { self.own_listed_address() } else { None };
@@ -521,7 +546,8 @@ impl Membership {
         let configuration = &self.admission.log.newest;
 
         // Only an address that would be written needs a check: the new address of a member, or the address of a new
-        // node. A non-member that has a log, and thus an `origin`, is refused wherever it is.
+        // node with an empty log. `origin` identifies the cluster of the joiner's log, and is `None` if that log is
+        // empty. A non-member that has a log is refused whatever its address.
         let is_member = configuration.contains_incarnation(*incarnation);
         let is_written = match configuration.member(incarnation.id) {
             Some(member) if is_member => member.address.as_ref() != Some(address),

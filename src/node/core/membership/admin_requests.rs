@@ -5,7 +5,8 @@
 //! state: whether the cluster is still forming, whether all members can read the change, and whether a joining node is
 //! really at the address that it claims.
 //!
-//! A request is not stored. [`AdminError::UnderWay`] tells the sender to repeat the request later.
+//! A request is not stored, so an error also serves as the signal to retry. [`AdminError::UnderWay`] means "not yet,
+//! repeat the request later", whereas [`AdminError::Refused`] means that something must be corrected.
 
 use super::Membership;
 use crate::raft::membership::configuration::Role;
@@ -27,22 +28,27 @@ impl Membership {
             return raft.admin_request(admin_request);
         }
 
-        // The members must not change in two situations. The command `init` may still be adding the initial members of
-        // a new cluster. Or a backup was restored on several machines, and the resulting clusters, the siblings, are
-        // still deciding which of them goes on.
+        // The command `init` forms a cluster from one voter, and then adds the other initial members. No other change
+        // may come in between.
         if self.awaits_initial_promotions(raft) {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
+
+        // If a backup was restored on several machines, the resulting clusters, the *siblings*, must first agree on
+        // which of them goes on. A new member could change the outcome.
         if self.siblings_delay_change() {
             let waits_for = "the other restored nodes to answer or to give way".into();
             return Err(AdminError::UnderWay { waits_for });
         }
 
-        // Older releases cannot read a configuration with a quota, so the first quota needs a check.
+        // Older releases cannot read a configuration with a quota. Before the first quota, every member must be known
+        // to support it.
         if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
             self.check_members_support_quota(raft)?;
         }
 
+        // Before a join, the joiner must be the only process of its data directory, and must answer at the address that
+        // it claims. This leader's own address must be up to date too.
         if let AdminRequest::Join(joiner) = admin_request {
             self.check_not_running_twice(joiner, raft)?;
             self.check_joiner_address(joiner)?;
@@ -55,8 +61,9 @@ impl Membership {
     /// Refuses a join request while another process of the same data directory is running at another address.
     /// Otherwise a copy of the directory could take over the member's address.
     fn check_not_running_twice(&self, joiner: &JoinRequest, raft: &Raft) -> Result<(), AdminError> {
-        // Find the address at which the joiner's data directory already runs, as a connected member or as this node. An
-        // incarnation is a node id together with one data directory.
+        // Find the address at which the joiner's data directory already runs. An *incarnation* is a node id together
+        // with the random id of one data directory, so a directory and its copy are the same incarnation. The other
+        // process is either a connected member, or this node itself (`admission.local`).
         let mut running_at = None;
         if raft.configuration().contains_incarnation(joiner.incarnation) {
             running_at = self.admission.advertised_address_of(joiner.incarnation);
@@ -79,7 +86,8 @@ impl Membership {
     /// new member would dial the original. The original would then see a later configuration of its own cluster, take
     /// itself for a stale copy, and stop.
     ///
-    /// Returns `Ok` if the configuration needs no change, or no further step.
+    /// Returns `Ok` if the caller may go on, because the configuration has a usable address for this node. Otherwise
+    /// the caller passes the error to the sender, who repeats the request after an `UnderWay`.
     pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
         let is_voter = own.is_some_and(|own| own.role == Role::Voter);
@@ -88,17 +96,22 @@ impl Membership {
             return Ok(());
         }
 
-        // If the advertised address is wrong, fall back on the address at which `init` reached this node, which is the
-        // first in its list. Or else keep a recorded address that still works.
+        // Choose the address to record. `check_own_address` says whether this node really answers at the address that
+        // it advertises. During an `init`, the first member in the command's list is this node.
         let listed_by_init = self.pending_init().and_then(|init| init.members.first());
         let address = match (self.check_own_address(), listed_by_init) {
+            // The advertised address is usable.
             (Ok(()), _) => self.admission.local.process.address.clone(),
+            // It is wrong, but `init` has reached this node at another address.
             (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
+            // It is wrong, but the configuration already has the address of this node's socket. Keep that.
             (Err(AdminError::Refused(_)), None) if self.is_listed_at_own_socket() => return Ok(()),
+            // It is wrong and there is no alternative, or it is still being probed.
             (Err(error), _) => return Err(error),
         };
 
-        // A member updates its address by a join request for itself.
+        // There is no separate request for a new address. A member sends a join request for itself, and Raft updates
+        // its entry.
         raft.admin_request(&AdminRequest::Join(JoinRequest { address, ..self.own_join_request(raft) }))
     }
 }

@@ -3,34 +3,47 @@
 //! Two members exchange handshakes before any Raft message. Raft trusts every peer, so this is where a node keeps out
 //! peers of other clusters, and finds out that it was itself started on a wrong or copied data directory.
 //!
-//! # Terms
+//! A [`PeerAdmission`] is a plain value with everything that the checks need. The node's main loop, the *replica*,
+//! keeps it up to date and gives the network a copy, so that the network answers handshakes without waiting. The
+//! replica then checks each handshake again against its current state.
 //!
-//! - A handshake consists of a *hello*, which every release reads, and an *extension*, which release 0.3.0 added. The
-//!   extension's `receiver` field holds what the sender knows about the receiver.
-//! - A `contact` is the handshake that a peer has sent, together with its connection.
-//! - An *incarnation* is a node id together with a *disk id*, the random id of one data directory. A copy of a
-//!   directory has the same disk id, so only a random *process id* tells a copy from the original.
-//! - The *cluster name* comes from the certificate authority. The *cluster id* is drawn at random at each bootstrap and
-//!   restore, and so identifies one log.
-//! - Each node supports a range of *protocol* versions, and the *cluster version* is the version that the log uses. At
-//!   version 1 the members are fixed, and a configuration has neither disk ids nor the cluster id.
-//! - A node is *empty* while it has no log.
+//! # Who is who
+//!
+//! | identifier | names                                    | in a copy of the data directory |
+//! |------------|------------------------------------------|---------------------------------|
+//! | cluster id | one log; new at a bootstrap or a restore | the same                        |
+//! | disk id    | one data directory                       | the same                        |
+//! | process id | one run of a node                        | different                       |
+//!
+//! All three are random. A node id together with a disk id is an *incarnation*. Two processes that run as one
+//! incarnation, from a directory and its copy, are *rivals*. A node without a log is *empty*.
+//!
+//! # Handshakes and versions
+//!
+//! A handshake has two parts: the *hello*, which all software releases read, and the *extension*, which release 0.3.0
+//! added. A `contact` is a peer's handshake together with its connection. The extension's `receiver` field holds what
+//! the sender knows about the receiver.
+//!
+//! The *cluster version* is the format that the log uses. A node's *protocol* range, `protocol_min` to `protocol_max`,
+//! says which formats the node accepts:
+//!
+//! | version | what it adds                                                  | test                     |
+//! |---------|---------------------------------------------------------------|--------------------------|
+//! | 1       | fixed members, known by node id alone (release 0.1.0)         | `has_static_membership`  |
+//! | 2       | changing members; configurations hold disk ids and cluster id | `has_dynamic_membership` |
+//! | 3       | entries with several writes                                   | `has_multi_write_spans`  |
+//! | 4       | entries with several transactions                             | `has_transaction_spans`  |
 //!
 //! # Checks
 //!
-//! A handshake must pass these checks, in this order:
+//! [`PeerAdmission::recheck_peer`] runs these checks in order:
 //!
-//! 1. It must not prove that this node's own log is wrong. If it does, this node is *fenced*: it stops and refuses to
-//!    start again (`fencing`).
-//! 2. The peer's release must be able to read this cluster's log.
-//! 3. The peer must belong to the same cluster. Cluster ids decide that, or weaker evidence if an id is missing
-//!    (`legacy`).
-//! 4. A node without a log admits only the cluster that it is meant to join (`callers`).
-//! 5. The peer must not be connected to another process that runs from a copy of this node's data directory.
-//!
-//! A [`PeerAdmission`] is a plain value with everything that these checks need. The replica keeps it up to date and
-//! gives the network a copy, so that the network answers handshakes without waiting. The replica then checks each
-//! handshake again against its current state.
+//! 1. The handshake must not prove that this node's own log is wrong. If it does, this node is *fenced*: it stops and
+//!    refuses to start again.
+//! 2. The peer's settings must be compatible, and its release must be able to read this cluster's log.
+//! 3. The peer must belong to the same cluster.
+//! 4. An empty node admits only the cluster that it is meant to join.
+//! 5. The peer must not be connected to a rival that takes precedence over this process.
 
 mod callers;
 pub(super) mod dialling;
@@ -206,10 +219,11 @@ pub struct PeerAdmission {
     pub(super) seed_addresses: Arc<[Address]>,
     /// The clusters that this node has found at its addresses while its log was empty.
     pub(super) dialled_clusters: DialledClusters,
-    /// What is known about the restore that this log began with: the file `LINEAGE`, brought up to date with the
-    /// applied entries.
+    /// How new the backup was from which this log was restored, and whether the log has had a write since. `None` if
+    /// the log was not restored, or if this node does not know.
     pub(super) lineage: Option<RestoreLineage>,
-    /// What a restored node waits for before it serves.
+    /// What a restored node waits for before it serves. The same backup may have been restored on other machines too,
+    /// and only one of the resulting clusters, the *siblings*, may serve.
     pub(super) restore_wait: SiblingWait,
     /// Whether this cluster was restored, and another restored cluster has dialled this node recently.
     pub(super) has_restored_caller: bool,
@@ -226,7 +240,8 @@ impl PeerAdmission {
         peers: PeerTable,
         lineage: Option<RestoreLineage>,
     ) -> Self {
-        // A restored node also dials its listed peers, which may have been restored too. `era` counts the restores.
+        // A restored node also dials its listed peers, which may have been restored too. A configuration's `era` counts
+        // how often the cluster was restored.
         let mut seed_addresses = local.join.clone();
         let is_restored = log.newest.era > 0;
         for (id, address) in &local.peers {
@@ -254,6 +269,7 @@ impl PeerAdmission {
 impl PeerAdmission {
     /// Returns whether an operator has removed node `id`, and has not allowed it back since.
     pub fn is_removed(&self, id: NodeId) -> bool {
+        // `closed` holds the node ids that may not join again.
         self.log.newest.closed.contains(&id)
     }
 
@@ -261,8 +277,9 @@ impl PeerAdmission {
     pub fn hello_for(&self, peer: NodeId) -> MemberHello {
         let mut hello = self.local.hello.clone().with_log_state(&self.log.newest, &self.log.committed);
         if self.log.awaits_leader {
-            // The peer must not count this node among those that bootstrap with it. A node that refuses protocol 1
-            // thereby announces that it only joins.
+            // This node is empty and knows that a cluster exists, so the peer must not count on it for a bootstrap. The
+            // hello has no field to say so. But every new log begins at version 1, so a node that refuses protocol 1
+            // can only join, and peers read the raised minimum that way.
             hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
 
@@ -319,9 +336,10 @@ impl PeerAdmission {
 
     /// Builds the handshake with which this node opens a connection.
     ///
-    /// The only voter of a restored cluster may be a mere test of a backup, which must not stop the original cluster. A
-    /// member of release 0.3.0 fences itself on the word of any caller, so this node leaves out the id of the original
-    /// cluster, and that it has writes.
+    /// The handshake leaves two facts out if this node is the only voter of a restored cluster: the id of the original
+    /// cluster (`parent_id`), and that the log has writes. The restore may be a mere test of a backup, while the
+    /// original cluster still runs. A member of that cluster with release 0.3.0 would fence itself if any caller told
+    /// it those facts.
     pub fn outbound_handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let mut handshake = self.handshake_for(peer, socket);
         if let Some(extension) = handshake.extension.as_mut()
@@ -369,7 +387,7 @@ impl PeerAdmission {
     pub fn check_new_connection(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         self.recheck_peer(contact)?;
 
-        // An empty node applies a further check to a peer that has dialled it.
+        // An empty node refuses a peer that has dialled it, if the peer's cluster does not list this node as a member.
         if contact.dialled_address.is_some() { Ok(()) } else { self.check_listed_by_caller(contact) }
     }
 
@@ -378,23 +396,28 @@ impl PeerAdmission {
         let ours = self.hello_for(contact.id);
         let theirs = contact.hello();
 
-        // Only a peer that matches its certificate and has this node's cluster name can fence this node.
+        // Check 1. Only a peer that is who its certificate says, and that has this node's cluster name, can fence this
+        // node. The cluster name (`cluster`) comes from the certificate authority, and is not the cluster id.
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
             self.check_not_fenced_by(contact)?;
         }
 
+        // Check 2: settings and release.
         ours.check_compatible(theirs, contact.id)
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
         self.check_peer_can_read_log(contact)?;
 
-        // Compare the cluster ids. If one is missing, fall back on the evidence in the hellos.
+        // Check 3: compare the cluster ids. If one is missing, fall back on the weaker evidence in the hellos.
         match self.is_same_cluster(contact) {
             Some(true) => {}
             Some(false) => self.refuse_other_cluster(contact)?,
             None => legacy::check_same_cluster(self, &ours, theirs)?,
         }
 
+        // Check 4: an empty node that has found a cluster at its own addresses refuses callers from any other cluster.
         self.check_cluster_was_dialled(contact)?;
+
+        // Check 5: rivals.
         self.check_not_duplicate_process(contact)
     }
 
@@ -409,9 +432,10 @@ impl PeerAdmission {
             )));
         }
 
-        // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs, so look for other signs.
-        // Entries with several writes (version 3) need release 0.3.0. Entries with several transactions (version 4)
-        // need a release that announces its support.
+        // The peer's protocol range proves nothing here, because releases 0.2.0 and 0.3.0 claim any cluster version
+        // that they find in their logs. So look for other signs:
+        // - A peer that can read version 3 sends an extension.
+        // - A peer that can read version 4 says so in its hello.
         let version = self.log.committed.cluster_version;
         let is_too_old = (version.has_multi_write_spans() && lacks_extension)
             || (version.has_transaction_spans() && !contact.hello().supports_version_4());
@@ -425,7 +449,8 @@ impl PeerAdmission {
         Ok(())
     }
 
-    /// Refuses a peer whose cluster id is known to differ from this node's, with a message that names both ids.
+    /// Refuses a peer whose cluster id differs from this node's, with a message that names both ids. The caller has
+    /// just compared the two ids, so both exist and the result is always an error.
     fn refuse_other_cluster(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let (Some(our_id), Some(their_id)) = (self.log.cluster_id, contact.handshake.cluster_id()) else {
             return Ok(());
@@ -457,12 +482,18 @@ impl PeerAdmission {
 
         Some(match (our_source, their_source) {
             _ if ours == theirs => true,
-            // At cluster version 1 the id is in a log entry. A leader of release 0.2.0 does not know that entry, and
-            // draws a replacement id when it raises the version. The two ids then mean the same cluster, if the
-            // configuration with the new id lists the data directory that still has the old id.
+            // Two different ids can still mean one cluster, after an upgrade:
+            // 1. At cluster version 1, the cluster stores id A in a log entry (`Entry`).
+            // 2. A leader of release 0.2.0 raises the version. It does not understand that entry, and so writes a new
+            //    id B into the configuration (`Replacement`).
+            // 3. A member that lags still reports A, while the others report B.
+            //
+            // The two sides are one cluster if the configuration with B lists the data directory that reports A. In
+            // this arm, this node reports A, and `receiver.disk` is its disk id in the peer's configuration.
             (ClusterIdLocation::Entry, ClusterIdLocation::Replacement) => {
                 extension.receiver.disk == Some(self.local.hello.disk)
             }
+            // The peer reports A, and this node has the configuration with B.
             (ClusterIdLocation::Replacement, ClusterIdLocation::Entry) => {
                 self.log.newest.contains_incarnation(contact.incarnation())
             }
@@ -473,11 +504,12 @@ impl PeerAdmission {
         })
     }
 
-    /// Refuses the peer if this process must stand back for a *rival*: another process that runs with the same node id
-    /// and disk id, from a copy of this node's data directory or from the original.
+    /// Refuses the peer if this process must stand back for a rival, another process with the same node id and disk id.
     ///
-    /// Once one voter is connected to the rival, this process gives up its connections to all voters. Otherwise the
-    /// rival could be cut off from one of them for a moment, and both processes could then have a quorum.
+    /// For example, node 1 runs, and an operator starts a copy of its data directory. The copy dials node 2, whose
+    /// handshake says that it is already connected to another process of node 1. The copy then refuses node 2, and node
+    /// 3 as well. If it kept node 3, the original could form a quorum with node 2, and the copy another quorum with
+    /// node 3.
     fn check_not_duplicate_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let id = self.local.hello.node;
         let log = &self.log;
@@ -490,13 +522,13 @@ impl PeerAdmission {
             )));
         }
 
-        // Another peer may already have reported the rival.
+        // This peer reports no rival, but another peer may have done so.
         let is_refused_elsewhere = self.peers.iter().any(|(other, peer)| {
             other != contact.id && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
         });
 
-        // A peer that is not at its listed address is a copy too, or will be once the first process is gone, so it may
-        // stay connected.
+        // Make an exception for a peer that advertises another address than the configuration lists. That peer runs
+        // from a copied or moved data directory too, and is not the original member, so it may stay connected.
         let listed = log.newest.member(contact.id).and_then(|member| member.address.as_ref());
         let has_peer_moved = match (listed, contact.extension()) {
             (Some(listed), Some(extension)) => *listed != extension.process.address,
@@ -524,7 +556,8 @@ impl PeerAdmission {
             return None;
         }
 
-        // The peer may itself be the second process of its data directory, and be reporting this node's copy.
+        // Ignore the report if it comes from a second process of the peer, which this node refuses anyway. That process
+        // may be a copy that is connected to a copy of this node.
         if let Some(existing) = self.connected_peer(contact.id)
             && self.replaces_connection(existing, contact).is_err()
         {
@@ -538,11 +571,14 @@ impl PeerAdmission {
         (has_moved || self.log.is_in_startup_check).then_some(&rival.address)
     }
 
-    /// Decides between two connections with the same node id. Returns `true` if `newer` comes from another process that
-    /// replaces `existing`, and `false` if both come from the same process.
+    /// Decides between two connections with the same node id. There are three outcomes:
+    ///
+    /// - `Ok(true)`: `newer` comes from another process, which replaces the process of `existing`.
+    /// - `Ok(false)`: both connections come from the same process.
+    /// - `Err`: `newer` comes from another process, and is refused.
     ///
     /// # Errors
-    /// Returns the reason why `existing` is kept and `newer` is refused.
+    /// Returns the reason why `existing` is kept.
     pub fn replaces_connection(
         &self,
         existing: &PeerHandshake,
@@ -555,7 +591,8 @@ impl PeerAdmission {
         // Protocol 1 identifies members by node id only.
         let by_id_alone = self.local.hello.protocol_max.has_static_membership();
 
-        // The connections come from two data directories.
+        // The connections come from two data directories. `prefers_incarnation` chooses by which of them the
+        // configuration lists.
         if existing.incarnation() != newer.incarnation() {
             if by_id_alone || self.prefers_incarnation(newer, existing) {
                 return Ok(true);
@@ -616,7 +653,8 @@ impl PeerAdmission {
         self.log.cluster_id
     }
 
-    /// Returns the restore epoch, which counts how often the cluster was restored. Returns `None` if the log is empty.
+    /// Returns how often the cluster was restored, or `None` if the log is empty. Users know this number as the
+    /// *restore epoch*, and a configuration calls it `era`.
     pub fn restore_epoch(&self) -> Option<u32> {
         self.log.has_log().then_some(self.log.committed.era)
     }

@@ -24,12 +24,16 @@
 //!
 //! # Older releases
 //!
-//! A handshake gives the range of protocol versions that its sender accepts. Protocol 1 has fixed members
-//! (`has_static_membership`), and every new log begins with it. So a peer whose *lowest* protocol is 1 can still take
-//! part in a bootstrap, and a peer whose *highest* protocol is 1 behaves like release 0.1.0.
+//! A peer's handshake (its `contact`) has a `hello`, and from release 0.3.0 on also an `extension`. The hello gives the
+//! range of protocol versions that the peer accepts. Every new log begins with protocol 1, and
+//! `has_static_membership()` means "is protocol 1":
 //!
-//! Release 0.1.0 remembers no disk ids. If the majority depends on peers of that release, the node does not bootstrap,
-//! and joins once they are upgraded.
+//! - If `protocol_min` is 1, the peer can take part in a bootstrap.
+//! - If `protocol_min` is higher, the peer cannot: its log has moved on, or it only joins.
+//! - If `protocol_max` is 1, the peer behaves like release 0.1.0.
+//!
+//! Release 0.1.0 remembers no disk ids, and so cannot tell a new node from a wiped one. If the majority depends on such
+//! peers, this node does not bootstrap, and joins once they are upgraded.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -77,8 +81,10 @@ pub(super) fn majority_bootstrap_tick(bootstrap: &BootstrapEntry, wait_unit_tick
     }
 }
 
-/// Decides whether to bootstrap, by the table in the module documentation. `is_late` says whether the wait for missing
-/// initial members is over.
+/// Decides whether to bootstrap, by the table in the module documentation.
+///
+/// `admission` holds the peers' handshakes. `bootstrap` is the first entry that this node would write, whose `voters`
+/// are the initial members. `is_late` says whether the wait for missing initial members is over.
 pub(super) fn decide_bootstrap(
     admission: &PeerAdmission,
     bootstrap: &BootstrapEntry,
@@ -99,6 +105,7 @@ pub(super) fn decide_bootstrap(
         return BootstrapDecision::Join;
     }
 
+    // An empty peer has heard of a cluster. Only connected peers count here, so the wait ends if that peer goes away.
     if admission.peers.connected().any(awaits_leader) {
         return BootstrapDecision::Wait;
     }
@@ -158,6 +165,9 @@ fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
 impl Membership {
     /// Bootstraps an empty log, or records that this node never will, as soon as the peers' handshakes allow a
     /// decision.
+    ///
+    /// `bootstrap_deadline_tick` holds the state. `Some(tick)` means that the question is still open, and that a
+    /// majority suffices from `tick` on. `None` means that this node will not bootstrap from its command line.
     pub(super) fn apply_bootstrap_decision(&mut self, raft: &mut Raft, effects: &mut impl MembershipEffects) {
         if raft.is_bootstrapped() {
             self.bootstrap_deadline_tick = None;
@@ -184,6 +194,8 @@ impl Membership {
             return;
         };
 
+        // `Wait` leaves the question open, and `Bootstrap` closes it in `bootstrap_log`. The other two decisions close
+        // it after the match.
         match decide_bootstrap(&self.admission, &self.bootstrap, self.now_tick >= deadline) {
             BootstrapDecision::Wait => return,
             BootstrapDecision::Bootstrap { missing } => {

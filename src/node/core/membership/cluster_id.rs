@@ -11,6 +11,14 @@
 //! - If a snapshot at version 1 has replaced the id entry, the node takes the id from the leader's handshake.
 //!
 //! This module handles the last two cases. `CLUSTER` keeps the id across restarts and log compaction.
+//!
+//! # How the id travels
+//!
+//! 1. This module finds the id, and stores it in `cluster_record`, the content of `CLUSTER`.
+//! 2. [`Membership::refresh_from_raft`] sets `admission.log.cluster_id`, which handshakes use. It takes the id from the
+//!    committed configuration, or else from `cluster_record`.
+//! 3. [`Membership::cluster_id`] returns that field, so its result changes only with the refresh.
+//! 4. `Raft::set_cluster_id` passes the id to Raft, for the first configuration of version 2.
 
 use raftmap_storage::types::{Entry, NodeId};
 
@@ -36,8 +44,11 @@ impl Membership {
         if self.cluster_id().is_none() { self.proposed_cluster_id } else { None }
     }
 
-    /// Inspects a committed command just before it is applied to `map`. The command either gives the cluster its id, or
-    /// shows that the log has a client's command.
+    /// Inspects a committed command just before it is applied to `map`. The command is either the id entry, which gives
+    /// the cluster its id, or a client's command, which sets `has_writes`.
+    ///
+    /// `has_writes` is tracked here because handshakes report it, and only this function tells the two kinds of command
+    /// apart.
     pub fn learn_cluster_id(
         &mut self,
         entry: &Entry,
@@ -45,13 +56,14 @@ impl Membership {
         raft: &mut Raft,
         effects: &mut impl MembershipEffects,
     ) {
-        // A restored log needs to know when it gets its first write.
+        // A log that was restored from a backup also tracks its first write since the restore. Until then, the node may
+        // give way to another restored cluster without losing data.
         if !self.admission.may_have_writes_since_restore() {
             self.note_client_write(entry, map);
         }
 
-        // The usual case: the log's first command lies in the past and a client has written, so there is nothing more
-        // to learn.
+        // The usual case leaves nothing to learn: a client has written, this node has no id left to propose, and the
+        // map has already applied its first command.
         if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_nothing(map) {
             return;
         }
@@ -89,7 +101,8 @@ impl Membership {
         let leader_cluster_id =
             self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
 
-        // Once the snapshot covers a command, the log can no longer get an id entry.
+        // Only the first command can be the id entry. If the snapshot includes any command, it is too late to propose
+        // an id.
         if !id_entry::has_applied_nothing(map) {
             self.proposed_cluster_id = None;
             let lacks_id = self.cluster_id().is_none() && raft.configuration().cluster_id().is_none();
@@ -103,8 +116,8 @@ impl Membership {
         raft.set_cluster_id(self.cluster_id().or(self.proposed_cluster_id));
     }
 
-    /// Returns whether the data directory shows that a cluster exists: it has the file `CLUSTER`, or the files of an
-    /// earlier log that were set aside.
+    /// Returns whether the data directory shows that a cluster exists: it has the file `CLUSTER`, or a `quarantine`,
+    /// the files of a corrupt or stale log that were set aside.
     pub(super) fn has_heard_of_cluster(&self) -> bool {
         self.cluster_record.is_some() || self.quarantine.is_some()
     }

@@ -17,6 +17,18 @@
 //!
 //! The mark has two limits. A leader that has compacted the entry can compare only its term. And once the node has
 //! applied the entry again, later leaders are compared by terms alone, as in any run.
+//!
+//! # The exchange
+//!
+//! This file has both sides. `connections` receives the messages, and calls the handlers.
+//!
+//! | side           | function                           | what it does                                   |
+//! |----------------|------------------------------------|------------------------------------------------|
+//! | restarted node | `hold_until_confirmed`             | holds back the leader's messages               |
+//! | restarted node | `request_commit_mark_confirmation` | sends `CompareMark`                            |
+//! | leader         | `confirm_commit_marks`             | looks the entry up, and sends `MarkCompared`   |
+//! | restarted node | `on_commit_mark_confirmed`         | on yes, sets the leader's `has_confirmed_mark` |
+//! | restarted node | `on_commit_mark_contradicted`      | on no, fences itself                           |
 
 use raftmap_storage::types::{Entry, Index, NodeId, Term};
 
@@ -78,8 +90,9 @@ impl Membership {
             marks.unconfirmed = None;
         }
 
-        // An entry of an earlier term is no reliable mark: a deposed leader of a term in between may rightly lack it
-        // (Raft paper, Figure 8).
+        // Only an entry of the current term becomes a mark. Suppose that an entry of term 2 commits in term 4. A
+        // deposed leader of term 3 may rightly lack it (Raft paper, Figure 8). But term 3 is later than the entry's
+        // term, so that leader would seem to have lost a committed entry, and would fence this node.
         if last.position.term == term {
             marks.applied = Some(CommittedEntryFingerprint::of(last));
         }
@@ -106,12 +119,15 @@ impl Membership {
         let durable =
             candidates.into_iter().flatten().find(|mark| mark.position.index <= raft.durable_index());
 
-        // Replace the waiting candidate only once a candidate is durable. A candidate that kept moving might never be.
+        // Keep one candidate fixed until it is durable. Under load, `applied` may always be ahead of the disk. For
+        // example, entry 100 is applied while the disk is at 95, so 100 waits. At the next call, 120 is applied and the
+        // disk is at 115. Entry 100 is then written, and 120 waits.
         if durable.is_some() || marks.awaiting_sync.is_none() {
             marks.awaiting_sync = marks.applied;
         }
 
-        // Earlier writes were not synced, so a sync repeats even an unchanged mark.
+        // Choose what to write. A periodic write skips a mark that the file already has. A sync writes even that mark
+        // again, because the earlier write was not synced.
         let due = if sync {
             durable.or(marks.written)
         } else if durable == marks.written {
@@ -120,7 +136,8 @@ impl Membership {
             durable
         };
 
-        // A node that is limited to protocol 1 cannot ask a leader about its mark, and so keeps none.
+        // A node that is limited to the protocol of release 0.1.0 uses no handshake extension. It cannot ask a leader
+        // about its mark, and so keeps none.
         if let Some(mark) = due
             && self.admission.uses_handshake_extension()
         {
@@ -134,6 +151,7 @@ impl Membership {
     fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommittedEntryFingerprint> {
         let mark = self.commit_marks.unconfirmed?;
         let peer = self.admission.peers.get(peer)?;
+        // The handshake extension came with release 0.3.0. A peer that sends none cannot answer.
         let can_confirm = peer.contact.as_ref()?.extension().is_some();
         if can_confirm && !peer.has_confirmed_mark { Some(mark) } else { None }
     }
@@ -237,8 +255,9 @@ impl Membership {
             return;
         }
 
-        // A leader without a cluster id may be bootstrapping another cluster. It is refused once it has its own id, and
-        // is not followed until then, so this node need not stop.
+        // One case is spared: this node has a cluster id, and the leader has none yet. That leader may be bootstrapping
+        // another cluster, which rightly lacks the entry. This node does not follow it, and refuses it once it has an
+        // id of its own.
         let leader_has_id = self
             .admission
             .connected_peer(leader)

@@ -9,13 +9,26 @@
 //! 4. Whenever either side's state changes, that side sends a new handshake as a *note*, a message outside of Raft, and
 //!    the check is repeated.
 //!
-//! A refusal is evidence too. Depending on its [cause](HandshakeRefusalCause), this node logs an error, stops, is
-//! suspended, or is fenced.
+//! A refusal is evidence too. Its [cause](HandshakeRefusalCause) decides what this node does:
+//!
+//! | cause               | what the handshake has shown                      | this node               |
+//! |---------------------|---------------------------------------------------|-------------------------|
+//! | `Incompatible`      | the peer has other versions or settings           | carries on              |
+//! | `OtherCluster`      | the peer belongs to another cluster               | logs an error           |
+//! | `Uninvited`         | a cluster exists that omits this empty node       | never bootstraps        |
+//! | `SecondProcess`     | the peer is connected to a copy of this node      | is suspended            |
+//! | `Suspended`         | nothing; another peer has reported such a copy    | stays suspended         |
+//! | `Indistinguishable` | a second cluster exists, and looks like this one  | stops                   |
+//! | `Successor`         | the peer's cluster was restored from this cluster | is fenced if leaderless |
+//! | `Fenced`            | this node's own log is wrong                      | is fenced               |
 //!
 //! # Terms
 //!
 //! - A `contact` is a peer's handshake with its connection. A handshake consists of a *hello*, which every release
 //!   sends, and an *extension*, which releases from 0.3.0 on add.
+//! - The *peer table*, `admission.peers`, has one [`Peer`] record for each node id. `peer_mut` changes a record, and
+//!   the network gets the change at the next `refresh_from_raft`.
+//! - Some function names call a note a *control message*.
 //! - A *caller* is a peer that has opened the connection, as opposed to a peer that this node has dialled.
 //! - A node is *suspended* while another process runs from a copy of its data directory. It takes no part in Raft.
 //! - A *fenced* node stops, keeps its files, and refuses to start again.
@@ -89,6 +102,7 @@ impl Membership {
             PeerEvent::Connected(contact) => self.on_connected(contact, raft, effects),
             PeerEvent::Refused(contact, refusal) => {
                 self.on_handshake_refused(&contact, refusal, effects);
+                // A node without a log may take over the peer's cluster name, so that the next handshake succeeds.
                 self.adopt_cluster_name(&contact, raft, effects);
             }
             PeerEvent::Disconnected(id) if self.admission.connected_peer(id).is_some() => {
@@ -112,6 +126,7 @@ impl Membership {
         effects: &mut impl MembershipEffects,
     ) -> Option<Message> {
         if self.accepts_messages_from(from.id) {
+            // After a restart, a leader's messages are held back until that leader has confirmed this node's mark.
             self.hold_until_confirmed(from, message, effects)
         } else {
             None
@@ -200,10 +215,13 @@ impl Membership {
             }
             // A process cannot change its data directory while it is connected.
             PeerNote::Handshake(_) => {}
+            // The peer has restarted, and asks whether this node's log has the entry of its mark.
             PeerNote::CompareMark(mark) => {
                 self.peer_mut(id).mark_to_compare = Some(mark);
                 self.confirm_commit_marks(raft, evicted, effects);
             }
+            // The peer answers the same question from this node: first with yes, and in the next arm, as leader, with
+            // no.
             PeerNote::MarkCompared { mark, is_absent: false, .. } => {
                 self.on_commit_mark_confirmed(id, mark, raft)
             }
@@ -227,6 +245,7 @@ impl Membership {
         }
 
         self.record_peer_start(contact, effects);
+        // In a restored cluster, a member that joined later learns from its peers how new the backup was.
         self.learn_restore_base(contact, effects);
 
         let peer = self.peer_mut(contact.id);
@@ -243,8 +262,8 @@ impl Membership {
         }
     }
 
-    /// Records a peer's data directory in `PEERS`, and logs an error if the directory has changed in a way that risks
-    /// data.
+    /// Updates the peer's *start record*, which the file `PEERS` keeps: the peer's disk id, boot counter, memory and
+    /// disk capacity. Logs an error if the peer's data directory has changed in a way that risks data.
     ///
     /// A directory without a log is not recorded. A wiped peer must still learn, even after a restart, that it had
     /// another directory before.
@@ -254,8 +273,9 @@ impl Membership {
             return;
         }
 
-        // The peer is *unconfirmed* until both sides have a cluster id to compare. A peer without an extension never
-        // sends an id, so there is nothing to wait for.
+        // Until both sides have a cluster id to compare, the peer may yet turn out to be of another cluster, so a first
+        // record is marked as unconfirmed. A peer without an extension never sends an id, so there is nothing to wait
+        // for.
         let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
         let memory = contact.extension().and_then(|extension| extension.memory);
         let peer = self.peer_mut(contact.id);
@@ -408,7 +428,9 @@ impl Membership {
         let now = self.now_tick;
         let Peer { last_error, previous_error, .. } = self.peer_mut(contact.id);
 
-        // Two errors may alternate. Compare a different message with the error before the last.
+        // Two processes under one node id may cause two errors in turn, so two errors are remembered. If the message is
+        // not `last_error`, swap the two. Either way, `last_error` is then the only one that can match, and the other
+        // keeps its own time.
         if last_error.as_ref().is_some_and(|(latest, _)| *latest != message) {
             std::mem::swap(last_error, previous_error);
         }
@@ -438,13 +460,14 @@ fn outweighs_refusal(
     socket: SocketAddr,
     is_foreign_caller: bool,
 ) -> bool {
+    // Keep the record of a peer that is connected. The refused process is another one.
     if peer.handshake_if_connected().is_some() {
         return true;
     }
     let Some(RecordedRefusal { cause: earlier_cause, .. }) = peer.last_refusal else { return false };
 
-    // The suspension ends when the process that reported this node's copy no longer reports it. A process at another
-    // socket, which is refused just because this node is suspended, shows nothing.
+    // Keep a report of this node's copy against a *bystander*: a process at another socket, which is refused only
+    // because this node is suspended. The suspension ends when the process that reported the copy no longer reports it.
     let is_bystander = cause == HandshakeRefusalCause::Suspended
         && earlier_cause == HandshakeRefusalCause::SecondProcess
         && peer.last_refused_socket != Some(socket);
@@ -452,12 +475,14 @@ fn outweighs_refusal(
         return true;
     }
 
-    // A foreign caller is the weakest evidence of all.
+    // Keep any refusal against a foreign caller, except that of an earlier foreign caller, which is recorded as
+    // `Uninvited`. Anyone can dial this node, so a call says nothing about the real member.
     if is_foreign_caller && earlier_cause != HandshakeRefusalCause::Uninvited {
         return true;
     }
 
-    // No stranger erases the evidence that this node runs twice, or that its cluster was restored.
+    // Keep the evidence that this node runs twice, or that its cluster was restored, against a *stranger*: a process
+    // that is incompatible or of another cluster, whoever has dialled.
     let is_stranger = matches!(
         cause,
         HandshakeRefusalCause::Incompatible

@@ -8,11 +8,18 @@
 //!   configuration that removes it.
 //! - The node has moved, and the configuration needs its new address.
 //!
-//! A request states a goal, so the node simply repeats it until the goal is reached. A new node joins in these steps:
+//! A request states a goal, so the node simply repeats it until the goal is reached. A new node passes through these
+//! states, which follow from its role in the configuration and from the flag `is_joining`:
 //!
-//! 1. It asks for the member list, to learn whether it replaces an earlier incarnation of itself.
-//! 2. It sends join requests until the leader adds it as a learner.
-//! 3. The leader sends it the log, and promotes it to a voter once it has caught up.
+//! | role       | `is_joining` | the node                                     | next state once                  |
+//! |------------|--------------|----------------------------------------------|----------------------------------|
+//! | non-member | false        | asks for the member list                     | the list arrives (`begin_join`)  |
+//! | non-member | true         | sends a join request at each check           | the leader adds it               |
+//! | learner    | true         | receives the log, and repeats its request    | it has caught up and is promoted |
+//! | voter      | true         | asks for the member list, to log the outcome | the list arrives (`finish_join`) |
+//! | voter      | false        | has joined                                   |                                  |
+//!
+//! The first member list tells the node whether it replaces an earlier incarnation of itself.
 //!
 //! A temporary refusal is logged. A permanent refusal stops the node.
 //!
@@ -20,8 +27,10 @@
 //!
 //! - A *check* is one run of `check_own_membership`. A *tick* is 10 ms.
 //! - A node is *stranded* after several checks in a row without a leader.
-//! - The *wanted role* is `Vote` for a node that asks to become a voter, perhaps in place of another voter, and `Copy`
-//!   for a node that stays a learner.
+//! - The *wanted role* ([`JoinerWantedRole`]) is what the node asks for. `Vote` means a voter, perhaps in place of
+//!   another voter. `Copy` means a permanent learner, which only keeps a copy of the map.
+//! - The role that the node *has* is an [`OwnMemberRole`] in its own configuration, and a [`MemberRole`] in the
+//!   leader's member list.
 //! - The *cluster version* is the format of the log. At version 1 the members are fixed ("static membership"), and a
 //!   configuration names neither data directories nor the cluster.
 //! - Setting `fault` stops the node.
@@ -50,11 +59,12 @@ const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
 /// The number of consecutive checks without a leader after which a node asks whether it is still a member.
 const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
 
-/// The number of checks between two requests of a node that asks only to be safe. A node at cluster version 1 does so
-/// because the others may know a later configuration. A learner does so because it may have been restarted to become a
-/// voter.
+/// Ten checks (10 s), an interval with two uses:
 ///
-/// A non-member also waits for this many checks without a leader before it advises the operator.
+/// - It separates the join requests that a member sends only to be safe. A node at cluster version 1 sends them because
+///   the others may know a later configuration. A learner sends them because it may have been restarted to become a
+///   voter.
+/// - A non-member that has found no leader for this long advises the operator.
 const CHECKS_PER_LIST_REQUEST: u32 = 10;
 
 /// The ticks for which a refused handshake counts as evidence of which node is at a peer's address (3 s).
@@ -169,8 +179,9 @@ impl JoinState {
         self.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX
     }
 
-    /// Records what blocks the join, and logs `message` unless it repeats the previous line or follows that line too
-    /// soon.
+    /// Reports progress in two places. It sets `waits_for`, which the node's status shows, to `message` if the topic is
+    /// an obstacle, and clears it otherwise. It also logs `message`, unless that repeats the previous line or follows
+    /// it too soon.
     fn log_progress(&mut self, now: u64, topic: JoinLogTopic, message: String) {
         self.waits_for =
             matches!(topic, JoinLogTopic::Waiting | JoinLogTopic::Failure).then(|| message.clone());
@@ -203,17 +214,20 @@ impl Membership {
         raft: &Raft,
         effects: &mut (impl MembershipEffects + MeasurementEffects),
     ) {
-        // A node that is limited to protocol 1 has fixed members, and never asks.
+        // A node that is limited to the protocol of release 0.1.0 uses no handshake extension. It has fixed members,
+        // and never asks.
         if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
             return;
         }
 
+        // At the first check, tell the operator why a node with `--join` does not bootstrap by itself.
         if self.join.checks == 0 && self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
             tracing::info!(
                 "this node joins the cluster at its `NodeOptions::join` addresses; to bootstrap a new one, run `admin::init`"
             );
         }
 
+        // Count the check. A node that is in the configuration no longer reports an obstacle.
         let own_role = self.own_role(raft);
         self.join.count_check(self.now_tick, raft.soft_state().leader.is_some());
         if own_role != OwnMemberRole::NonMember {
@@ -232,6 +246,7 @@ impl Membership {
             return;
         }
 
+        // Stop if another cluster answers at so many voters' addresses that no leader can ever be elected.
         if is_stranded && self.foreign_peers_prevent_quorum(raft) {
             return self.stop_for_wrong_cluster();
         }
@@ -254,7 +269,8 @@ impl Membership {
             self.log_snapshot_progress(received, total);
         }
 
-        // Files that were set aside for a rebuild are kept until the node has its role back.
+        // A corrupt or stale log was moved to the folder `damaged` before this node joined anew. Those files are kept
+        // until the node has its role back.
         if !self.join.has_reached_role && self.has_wanted_role(own_role) {
             self.join.has_reached_role = true;
             self.maybe_delete_quarantine(effects);
@@ -415,6 +431,8 @@ impl Membership {
         let dir = &self.dir;
         let now = self.now_tick;
 
+        // A temporary refusal returns from within the match. A permanent refusal yields the message with which the node
+        // stops.
         let why_removed = match error {
             AdminError::NotLeader { .. } => return,
             // A refusal for members that are too old, which names no member, gives the operator nothing to do.
@@ -436,6 +454,7 @@ impl Membership {
                  directory in place of {dir}, and with `NodeOptions::join`",
                 DiskIdPrefix::of(*disk)
             ),
+            // An operator has removed this node id, and closed it to new joins.
             AdminError::Closed { .. } => format!(
                 "node {id} was removed by an operator; to add it again, use `Clerk::allow_member` for {id}, then start it with a new \
                  directory in place of {dir}, and with `NodeOptions::join`"
@@ -502,7 +521,8 @@ impl Membership {
     fn maybe_delete_quarantine(&self, effects: &mut impl MembershipEffects) {
         match self.quarantine {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
-            // The files are a restored copy that has given way to this cluster, which has all their entries.
+            // The files come from a second restore of the same lost cluster, which stopped in favour of this cluster.
+            // This cluster has all their entries.
             Some(_) if self.cluster_covers_quarantine() => effects.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")

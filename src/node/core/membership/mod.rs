@@ -17,6 +17,22 @@
 //! Names in capitals, such as `CLUSTER`, are small state files beside the log (`files`). `docs/internals/membership.md`
 //! has the whole design.
 //!
+//! # Where the methods are
+//!
+//! This file holds the state, the constructor, [`Membership::tick`] and [`Membership::refresh_from_raft`]. Each other
+//! topic adds its methods to [`Membership`] in its own submodule:
+//!
+//! | submodule     | topic                                                     | its fields        |
+//! |---------------|-----------------------------------------------------------|-------------------|
+//! | `connections` | handles handshakes and disconnects                        | `admission.peers` |
+//! | `bootstrap`   | decides whether to begin a new log                        | `bootstrap*`      |
+//! | `cluster_id`  | learns the cluster id, and keeps it in `CLUSTER`          | `cluster_record`  |
+//! | `join`        | asks the leader to add this node                          | `join`            |
+//! | `addresses`   | checks that members are at the addresses that they claim  | `addresses`       |
+//! | `commit_mark` | protects a committed entry from a leader that has lost it | `commit_marks`    |
+//! | `siblings`    | lets only one of several restored clusters serve          | `siblings`        |
+//! | `downgrade`   | warns when the way back to an older release closes        | `*version*`       |
+//!
 //! # Terms
 //!
 //! - A *tick* is 10 ms, and a *run* lasts from one start of the node to its stop.
@@ -128,7 +144,8 @@ pub struct RecoveredMembership {
     pub has_writes: bool,
     /// Whether this start has bootstrapped the log, with no other voter.
     pub bootstrapped_alone: bool,
-    /// The content of `LINEAGE`, brought up to date with the log. Only a member of a restored cluster has this file.
+    /// How new the backup was from which this log was restored, and whether the log has had a write since. This is the
+    /// file `LINEAGE`, brought up to date with the log. Only a member of a restored cluster has that file.
     pub lineage: Option<RestoreLineage>,
 }
 
@@ -164,33 +181,41 @@ pub struct Membership {
     /// The connected peers whose data directories the cluster has replaced. This caches
     /// [`PeerAdmission::peers_on_unlisted_disks`], which every message of a leader needs.
     replaced_peers: Vec<NodeId>,
+
     /// The data directory's path, for messages.
     dir: String,
     /// The ticks since this node started.
     now_tick: u64,
+
     /// The content of `CLUSTER`.
     cluster_record: Option<ClusterRecord>,
     /// Whether `CLUSTER` lacks the latest change of `cluster_record`, because the disk was full.
     record_needs_storing: bool,
     /// The files that the folder `damaged` held at startup, if any.
     quarantine: Option<QuarantinedFiles>,
+
     /// The first log entry, in case this node bootstraps.
     bootstrap: BootstrapEntry,
     /// The tick from which a majority of the initial members is enough to bootstrap. `None` if this node may not
     /// bootstrap from its command line.
     bootstrap_deadline_tick: Option<u64>,
-    /// Whether this run has bootstrapped the log, with no other voter.
+    /// Whether this run has bootstrapped the log, with no other voter. `refresh_from_raft` copies this to
+    /// `admission.log`.
     bootstrapped_alone: bool,
-    /// The cluster id that this node would propose as leader. `None` once the log has any command.
+    /// The random cluster id that this node would propose as leader. It is only a candidate: `cluster_id()` returns the
+    /// id that counts. `None` once the log has any command.
     proposed_cluster_id: Option<ClusterUuid>,
-    /// Whether the log is known to hold a client's command.
+    /// Whether the log is known to hold a client's command. This starts from `RecoveredMembership::has_writes` and the
+    /// map, and `refresh_from_raft` copies it to `admission.log`.
     has_writes: bool,
+
     /// Whether the advice to start with `--join` has been logged.
     has_advised_join: bool,
     /// The one member that kept the cluster version from rising at the latest tick, if there is exactly one.
     version_holder: Option<NodeId>,
     /// The highest cluster version that the log has had during this run.
     highest_version: Version,
+
     /// This node's progress in joining its cluster.
     join: JoinState,
     /// The probes that find out which node answers at each member's address.
@@ -236,7 +261,8 @@ impl Membership {
         let joins = !local.join.is_empty();
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
 
-        // Build the admission state. The facts that depend on `Membership` itself get placeholders for now.
+        // Build the admission state. Its log summary comes from a method of `Membership`, which does not exist yet. So
+        // begin with a provisional summary, which is replaced below.
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
         let peers = PeerTable::new(legacy::initial_start_records(last_starts, has_id, raft));
         let log = AdmissionLogSummary {
@@ -280,14 +306,16 @@ impl Membership {
             admission: Arc::new(admission),
         };
 
-        // Replace the placeholders in the log summary.
+        // Replace the provisional log summary, and derive what depends on it.
         Arc::make_mut(&mut membership.admission).log = membership.admission_log_summary(raft);
         membership.update_restore_wait();
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
 
-        // A sole member normally waits before it raises the cluster version, so that an upgrade of the software can be
-        // rolled back. At version 1, only a log that release 0.1.0 wrote needs that wait, and such a log has writes but
-        // no cluster id. Any other log is at version 1 only because its first start was cut short.
+        // A sole member normally waits before it raises the cluster version, so that the operator can still go back to
+        // the older software. A log at version 1 has one of two histories:
+        // - Release 0.1.0 wrote it. It then has writes but no cluster id, and the wait applies.
+        // - A later release began it, and was stopped before it could raise the version. There is no older software to
+        //   go back to, so the wait is skipped.
         let may_be_upgraded = membership.has_writes && !has_id;
         if raft.configuration().cluster_version.has_static_membership() && !may_be_upgraded {
             raft.skip_upgrade_wait(Version::NEWEST);
@@ -402,6 +430,7 @@ impl Membership {
 
     /// Advances time by one tick, and runs the checks that are due.
     pub fn tick(&mut self, raft: &mut Raft, effects: &mut (impl MembershipEffects + MeasurementEffects)) {
+        // Periodic upkeep: measure the memory, forget old evidence about peers, and retry a failed write of `CLUSTER`.
         if self.now_tick.is_multiple_of(MEMORY_CHECK_INTERVAL_TICKS) {
             self.set_own_memory_limit(effects.usable_memory(), effects);
         }
@@ -414,14 +443,22 @@ impl Membership {
             self.advise_join_once();
         }
 
-        // Each of these steps returns at once unless it has work to do.
+        // Each of the remaining steps returns at once unless it has work to do.
         self.warn_of_unblocked_upgrade(raft);
+
+        // Begin a new log if the peers' handshakes allow that, and catch up with Raft.
         self.apply_bootstrap_decision(raft, effects);
         self.refresh_from_raft(raft, effects);
+
+        // Probe doubtful addresses, and continue an `init` command, which adds the first members one step at a time.
         self.check_addresses(effects);
         self.add_initial_members(raft, effects);
+
+        // Decide whether a restored node may serve, and ask the leader to add this node if necessary.
         self.resolve_restored_sibling_conflicts(raft, effects);
         self.check_own_membership(raft, effects);
+
+        // Write a recent committed entry to `COMMIT`.
         self.maybe_store_commit_mark(raft, effects);
     }
 
@@ -440,6 +477,10 @@ impl Membership {
 
     /// Catches up with changes in Raft, such as a new configuration or leader, and gives the network the updated
     /// admission state.
+    ///
+    /// This is the one place that publishes the admission state. Other code changes that state through `admission_mut`,
+    /// which sets `admission_needs_publishing`. While that flag is set, this function also recomputes the two caches,
+    /// `is_suspended_as_duplicate` and `replaced_peers`.
     pub fn refresh_from_raft(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
         // Update the log summary. This node's identity, as its handshake states it, is its cluster id and whether it
         // has or awaits a log.

@@ -6,17 +6,33 @@
 //!
 //! # Terms
 //!
-//! - The *parent* is the lost cluster. Clusters that were restored from the same parent are *siblings*.
-//! - A *sighting* is a node of another restored cluster that has answered a dial of this node.
-//! - A *caller* is another restored cluster that has dialled this node.
-//! - A *twin* is a node of another cluster that has this node's id.
-//! - A *trial* is a restore that only tests a backup. It must neither disturb the real cluster nor be drawn into it. No
+//! The lost cluster is the *parent*. A configuration's `era` counts the restores, so `era > 0` means "restored". A
+//! restored node may meet:
+//!
+//! - A *sibling*: another cluster that was restored from the same parent.
+//! - A *twin*: a node of another cluster that has this node's id.
+//! - A *trial*: a restore that only tests a backup. It must neither disturb the real cluster nor be drawn into it. No
 //!   member lists the address of a trial, so nobody dials it.
-//! - The *lineage* ([`RestoreLineage`], kept in the file `LINEAGE`) records the *base*, a log position that shows how
-//!   new the source was, and whether the log has had a write since the restore.
-//! - A node *gives way* (or *yields*) by stopping. At its next start it moves its files to the folder `damaged`, and
-//!   joins the other cluster. If that could lose writes, it is *fenced* instead: it keeps its files and refuses to
-//!   start.
+//!
+//! It matters who has dialled whom. If this node dials and another restored cluster answers, that is a [`Sighting`]. If
+//! the other cluster dials, it is a [`Caller`], and shows that its operator has listed this node.
+//!
+//! The node that loses stops in one of two ways:
+//!
+//! - It *gives way* (`Yield`) if no data can be lost. At its next start it moves its files to the folder `damaged`, the
+//!   *quarantine*, and joins the other cluster.
+//! - Otherwise it is *fenced*: it keeps its files, and refuses to start.
+//!
+//! # State
+//!
+//! - [`Siblings`] holds what this run has seen of other clusters.
+//! - [`PeerAdmission`] holds what the network needs too: `restore_wait`, and the *lineage* ([`RestoreLineage`], kept in
+//!   the file `LINEAGE`). The lineage describes this node's own restore:
+//!   - `base` is a log position that shows how new the source was.
+//!   - `has_served` says whether the node has ever been open to clients since.
+//!   - `no_writes_through` is `Some(index)` while the log has had no write since, and `None` afterwards. The file
+//!     vouches for the entries up to `index`, and later entries are read from the log.
+//! - [`Membership`] owns both, and decides in [`Membership::resolve_restored_sibling_conflicts`].
 //!
 //! # Steps
 //!
@@ -31,16 +47,18 @@
 //!
 //! # Rules
 //!
-//! | this node has dialled                                     | without writes, this node       | with writes, it |
-//! |-----------------------------------------------------------|---------------------------------|-----------------|
-//! | a higher-ranked sibling that dials this node              | gives way                       | is fenced       |
-//! | such a sibling, restored from an older source             | is fenced                       | is fenced       |
-//! | a higher-ranked sibling that does not dial this node      | waits                           | waits           |
-//! | a higher-ranked sibling without a working cluster         | waits                           | serves          |
-//! | a sibling of release 0.3.0, which reports no rank         | waits                           | waits           |
-//! | a sibling that has served, and does not dial this node    | waits                           | waits           |
-//! | any other sibling                                         | waits until the other gives way | serves          |
-//! | a restored cluster of another parent that dials this node | waits                           | serves          |
+//! The first row that matches a sighting decides what this node does:
+//!
+//! | row | the other cluster                                   | if this node has no writes | if it has writes |
+//! |-----|-----------------------------------------------------|----------------------------|------------------|
+//! | 1   | has another parent                                  | waits, if that one dials   | serves           |
+//! | 2   | reports no rank (release 0.3.0)                     | waits                      | waits            |
+//! | 3   | ranks lower, has served, and has never dialled      | waits                      | waits            |
+//! | 4   | ranks lower                                         | waits for it to give way   | serves           |
+//! | 5   | ranks higher, but is not a working cluster          | waits                      | serves           |
+//! | 6   | ranks higher, but does not dial this node           | waits                      | waits            |
+//! | 7   | ranks higher, and was restored from an older source | is fenced                  | is fenced        |
+//! | 8   | ranks higher                                        | gives way                  | is fenced        |
 //!
 //! A sibling that has served may have acknowledged writes. A node that waits for such a sibling therefore keeps waiting
 //! while the sibling is down, until its own restart.
@@ -131,7 +149,8 @@ struct Sighting {
     socket: SocketAddr,
     /// The tick at which the member answered.
     seen_tick: u64,
-    /// Whether the other cluster was dialling this node at that time, or has dialled it since.
+    /// Whether the other cluster was a caller at `seen_tick`, or has dialled this node since. Unlike the entry in
+    /// `callers`, this flag does not expire.
     has_dialled_us: bool,
 }
 
@@ -196,7 +215,8 @@ impl Siblings {
 /// Judges a sighting of node `peer` by the table in the module documentation. Returns `None` if the sighting lets this
 /// node serve.
 ///
-/// `ours` describes this node's own restore. `is_mutual` says whether the other cluster is dialling this node too.
+/// `ours` describes this node's own restore. `is_mutual` says whether the other cluster is among the recent callers,
+/// and so is dialling this node *now*. `sighting.has_dialled_us` also stays true after the calls have stopped.
 fn judge_restored_sibling_cluster(
     ours: RestoredClusterInfo,
     own_id: NodeId,
@@ -206,32 +226,38 @@ fn judge_restored_sibling_cluster(
 ) -> Option<SiblingClusterVerdict> {
     let has_writes = ours.stage >= RestoredClusterStage::Written;
 
-    // A cluster with another parent cannot be ranked against this node's cluster.
+    // Row 1. A cluster with another parent cannot be ranked against this node's cluster.
     if !sighting.is_sibling {
         return (is_mutual && !has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
     }
+
+    // Row 2.
     let Some(theirs) = sighting.restored_info else { return Some(SiblingClusterVerdict::AwaitOperator) };
 
     if rank(theirs, peer) < rank(ours, own_id) {
-        // A sibling that serves and never dials this node does not know that it is outranked, and will not give way.
+        // Row 3. A sibling that serves and never dials this node does not know that it is outranked, and will not give
+        // way.
         if sighting.may_have_acknowledged_writes() && !sighting.has_dialled_us {
             return Some(SiblingClusterVerdict::AwaitOperator);
         }
+
+        // Row 4.
         return if has_writes { None } else { Some(SiblingClusterVerdict::AwaitOtherYielding) };
     }
 
-    // The sibling outranks this node. But if it cannot speak for a working cluster, it may be the remnant of an earlier
-    // restore that has lost its quorum too.
+    // Row 5. From here on, the sibling outranks this node. But a node that has no leader, or is a sole voter's learner,
+    // does not represent a working cluster. It may be left over from an earlier restore that has lost its quorum too.
     if !theirs.represents_cluster {
         return if has_writes { None } else { Some(SiblingClusterVerdict::AwaitOperator) };
     }
 
-    // This node may be a trial, which must not be drawn into a cluster that does not list it.
+    // Row 6. This node may be a trial, which must not be drawn into a cluster that does not list it.
     if !is_mutual {
         return Some(SiblingClusterVerdict::AwaitOperator);
     }
 
-    // Give way only if that is known to lose nothing.
+    // Rows 7 and 8. Give way only if that is known to lose nothing. If the age of either source is unknown, the
+    // operator decides.
     if has_writes {
         return Some(SiblingClusterVerdict::FenceWithWrites);
     }
@@ -247,8 +273,8 @@ fn judge_restored_sibling_cluster(
 /// Returns the rank of node `id` of a restored cluster. Of two siblings, the one with the higher rank goes on. The
 /// first difference decides:
 ///
-/// 1. The later stage: a cluster with several voters outranks a cluster with writes, then a cluster that is adding a
-///    member, and then an untouched cluster.
+/// 1. The later *stage*, which says how far the cluster has come. In rising order: `Untouched`, `Joined` (a member is
+///    being added), `Written` (it has a write), and `Grown` (it has several voters).
 /// 2. The newer source.
 /// 3. Having served clients.
 /// 4. The lower node id.
@@ -325,8 +351,9 @@ impl PeerAdmission {
 
     /// Returns whether the peer's cluster is a sibling of this node's cluster.
     ///
-    /// A sole voter leaves its parent's id out of the handshakes with which it dials, because that id would fence a
-    /// member of release 0.3.0. A caller that names no parent therefore counts as a sibling too.
+    /// Siblings name the same parent and have the same era. There is one exception: a sole voter names no parent when
+    /// it dials, because the parent's id would fence a member of the parent that runs release 0.3.0. A caller that
+    /// names no parent therefore counts as a sibling too.
     pub(super) fn has_same_parent(&self, contact: &PeerHandshake) -> bool {
         if self.separately_restored_cluster_id(contact).is_none() {
             return false;
@@ -347,8 +374,8 @@ impl Membership {
         let siblings = &mut self.siblings;
         let seen_tick = self.now_tick;
 
-        // Drop the earlier sighting of this process, if the handshake either replaces that sighting or shows that the
-        // process now belongs to another cluster.
+        // Drop the earlier sighting of this process in two cases: the process now belongs to another cluster, or this
+        // handshake is a newer sighting. Keep the sightings of all other processes.
         siblings.sightings.retain(|(_, id), sighting| {
             let is_other_process = *id != contact.id || sighting.socket != contact.socket;
             let is_same_cluster = contact.handshake.cluster_id() == Some(sighting.cluster);
@@ -478,6 +505,9 @@ impl Membership {
         if !is_restored || self.fault.is_some() {
             return;
         }
+
+        // Bring the log summary in `admission` up to date. The order of the steps below matters: the rank depends on
+        // the writes, and the wait depends on the rank and on the sightings that remain.
         self.refresh_from_raft(raft, effects);
 
         // A new voter, or an operator's change of the configuration, counts as a write.
@@ -509,6 +539,7 @@ impl Membership {
             self.store_lineage(lineage, effects);
         }
 
+        // Give the network the changes that were made above.
         self.refresh_from_raft(raft, effects);
     }
 
@@ -525,7 +556,9 @@ impl Membership {
                 return true;
             }
 
-            // Keep waiting for a listed sibling that may have acknowledged writes, even while it is down.
+            // The sighting is old. Keep it only if this node must go on waiting while the sibling is down: the command
+            // line lists the sibling, the sibling may have acknowledged writes, and it leaves the decision to the
+            // operator.
             let Some(ours) = own_info else { return false };
             let verdict = judge_restored_sibling_cluster(ours, own_id, *id, sighting, false);
             local.lists(address)
@@ -554,7 +587,7 @@ impl Membership {
     /// fact first.
     pub fn prepare_for_snapshot(&mut self, index: Index, effects: &mut impl MembershipEffects) -> bool {
         let Some(mut lineage) = self.unwritten_lineage() else { return true };
-        // `no_writes_through` is the index up to which the file vouches that the log has no write.
+        // The file already vouches for all the entries that the snapshot replaces.
         if lineage.no_writes_through >= Some(index) {
             return true;
         }

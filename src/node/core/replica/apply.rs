@@ -10,14 +10,32 @@
 //!    heartbeats, commits, and reads of the applied state.
 //! 4. When the batch is done, in step 2 or by the job, the replica *adopts* the clone as its map, and responds.
 //!
-//! At most one job runs at a time. While it runs, no other entry is applied, and the tree is not frozen for a flush.
+//! At most one job runs at a time, and no other entry is applied meanwhile.
 //!
-//! The in-process client may hold a clone of the map, the *lent map*. That clone is withdrawn while the map changes,
-//! and lent again afterwards.
+//! # What holds the backlog up
 //!
-//! The replica controls the flow of entries with `Raft::pause_applying(is_paused, is_blocked)`. While it is *paused*,
-//! the Raft core delivers no further committed entries. It is also *blocked* if it waits for its disk, and a leader
-//! that stays blocked steps down.
+//! | cause                          | shown by                | ends when                          | Raft is told |
+//! |--------------------------------|-------------------------|------------------------------------|--------------|
+//! | a job applies a batch          | `has_running_job`       | the job's `result` is taken        | blocked      |
+//! | a table could not be read      | `retry_ticks`           | the ticks have run out             | blocked      |
+//! | the tree is full               | `apply_awaits_freeze`   | a snapshot *freezes* the tree      | paused       |
+//! | the tree and the disk are full | `apply_waits_for_space` | the disk has space again           | blocked      |
+//! | a table is damaged             | `awaits_repair`         | the leader's copy replaces the map | paused       |
+//!
+//! To freeze the tree is to set it aside for writing to a table, and to begin an empty tree.
+//!
+//! The last column stands for `Raft::pause_applying(is_paused, is_blocked)`. While *paused*, the Raft core delivers no
+//! further committed entries. *Blocked* means paused and waiting for the disk, and a leader that stays blocked steps
+//! down.
+//!
+//! # The lent map
+//!
+//! The in-process client may read from a clone of the map, the *lent map*. Both ways of applying therefore keep one
+//! order: withdraw the lent map, change the map, lend it again, and only then respond. A client that reads after its
+//! response thus sees its own write.
+//!
+//! `sometimes!` marks a case that the simulation tests must reach. `self.view()` collects the facts about this replica,
+//! such as its role, on which the decisions of `self.tables` depend.
 
 pub(super) mod batch;
 mod responses;
@@ -57,7 +75,7 @@ pub(super) struct ApplyBacklog {
     entries: VecDeque<Entry>,
     /// Whether a job is applying the first entries. It stays set if a snapshot replaces the map meanwhile.
     has_running_job: bool,
-    /// The job's result, from its arrival until the next `advance`.
+    /// The job's result, from its arrival until `apply_backlog` takes it.
     result: Option<Box<Result<AppliedEntryBatch, ApplyBatchError>>>,
     /// The ticks until a batch is tried again after a failed read.
     retry_ticks: u32,
@@ -78,7 +96,7 @@ impl ApplyBacklog {
         !self.has_running_job && self.retry_ticks == 0 && !self.entries.is_empty()
     }
 
-    /// Stores the job's result for the next `advance`.
+    /// Stores the job's result for the next call of `apply_backlog`.
     pub(super) fn on_job_finished(&mut self, result: Box<Result<AppliedEntryBatch, ApplyBatchError>>) {
         self.result = Some(result);
     }
@@ -140,7 +158,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
-            // Nothing waits. Pause only if the map is damaged, and awaits a leader's copy.
+            // Nothing waits, so the node is not blocked. Pause only if the map is damaged, and awaits a leader's copy.
             self.raft.pause_applying(self.tables.awaits_repair(), false);
             return Ok(false);
         }
@@ -154,7 +172,8 @@ impl Replica {
 
         // A damaged map applies nothing until a leader's copy has replaced it.
         if self.tables.awaits_repair() {
-            // Do not report the node as blocked, which would end its leadership: it may be the only electable node.
+            // Pause, but do not report the node as blocked. That would end its leadership, and it may be the only
+            // electable node.
             self.raft.pause_applying(true, false);
             return Ok(false);
         }
@@ -177,7 +196,8 @@ impl Replica {
         Ok(self.map.applied() != before)
     }
 
-    /// Returns whether applying depends on a retry, of either a failed read or a table that could not be written.
+    /// Returns whether applying can continue only after something that has failed is tried again: a read of a table, a
+    /// flush that found the disk full, or the snapshot that must freeze a full tree.
     pub(super) fn apply_awaits_retry(&self) -> bool {
         if self.backlog.retry_ticks > 0 || self.apply_waits_for_space() {
             return true;
@@ -232,6 +252,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
         match result {
+            // `base` is the position at which the map stood when the job's clone was made.
             Ok(applied) if applied.base == self.map.applied() && !self.tables.awaits_repair() => {
                 self.adopt_applied_batch(now, applied, effects)
             }
@@ -319,10 +340,14 @@ impl Replica {
         let Some(last) = entries.last() else { return };
         self.raft.on_applied(last.position.index);
         if self.process.is_divided() {
-            // Leave the memory to the other maps of this process. A private map has no follower that could ask for
-            // these entries before their segment is sealed.
+            // Several maps share this process's memory, so let Raft drop the applied entries from memory at once. Raft
+            // normally keeps them until their log file is complete, in case a follower needs them, but these maps have
+            // no followers.
             self.raft.mark_evictable_through(last.position.index);
         }
+
+        // The writes had reserved their bytes against the map's size limits. The map itself counts those bytes from
+        // here on.
         self.bounds.release_through(last.position.index);
 
         // Slow the background work down, so that it does not compete with the writes.
@@ -331,7 +356,8 @@ impl Replica {
             effects.request_background_pause();
         }
 
-        // The commit mark remembers a committed entry, against which the logs of peers are checked.
+        // Note the last entry as committed. After a restart, this node refuses a leader whose log lacks the noted
+        // entry.
         self.membership.advance_commit_mark(last, self.soft_state.term);
     }
 

@@ -14,6 +14,21 @@
 //! Without writes, no entry would carry the time forward. The leader then proposes a *time entry*, whose only effect is
 //! to advance log time. [`LogClock`] decides when one is due: when a key or a session expires, and regularly as a
 //! *checkpoint* for the next leader while some key has a TTL.
+//!
+//! # Three kinds of time
+//!
+//! - [`LogTime`] is log time, in milliseconds.
+//! - Every `now` is a [`Duration`] on this process's monotonic clock.
+//! - A *tick* is one 10 ms step of the replica.
+//!
+//! # Use
+//!
+//! 1. A new leader calls `restart_at` and `forget_removal`.
+//! 2. For each write, it calls `log_time_at`, which also advances the clock.
+//! 3. At each tick, it calls `tick`, and then `poll_time_entry`. If it then proposes an entry that removes keys, it
+//!    calls `on_removal_proposed`.
+//! 4. A private map sleeps through idle ticks. On waking, it calls `deduct_slept_ticks` before `count_idle_sleep`,
+//!    because the latter overwrites the reading from which both measure the sleep.
 
 use std::time::Duration;
 
@@ -130,8 +145,9 @@ impl LogClock {
 
     /// Advances the clock of a private map. The task that runs such a map, its *driver*, sleeps while nothing is due.
     ///
-    /// A sleep that ends on time counts in full. Waking up late means that the process was paused, which may count only
-    /// in part.
+    /// The gap since the last reading counts in full if the driver has woken on time for the next time entry. For
+    /// example, a key expires in 60 s and the driver sleeps for 60 s, so log time advances by 60 s. If the driver wakes
+    /// an hour later, its process was paused, and at most `counted_pause_max` counts.
     pub(super) fn count_idle_sleep(&mut self, now: Duration, map: &StateMachine) {
         let slept = now.saturating_sub(self.last_reading);
         if slept > LOG_CLOCK_STEP_MAX {
@@ -217,6 +233,12 @@ impl LogClock {
     }
 
     /// Returns whether the leader should propose a time entry now. If so, the wait for the next one begins.
+    ///
+    /// Three conditions must hold:
+    ///
+    /// - An expiry or a checkpoint is due in log time (`time_entry_due_at`).
+    /// - The minimum interval since the last time entry has passed (`ticks_until_entry`).
+    /// - The last entry that removed keys is applied, and any pause after it is over (`removal`).
     pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
         let is_paced = self.is_removal_paced(now, map.has_expired_keys());
         let log_time = self.log_time_at(now);

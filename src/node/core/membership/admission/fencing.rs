@@ -4,13 +4,14 @@
 //! A node may bootstrap, or lead alone, because no peer responds. A later handshake can prove that decision wrong, and
 //! the node must then stop before it accepts more writes. There are four cases:
 //!
-//! 1. This node's cluster was restored elsewhere, and the restored cluster answers at a voter's address. The node is
-//!    fenced only once it has no leader.
-//! 2. This node is the only voter by its own log, but its cluster has since gained voters. Its data directory is a
-//!    stale copy.
-//! 3. This node bootstrapped without one of the initial members, and that member belongs to another cluster with
-//!    writes.
-//! 4. This node bootstrapped alone, but another cluster knows it as a member with another data directory.
+//! 1. *Restored successor*: this node's cluster was restored elsewhere, and the restored cluster answers at a voter's
+//!    address. The node is fenced only once it has no leader.
+//! 2. *Stale sole voter*: this node is the only voter by its own log, but its cluster has since gained voters. Its data
+//!    directory is a stale copy.
+//! 3. *Rival cluster*: this node bootstrapped without one of the initial members, and that member belongs to another
+//!    cluster with writes.
+//! 4. *Bootstrapped alone by mistake*: this node bootstrapped alone, but another cluster knows it as a member with
+//!    another data directory.
 //!
 //! The list is short on purpose. Any other foreign peer is only refused, because otherwise a stray process could stop a
 //! working cluster.
@@ -28,6 +29,8 @@
 //! - The *cluster id* is drawn at random at each bootstrap and restore. A restored cluster remembers the id of the
 //!   original, its *parent*.
 //! - A *disk id* is the random id of a data directory.
+//! - `log.newest` is this node's newest configuration, committed or not. `log.cluster_id` is set only once the id is
+//!   known to be committed, whereas `tentative_cluster_id()` also returns an id that is not.
 //! - A `contact` is the peer's handshake. It consists of a *hello* and, from release 0.3.0 on, an *extension*. Their
 //!   `receiver` fields say what the peer knows about this node.
 
@@ -44,7 +47,7 @@ impl PeerAdmission {
         let own = self.local.hello.node;
         let peer = contact.id;
 
-        // Case 1.
+        // Case 1: restored successor.
         if self.is_restored_successor(contact) {
             return Err(
                 HandshakeRefusalCause::Successor.with_message(self.superseded_by_restore_message(peer))
@@ -52,23 +55,24 @@ impl PeerAdmission {
         }
 
         let why = if self.is_stale_sole_voter(contact) {
-            // Case 2.
+            // Case 2: stale sole voter.
             format!(
                 "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the \
                  data directory of node {own} is a stale copy; start it with its current one, or with a new one and `NodeOptions::join`"
             )
         } else if !self.is_of_other_cluster(contact) || self.is_parent_cluster_of(contact) {
-            // Cases 3 and 4 concern only unrelated clusters.
+            // The remaining cases need a peer of an unrelated cluster. This peer may be of this node's cluster, or of a
+            // cluster that was restored from it, so it fences nothing.
             return Ok(());
         } else if self.has_rival_cluster(contact) {
-            // Case 3.
+            // Case 3: rival cluster.
             format!(
                 "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
                  volumes not mounted, or was `NodeConfig::peers` extended? Start node {own} with its own volume, or with a new \
                  data directory and `NodeOptions::join`"
             )
         } else if self.bootstrapped_alone_by_mistake(contact) {
-            // Case 4.
+            // Case 4: bootstrapped alone by mistake.
             format!(
                 "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
                  mounted; start it with that volume, or with a new data directory and `NodeOptions::join`"
@@ -108,24 +112,30 @@ impl PeerAdmission {
         !has_our_id && !knows_this_disk
     }
 
-    /// Returns whether the peer shows case 3: it is an initial member that this cluster has never met, and its own
-    /// cluster has writes and expects this node.
+    /// Returns whether the peer shows a rival cluster (case 3). Three things must hold:
+    ///
+    /// - The peer is an initial member that was missing at this cluster's bootstrap, and has not been met since.
+    /// - The peer's own cluster has writes, and expects this node as a member.
+    /// - This node has dialled the peer at a voter's address.
     fn has_rival_cluster(&self, contact: &PeerHandshake) -> bool {
         let configuration = &self.log.newest;
         let is_missing = match configuration.disk_of(contact.id) {
             None => false,
-            // A configuration with fixed members (cluster version 1) has no disk ids, so only the peer table can tell.
+            // In the oldest log format (cluster version 1), a configuration has no real disk ids. Only this node's own
+            // record of the peers that it has met can tell.
             Some(_) if configuration.cluster_version.has_static_membership() => !self.has_met(contact.id),
-            // Later configurations list a placeholder for a member whose disk id was never learned.
+            // A later configuration lists each member's disk id, or a fixed placeholder if the member was never met.
             Some(disk) => disk == LOST_MEMBER_PLACEHOLDER_DISK_ID,
         };
 
+        // The peer expects this node if its configuration has a disk id for this node, or its command line lists this
+        // node.
         let expects_this_node = match contact.extension() {
             Some(extension) => {
                 extension.has_writes
                     && (extension.receiver.disk.is_some() || extension.receiver.is_in_command_line)
             }
-            // An old release does not report its writes. That it has met this node must suffice.
+            // A release before 0.3.0 does not report its writes. It must suffice that the peer has met this node.
             None => contact.hello().receiver_disk().is_some(),
         };
 
@@ -156,6 +166,8 @@ impl PeerAdmission {
             return false;
         };
 
+        // `multi_voter_configuration` is the log position of the peer's committed configuration, if that has several
+        // voters. `receiver.address` is this node's address in the peer's configuration.
         let ours = self.log.newest_position();
         let is_later = extension
             .multi_voter_configuration

@@ -19,12 +19,16 @@
 //!
 //! # Versions
 //!
-//! At *cluster version* 1, the format of release 0.1.0, a configuration has neither a cluster id nor disk ids. Version
-//! 2 adds both, and needs nodes that support *protocol* 2.
+//! The *cluster version* is the format of the log, and a node's *protocol* range says which formats the node accepts.
+//! Only two formats matter here:
 //!
-//! Release 0.1.0 kept no start records. A node with a log of that release therefore assumes that it has met each
-//! initial member before, with the disk id [`LOST_MEMBER_PLACEHOLDER_DISK_ID`]. This keeps a wiped member from
-//! mistaking itself for a late initial member.
+//! | version | a configuration holds        | `has_dynamic_membership()` |
+//! |---------|------------------------------|----------------------------|
+//! | 1       | node ids                     | false                      |
+//! | 2 or up | also disk ids and cluster id | true                       |
+//!
+//! Software release 0.1.0 knows only version 1. On `protocol_max`, the test thus means "the node supports version 2".
+//! On `protocol_min`, it means "the node refuses version 1".
 
 use raftmap_storage::types::Index;
 
@@ -36,6 +40,8 @@ use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 /// Refuses a peer whose hello, `theirs`, shows that its log belongs to another cluster. `ours` is this node's hello for
 /// that peer.
+///
+/// No single piece of evidence is always available, so five tests run in turn. A peer that fails none is admitted.
 pub(in crate::node::core::membership) fn check_same_cluster(
     admission: &PeerAdmission,
     ours: &MemberHello,
@@ -44,7 +50,7 @@ pub(in crate::node::core::membership) fn check_same_cluster(
     let peer = theirs.node;
     let log = &admission.log;
 
-    // Two fingerprints settle the question. Without any, both nodes must agree on the log's first entry.
+    // Test 1: two fingerprints settle the question. If neither node has one, both must agree on the log's first entry.
     match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
         (Some(_), Some(_)) => {
@@ -64,7 +70,8 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         (None | Some(_), _) => {}
     }
 
-    // Every log of a restored cluster has a cluster id, so a log without an id is foreign. `era` counts the restores.
+    // Test 2: every log of a restored cluster has a cluster id, so a log without an id is foreign. A configuration's
+    // `era` counts how often the cluster was restored.
     let is_restored = log.committed.era > 0;
     if is_restored && theirs.has_log() && theirs.cluster_id_fingerprint().is_none() {
         return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
@@ -72,16 +79,21 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         )));
     }
 
-    // The remaining checks compare the peer's disk id with the disk id in its start record.
+    // Find the start record that tests 3 and 5 need. A placeholder record names no real disk, and is ignored (see
+    // `initial_start_records`).
     let before = admission
         .peers
         .get(peer)
         .and_then(|peer| peer.last_start)
         .filter(|before| before.disk != LOST_MEMBER_PLACEHOLDER_DISK_ID);
+
+    // Tests 3 and 4: the peer has bootstrapped a log of its own. Test 3 detects that at cluster version 1, and test 4
+    // at later versions.
     let has_begun_anew = has_second_log(before, ours, theirs);
     if has_begun_anew || peer_bootstrapped_separately(admission, theirs) {
-        // An initial member that has never connected may have the other log too. Without a cluster id, this node could
-        // not tell that member from a late member of its own cluster.
+        // Refusing the peer is usually enough. But suppose that this node has no cluster id, and that the peer has
+        // bootstrapped together with node 3, which this node has never met. Node 3 would look like a late member of
+        // this node's own cluster, and be admitted. So this node stops instead (`Indistinguishable`).
         let cause = if has_begun_anew && log.cluster_id.is_none() {
             HandshakeRefusalCause::Indistinguishable
         } else {
@@ -94,23 +106,24 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         )));
     }
 
+    // Test 5: each node remembers the other with a different data directory.
     match conflicting_histories_message(before, ours, theirs) {
         Some(message) => Err(HandshakeRefusalCause::OtherCluster.with_message(message)),
         None => Ok(()),
     }
 }
 
-/// Returns whether the sender of `hello` has no log and will never bootstrap one. Such a node announces that by
-/// refusing protocol 1.
+/// Returns whether the sender of `hello` has no log and will never bootstrap one. Every new log begins at version 1, so
+/// such a node announces itself by refusing that version.
 fn only_joins(hello: &MemberHello) -> bool {
     !hello.has_log() && hello.protocol_min.has_dynamic_membership()
 }
 
 /// Returns whether the peer was wiped and has bootstrapped a second log, while both logs are still at cluster
-/// version 1. `before` is the peer's start record.
+/// version 1. `last_start` is the peer's start record.
 ///
-/// The sign is a new data directory that has a log without a cluster id, and that has never met this node. A node that
-/// supports protocol 2 can get such a log in no other way.
+/// For example, this node has met node 2 on disk B. Node 2 returns on disk C, has a log without a cluster id, and does
+/// not know this node. A node that supports protocol 2 can get such a log only by bootstrapping it.
 fn has_second_log(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
     let has_other_disk = before.is_some_and(|before| before.disk != theirs.disk);
     let has_forgotten_this_node = theirs.receiver_disk().is_none();
@@ -169,8 +182,10 @@ fn conflicting_histories_message(
     ))
 }
 
-/// Returns a warning if a peer's disk id or boot counter has changed since its start `before`, in a way that puts data
-/// at risk.
+/// Returns a warning for the operator if an admitted peer has come back without writes that it had acknowledged: on a
+/// stale copy of its data directory, on an earlier directory, or on an empty one.
+///
+/// `last_start` is the peer's start record. Its boot counter, `boot`, rises with each start from one directory.
 pub(in crate::node::core::membership) fn directory_change_warning(
     before: PeerStartRecord,
     ours: &MemberHello,
@@ -180,6 +195,7 @@ pub(in crate::node::core::membership) fn directory_change_warning(
         return None;
     }
 
+    // On the same disk id, a lower boot counter reveals a stale copy.
     if before.disk == theirs.disk {
         return (theirs.boot < before.boot).then(|| {
             format!(
@@ -211,6 +227,10 @@ pub(in crate::node::core::membership) fn directory_change_warning(
 
 /// Returns the peers' start records with which this node begins: the records that `PEERS` has `remembered`, or
 /// placeholders if the log was written by release 0.1.0.
+///
+/// That release kept no start records. After an upgrade, a wiped member would find that no peer remembers it, take
+/// itself for a late initial member, and bootstrap. To prevent that, this node claims to have met every member, under
+/// the disk id [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], which no real directory has.
 pub(in crate::node::core::membership) fn initial_start_records(
     remembered: PeerStartRecords,
     has_cluster_id: bool,
