@@ -81,15 +81,15 @@ pub(in crate::node::core::membership) fn check_same_cluster(
 
     // Find the start record that tests 3 and 5 need. A placeholder record names no real disk, and is ignored (see
     // `initial_start_records`).
-    let before = admission
+    let last_start = admission
         .peers
         .get(peer)
         .and_then(|peer| peer.last_start)
-        .filter(|before| before.disk != LOST_MEMBER_PLACEHOLDER_DISK_ID);
+        .filter(|start| start.disk != LOST_MEMBER_PLACEHOLDER_DISK_ID);
 
     // Tests 3 and 4: the peer has bootstrapped a log of its own. Test 3 detects that at cluster version 1, and test 4
     // at later versions.
-    let has_begun_anew = has_second_log(before, ours, theirs);
+    let has_begun_anew = has_second_log(last_start, ours, theirs);
     if has_begun_anew || peer_bootstrapped_separately(admission, theirs) {
         // Refusing the peer is usually enough. But suppose that this node has no cluster id, and that the peer has
         // bootstrapped together with node 3, which this node has never met. Node 3 would look like a late member of
@@ -107,7 +107,7 @@ pub(in crate::node::core::membership) fn check_same_cluster(
     }
 
     // Test 5: each node remembers the other with a different data directory.
-    match conflicting_histories_message(before, ours, theirs) {
+    match conflicting_histories_message(last_start, ours, theirs) {
         Some(message) => Err(HandshakeRefusalCause::OtherCluster.with_message(message)),
         None => Ok(()),
     }
@@ -124,8 +124,8 @@ fn only_joins(hello: &MemberHello) -> bool {
 ///
 /// For example, this node has met node 2 on disk B. Node 2 returns on disk C, has a log without a cluster id, and does
 /// not know this node. A node that supports protocol 2 can get such a log only by bootstrapping it.
-fn has_second_log(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
-    let has_other_disk = before.is_some_and(|before| before.disk != theirs.disk);
+fn has_second_log(last_start: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
+    let has_other_disk = last_start.is_some_and(|start| start.disk != theirs.disk);
     let has_forgotten_this_node = theirs.receiver_disk().is_none();
     has_other_disk && has_forgotten_this_node && has_version_1_log(ours) && has_version_1_log(theirs)
 }
@@ -149,7 +149,7 @@ fn peer_bootstrapped_separately(admission: &PeerAdmission, theirs: &MemberHello)
 /// Returns the text of a refusal if each of the two nodes knows the other by a different disk id. Such nodes cannot be
 /// members of one cluster.
 fn conflicting_histories_message(
-    before: Option<PeerStartRecord>,
+    last_start: Option<PeerStartRecord>,
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Option<String> {
@@ -159,23 +159,23 @@ fn conflicting_histories_message(
     }
 
     // This node must know the peer by another disk id.
-    let their_earlier_disk = before?.disk;
+    let their_earlier_disk = last_start?.disk;
     if their_earlier_disk == theirs.disk {
         return None;
     }
 
     // The peer must know this node by another disk id too.
-    let knows = theirs.receiver_disk()?;
-    let here = DiskIdPrefix::of(ours.disk);
-    if knows == here || knows == DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID) {
+    let our_earlier_disk = theirs.receiver_disk()?;
+    let our_disk = DiskIdPrefix::of(ours.disk);
+    if our_earlier_disk == our_disk || our_earlier_disk == DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID) {
         return None;
     }
 
-    let there = DiskIdPrefix::of(theirs.disk);
+    let their_disk = DiskIdPrefix::of(theirs.disk);
     Some(format!(
-        "node {} on disk {here} is known to node {} by disk {knows}, and that node on disk {there} is known to the first by \
-         disk {}: two histories; one of the two was started with another cluster's directory: give it its own, this one is \
-         unchanged",
+        "node {} on disk {our_disk} is known to node {} by disk {our_earlier_disk}, and that node on disk \
+         {their_disk} is known to the first by disk {}: two histories; one of the two was started with another \
+         cluster's directory: give it its own, this one is unchanged",
         ours.node,
         theirs.node,
         DiskIdPrefix::of(their_earlier_disk)
@@ -187,21 +187,21 @@ fn conflicting_histories_message(
 ///
 /// `last_start` is the peer's start record. Its boot counter, `boot`, rises with each start from one directory.
 pub(in crate::node::core::membership) fn directory_change_warning(
-    before: PeerStartRecord,
+    last_start: PeerStartRecord,
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Option<String> {
-    if before.disk == LOST_MEMBER_PLACEHOLDER_DISK_ID {
+    if last_start.disk == LOST_MEMBER_PLACEHOLDER_DISK_ID {
         return None;
     }
 
     // On the same disk id, a lower boot counter reveals a stale copy.
-    if before.disk == theirs.disk {
-        return (theirs.boot < before.boot).then(|| {
+    if last_start.disk == theirs.disk {
+        return (theirs.boot < last_start.boot).then(|| {
             format!(
                 "this member runs from a stale copy of its data directory: its boot counter is {}, and was {} before; the writes \
                  that it acknowledged since the copy are missing",
-                theirs.boot, before.boot
+                theirs.boot, last_start.boot
             )
         });
     }
@@ -212,15 +212,17 @@ pub(in crate::node::core::membership) fn directory_change_warning(
     }
 
     // A directory that still knows this node has been in the cluster before.
-    let known = DiskIdPrefix::of(before.disk);
+    let earlier_disk = DiskIdPrefix::of(last_start.disk);
     Some(if theirs.receiver_disk() == Some(DiskIdPrefix::of(ours.disk)) {
         format!(
-            "this member went back from disk {known} to an earlier data directory: the writes that it acknowledged since are missing"
+            "this member went back from disk {earlier_disk} to an earlier data directory: the writes that it \
+             acknowledged since are missing"
         )
     } else {
         format!(
-            "this member restarted with an empty data directory, and was on disk {known} before: the writes that it acknowledged \
-             are missing, and until it has caught up, one more loss may cost acknowledged writes; was its volume not mounted?"
+            "this member restarted with an empty data directory, and was on disk {earlier_disk} before: the writes that it \
+             acknowledged are missing, and until it has caught up, one more loss may cost acknowledged writes; was \
+             its volume not mounted?"
         )
     })
 }
