@@ -11,22 +11,39 @@
 //! tail:            [......|...........................]     the newest entries, with their payloads
 //! ```
 //!
-//! - *Live* entries follow the snapshot. They are on disk, and count towards the log's size limit.
-//! - *Trailing* entries are already covered by the snapshot. They are kept while they are in the tail, so that a
-//!   slightly lagging follower needs no snapshot.
-//! - *Retained* entries are trailing entries that a follower still needs, for example to continue after the snapshot
-//!   that it is being sent. They stay readable on disk after eviction, as long as they are smaller than a new snapshot.
+//! The snapshot divides the entries into two kinds:
+//!
+//! - *Live* entries follow the snapshot. They count towards the log's size limit.
+//! - *Trailing* entries are already covered by the snapshot. They are kept so that a lagging follower needs no
+//!   snapshot.
+//!
+//! A trailing entry is kept while it is in the tail, or while it is *retained*: a follower still needs it, and the
+//! trailing entries together are small enough to be worth sending.
 //!
 //! For example, the log ends at 120, the tail begins at 91, and a snapshot is taken at 100. Entries 101 to 120 are
 //! live, and 91 to 100 are trailing, so `base` moves to 90. If a follower still needs entry 70, then 70 to 90 are
 //! retained as well, and `base` is 69.
 //!
-//! When the tail exceeds its limit, the oldest entry is evicted if it is *sealed* (in a finished log file, from which
-//! it can be read back), or if it is trailing and not retained.
+//! # Freeing memory
 //!
-//! An entry can [span](super::entry) several indexes. Its length is then recorded at the last of them, and the others
-//! have length 0, which no real payload has. `base`, `snapshot` and `last` are always the end of an entry. An entry's
-//! *frame* is its payload plus the header and padding that it has on disk.
+//! 1. *Evicting* removes the oldest payload from `tail`, once the tail exceeds its limit. The entry must be *sealed*
+//!    (in a finished log file, from which it can be read back), or else be trailing and not retained.
+//! 2. *Dropping* removes the oldest entry from `metas`, and advances `base`. The entry must be trailing, evicted and
+//!    not retained. So every eviction is followed by an attempt to drop.
+//!
+//! # Entries with several indexes
+//!
+//! An entry with several writes [spans](super::entry) one index for each. Its length is recorded at its last index, its
+//! *end*. The other indexes have length 0, which no real payload has. Here the middle entry spans 11 to 13:
+//!
+//! ```text
+//! index:         10   11   12   13   14
+//! payload_len:   40    0    0   90   25
+//! ```
+//!
+//! `floor_entry_end(12)` is 10, and `ceil_entry_end(12)` is 13. `base`, `snapshot` and `last` are always ends.
+//!
+//! An entry's *frame* is its payload plus the header and padding that it has on disk.
 
 use std::collections::VecDeque;
 
@@ -62,16 +79,20 @@ pub(super) struct RaftLog {
     snapshot: Index,
     /// The term and payload length at every index after `base`.
     metas: VecDeque<EntryMeta>,
+
     /// The last entries of `metas`, with their payloads.
     tail: VecDeque<Entry>,
     /// The total payload size of `tail`.
     tail_bytes: usize,
     /// The payload size above which `tail` evicts entries.
     tail_bytes_max: usize,
+
     /// The highest index that is in a finished log file, and so can be evicted and read back. `sealed <= last`.
     sealed: Index,
+
     /// The frame bytes of the live entries.
     bytes: u64,
+
     /// The first index that some follower still needs. Trailing entries from this index on may be retained. `None`
     /// retains nothing.
     awaited: Option<Index>,
@@ -83,6 +104,7 @@ pub(super) struct RaftLog {
     /// The amount of trailing log that may be retained even if it exceeds `trailing_max`, so that a small map does not
     /// send a snapshot for every short lag.
     trailing_max_floor: TrailingLogLimits,
+
     /// The index up to which the driver, the code that performs the I/O, was allowed to delete the log's files. No
     /// entry up to this index can be read back, so none can be retained.
     forgotten: Index,
@@ -283,6 +305,9 @@ impl RaftLog {
 
     /// Gives up reading back the trailing entries that no follower needs. Returns the index up to which the driver may
     /// delete the log's files.
+    ///
+    /// For example, with the snapshot at 100 and a follower that needs entry 70, the files up to 69 may go. The result
+    /// never decreases, because deleted files do not come back.
     pub(super) fn release_unneeded_evicted_entries(&mut self) -> Index {
         let unneeded_through = match self.awaited {
             Some(first_needed) => first_needed.prev().min(self.snapshot),
@@ -299,7 +324,8 @@ impl RaftLog {
             return false;
         }
 
-        // Beyond both limits, the follower is better served by another snapshot.
+        // Retain the entry if the trailing entries are no larger than the snapshot, or are within the allowance for
+        // small maps. Otherwise the follower is better served by another snapshot.
         let floor = self.trailing_max_floor;
         let trailing_indexes = self.snapshot.0 - self.base.index.0;
         let is_within_floor = self.trailing <= floor.bytes && trailing_indexes <= floor.indexes;
@@ -468,7 +494,7 @@ impl RaftLog {
         from: Index,
         entries: impl IntoIterator<Item = &'a Entry>,
     ) -> Result<(), EvictedReadError> {
-        // The first entry may begin before `from`.
+        // `from` may lie inside an entry. That entry begins just after the end of the entry before it.
         let mut index = self.floor_entry_end(from.prev()).next();
         for entry in entries {
             if first_index(entry) != index
@@ -486,6 +512,7 @@ impl RaftLog {
     /// Panics if the ends of the log are inconsistent. Takes constant time.
     pub(super) fn check_boundary_invariants(&self) {
         let last = self.last();
+        // The indexes are in order: `base <= snapshot <= last`, and `sealed <= last`.
         assert!(self.base.index <= self.snapshot && self.snapshot <= last.index, "{self:?}");
         assert!(self.sealed <= last.index.max(self.snapshot), "sealed {} beyond the end", self.sealed);
 

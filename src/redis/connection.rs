@@ -13,6 +13,12 @@
 //! 4. Commands remain from earlier input. They are executed, after a pause if replies are still unsent.
 //! 5. New input has arrived, and is executed.
 //! 6. A message for one of the client's subscriptions has arrived, and is appended to `output`.
+//!
+//! These are the six branches of the `select!`, in order. Two flags decide which of them are enabled:
+//!
+//! - `has_unsent` enables branch 2. It also delays branch 4, so that a client that reads gets its replies before more
+//!   pile up.
+//! - `has_more` chooses between branches 4 and 5, so that no new input is read while old commands remain.
 
 use std::future::poll_fn;
 use std::io;
@@ -74,14 +80,15 @@ pub(super) async fn serve_redis_session(
         let is_authenticated = session.is_authenticated();
         let is_subscribed = !session.subscriptions.is_empty();
 
-        // `permit` is this connection's place within the listener's limits. A client that has logged in counts against
-        // a lower limit than one that has not.
+        // The listener has a limit on logged-in clients, apart from its limit on connections. Once the client has
+        // logged in, count it against that limit, and close the connection if the limit is reached.
         if is_authenticated && !permit.try_count_as_authenticated() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;
         }
 
-        // Each timer is wrapped in an async block, so that it is created only if its branch is enabled.
+        // `select!` evaluates the expression of a disabled branch too. Wrapping each timer in an async block creates
+        // the timer only when its branch is polled.
         let pause = if has_unsent { UNSENT_REPLIES_DELAY } else { Duration::ZERO };
         tokio::select! {
             biased;
@@ -123,8 +130,13 @@ pub(super) async fn serve_redis_session(
 
 /// Executes the commands in `input`, and returns whether more commands may remain.
 ///
-/// After a command has timed out, the session refuses the rest of that command's pipeline. This function decides where
-/// the pipeline ends: all input that has already arrived belongs to it.
+/// The session does the executing. This function adds the handling of a *refused pipeline*:
+///
+/// 1. A client sends 100 commands at once, and the first one times out.
+/// 2. The session answers the following commands that need the cluster with `TRYAGAIN`, so that they do not each wait
+///    for a timeout.
+/// 3. The session cannot tell where the pipeline ends. So this function feeds it all input that has already arrived,
+///    and then ends the refusal.
 async fn execute_input(
     session: &mut RedisSession,
     parser: &mut RespParser,
@@ -146,7 +158,8 @@ async fn execute_input(
 
         input.reserve(SOCKET_READ_BYTES);
         if !has_more {
-            // Take only the input that has already arrived. If there is none, the pipeline has ended.
+            // A zero timeout tries the read without waiting for input, and its expiry counts as 0 bytes. The `?` is for
+            // an error of the socket. If nothing has arrived, the pipeline has ended.
             let arrived = timeout(Duration::ZERO, reader.read_buf(input)).await.unwrap_or(Ok(0))?;
             if arrived == 0 {
                 session.stop_refusing_pipeline();
@@ -159,8 +172,10 @@ async fn execute_input(
     Ok(has_more)
 }
 
-/// Writes and flushes all of `output`. Written bytes are removed from `output`, so the caller may stop polling at any
-/// time and resume later.
+/// Writes and flushes all of `output`.
+///
+/// `write_all` would lose track of its progress when another branch of the `select!` wins. This function removes the
+/// written bytes from `output`, so the caller may stop polling at any time and resume later.
 fn poll_write_all(
     context: &mut Context<'_>,
     writer: &mut (impl AsyncWrite + Unpin),
@@ -173,7 +188,8 @@ fn poll_write_all(
         }
     }
 
-    // Free the buffer if a large reply has grown it. `try_reclaim` succeeds if the allocation holds that many bytes.
+    // Free the buffer if a large reply has grown it. `capacity()` omits the bytes that `advance` has passed, so it
+    // cannot tell. `try_reclaim(n)` takes those bytes back, and succeeds if the whole allocation holds at least `n`.
     if output.try_reclaim(OUTPUT_BUFFER_CAPACITY_KEPT + 1) {
         *output = BytesMut::new();
     }

@@ -4,25 +4,28 @@
 //! condition that the keys have not changed. If many clients did that on one key at once, all but one would conflict.
 //! So the commands that wait for a common key are evaluated one after another, and share a read and a commit.
 //!
-//! # Terms
+//! A *job* is one client's commands that must be atomic: a single command, a `MULTI`, or a part of a pipeline. A
+//! *round* is one attempt to execute some jobs: read their keys, evaluate the jobs in order, and commit their writes.
 //!
-//! - A *clerk* ([`Clerk`]) is the map's client, through which the listener reads and commits. A *pinned* clerk fails
-//!   once the cluster has been replaced, as by a restore, so all versions that it returns are comparable.
-//! - A key's *version* is the log index of its last change. A *watched* key is one that the client has named in
-//!   `WATCH`: its job is aborted if the version has changed since.
-//! - A *job* is one client's commands that must be atomic: a single command, a `MULTI`, or a part of a pipeline.
-//! - A *draft* ([`TransactionDraft`]) holds the keys that were read, and collects the writes. If a command uses a key
-//!   that was not read, the draft records that key as *missing*, and the command must be evaluated again.
-//! - A *round* is one attempt to execute some jobs: read their keys, evaluate the jobs on one draft, and commit it.
-//! - A *conflict* is a commit that fails because another member or client has changed one of the keys.
-//! - A *turn* ([`Turn`]) is a short time in which the leader holds back all other writes to some keys.
-//! - A key is *hot* for a while after a conflict. Rounds on a hot key begin by waiting for a turn.
+//! # Finding the keys
+//!
+//! Jobs are evaluated on a *draft* ([`TransactionDraft`]), which holds the keys that were read, and collects the
+//! writes. If a command uses a key that was not read, the draft records that key as *missing*.
+//!
+//! A new job knows none of its keys, unless it is a script that declares them. So it begins with a *discovery round*: a
+//! round with an empty list of keys, which reads nothing and only collects the missing keys.
+//!
+//! # Conflicts
+//!
+//! A commit *conflicts* if another member or client has changed one of its keys. That key is then *hot* for a second. A
+//! round on a hot key first waits for a *turn* ([`Turn`]), a short time in which the leader holds back all other writes
+//! to the round's keys.
 //!
 //! # Example
 //!
 //! Three clients send `APPEND k x` at nearly the same time.
 //!
-//! 1. [`RoundRunner::execute`] evaluates each job on an empty draft, which shows that the job needs `k`.
+//! 1. [`RoundRunner::execute`] runs a discovery round for each job, which shows that the job needs `k`.
 //! 2. The first job starts a queue for `k` (see [`KeyQueues`]), whose task runs a round with that job.
 //! 3. The other two jobs arrive during that round, and wait in the queue.
 //! 4. The second round reads `k` once, evaluates both jobs in order, and commits both appends in one transaction.
@@ -78,8 +81,12 @@ struct Job {
     done: oneshot::Sender<Result<Replies>>,
 }
 
-/// The result of each of a round's first jobs, in order. A job whose entry is `None`, or that has no entry, is left for
-/// the next round.
+/// The results of a round, by position: element `i` belongs to the round's job `i`.
+///
+/// - `Some(result)`: the job is finished, and its client gets `result`.
+/// - `None`, or no element because the list is shorter: the job is repeated in the next round.
+///
+/// An empty list therefore repeats all jobs.
 type JobResults = Vec<Option<Result<Replies>>>;
 
 /// How a round has ended.
@@ -103,8 +110,8 @@ struct EvaluatedRound {
     results: JobResults,
     /// The keys that were read, in the order of the draft's conditions.
     keys: Vec<Bytes>,
-    /// Whether the values came from a linearizable read. The values that come with a turn are only the leader's view,
-    /// which no quorum has confirmed.
+    /// Whether the values came from a linearizable read. The values that come with a turn did not: they are the view of
+    /// a leader that may have been deposed, so they may be stale.
     is_confirmed: bool,
 }
 
@@ -118,7 +125,8 @@ struct HotKey {
 
 /// Runs the rounds of one database, for all connections.
 pub(super) struct RoundRunner {
-    /// A clerk without the database's prefix, because a transaction may also publish, which writes a key of database 0.
+    /// The map's client, through which rounds read and commit. It lacks the database's key prefix, because a
+    /// transaction may also publish, which writes a key of database 0.
     root: Clerk,
     database: Arc<RedisDatabase>,
     /// `None` if scripts are turned off.
@@ -142,11 +150,14 @@ impl RoundRunner {
         self.scripts.is_some()
     }
 
-    /// Executes `commands` atomically as one job, provided that the `watched` keys still have their versions. The
-    /// client must have its reply by `reply_by`.
+    /// Executes `commands` atomically as one job. The client must have its reply by `reply_by`.
     ///
-    /// If `pinned` is given, the job runs only in the cluster that this clerk is pinned to, and otherwise fails with
-    /// [`Error::ClusterChanged`].
+    /// `watched` has the keys that the client has named in `WATCH`, each with its *version*, the log index of its last
+    /// change. The job is aborted if a version has changed.
+    ///
+    /// Versions are comparable only within one cluster, and a restore replaces the cluster. So rounds use a *pinned*
+    /// clerk, which fails with [`Error::ClusterChanged`] after such a replacement. If `pinned` is given, the job runs
+    /// only in that clerk's cluster.
     pub(super) async fn execute(
         self: &Arc<Self>,
         pinned: Option<&Clerk>,
@@ -161,11 +172,12 @@ impl RoundRunner {
             watched: watched.clone(),
             cluster: pinned.map(Clerk::cluster_changes),
         });
+        // The list holds only this job, because `run_round` takes a list.
         let mut jobs = vec![Job { work, keys, reply_by, done }];
         let clerk = pinned.cloned().unwrap_or_else(|| self.root.with_one_cluster());
 
-        // Only scripts declare their keys. For other commands, a round that reads nothing finds out which keys they
-        // need. If they need none, as with `MSET`, that round also commits them.
+        // Run the discovery round, which fills in `job.keys`. If the job reads no key, as with `MSET`, this round also
+        // commits it.
         if jobs.iter().all(|job| job.keys.is_empty()) {
             let outcome = self.run_round(&clerk, &mut jobs, None, None).await?;
             let RoundOutcome::Done(mut results) = outcome else { return Err(too_late_error()) };
@@ -234,12 +246,16 @@ impl RoundRunner {
 
     /// Runs rounds until each of `jobs` has been sent its result. `clerk` is pinned to one cluster. `queue` is the
     /// queue that the jobs came from, if any.
+    ///
+    /// The loop adapts two things, independently of each other:
+    ///
+    /// - `turn_length` answers conflicts. It is `None` while no turn is needed, and is set anew after each conflict.
+    /// - `jobs_max` answers errors. If one of 8 jobs makes the commit fail, the next rounds have 4, 2 and 1 jobs, until
+    ///   the faulty job fails alone. Each successful round raises the limit by one.
     async fn run_rounds_until_done(&self, clerk: &Clerk, jobs: VecDeque<Job>, queue: Option<KeyQueueId>) {
         let mut jobs = fail_jobs_of_other_clusters(jobs, clerk);
         let mut turn_length = self.turn_length_for_hot_keys(&jobs);
 
-        // The most jobs in the next round. A rejected round sets this to half of its own size, which singles out a job
-        // that is at fault. Each successful round raises it by one.
         let mut jobs_max = ROUND_JOBS_MAX;
 
         while !jobs.is_empty() {
@@ -266,9 +282,11 @@ impl RoundRunner {
                     Vec::new()
                 }
                 Ok(RoundOutcome::Late) => errors_for_late_jobs(&round),
+                // A job that fails alone gets the error.
                 Err(error) if round.len() == 1 => vec![Some(Err(error))],
-                // The commit may have been applied, so every job's outcome is unknown. `Error::Unknown` cannot be
-                // cloned, but `SessionExpired` gives the client the same reply.
+                // The commit may have been applied, so no job may be repeated. Each client must be told that the
+                // outcome is unknown. No session has expired here: `SessionExpired` produces the same reply as
+                // `Error::Unknown`, which cannot be cloned for each job.
                 Err(error) if error.is_in_doubt() => {
                     round.iter().map(|_| Some(Err(Error::SessionExpired))).collect()
                 }
@@ -305,6 +323,7 @@ impl RoundRunner {
             return Ok(RoundOutcome::Done(Vec::new()));
         };
         let keys = sorted_keys_of(jobs);
+        // A discovery round reads nothing, so it may run even after the deadline.
         if !keys.is_empty() && reply_by <= Instant::now() {
             return Ok(RoundOutcome::Late);
         }
@@ -329,13 +348,15 @@ impl RoundRunner {
         let EvaluatedRound { draft, results, keys, is_confirmed } =
             self.read_and_evaluate(clerk, jobs, keys, turn_values, reply_by).await?;
 
-        // If a script still lacks keys after all reads, then a key from which it derives others keeps changing.
+        // A script can derive the name of one key from the value of another. If it still lacks keys after all reads,
+        // then that value keeps changing, which counts as a conflict. A discovery round is expected to lack keys.
         let has_results = results.iter().any(Option::is_some);
         if !has_results && needs_lua(jobs) && !keys.is_empty() {
             return Ok(RoundOutcome::Conflict { key: None, took: begun.elapsed() });
         }
 
-        // Replies must not rest on unconfirmed values. A commit confirms those values, even if it writes nothing.
+        // A reply must not rest on the possibly stale values of a turn. A commit checks those values, so commit even if
+        // there is nothing to write.
         let needs_commit = draft.has_writes() || (has_results && !is_confirmed);
         if !needs_commit {
             return Ok(RoundOutcome::Done(results));
@@ -392,7 +413,7 @@ impl RoundRunner {
         reply_by: Instant,
     ) -> Result<EvaluatedRound> {
         let scripts = if needs_lua(jobs) { self.scripts.as_ref() } else { None };
-        // A round without keys only finds out which keys its job needs, so that the job can join their queue.
+        // A discovery round makes a single pass, so that its job joins the queue of its keys before it reads them.
         let mut reads_left = if keys.is_empty() { 1 } else { READ_PASSES_MAX };
 
         loop {
@@ -403,6 +424,8 @@ impl RoundRunner {
                 None => self.database_clerk(clerk, reply_by).get_with_ttl(&keys).await?,
             };
             reads_left -= 1;
+            // If another pass can follow, a job with missing keys leaves its writes in the draft as a guess, so that
+            // the later jobs reveal their keys in this pass too. Such a draft is discarded, never committed.
             let looks_ahead = reads_left > 0;
 
             // Evaluate the jobs: on a thread for scripts if any job needs Lua, and otherwise right here.

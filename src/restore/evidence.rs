@@ -3,9 +3,14 @@
 //! A *source* is a backup or a data directory. Before sources are combined, [`lineage`](super::lineage) compares the
 //! facts collected here to make sure that they hold one history. Damage may have destroyed any of these facts.
 //!
-//! The main fact is the *cluster id*, which is drawn at random for each cluster. The id that a source shows is its
-//! *claim*. From *cluster version* 2 on, the id is part of every Raft configuration. At version 1 it is in the log's
-//! first command, the *id entry*. A node also copies a committed id to the small file `CLUSTER` beside its log.
+//! Two things identify a cluster, and their types have similar names:
+//!
+//! - The *cluster name* (`ClusterId`, in fields named `authority`) comes from the certificate authority.
+//! - The *cluster id* (`ClusterUuid`) is drawn at random for each cluster. The id that a source shows is its *claim*.
+//!
+//! Where the id is stored depends on the *cluster version*, which says what features the log may use. From version 2
+//! on, every Raft configuration has the id, as the first half of its field `origin`. At version 1 the id is in the
+//! log's first command, the *id entry*. A node also copies a committed id to the small file `CLUSTER` beside its log.
 //!
 //! The claim is taken from the first of these places that the source has:
 //!
@@ -16,8 +21,12 @@
 //! | the state file `CLUSTER`                         | always                                                   |
 //! | the id entry                                     | never                                                    |
 //!
-//! That distinction matters because an uncommitted id may have been replaced by a later leader. Two sources with
-//! different ids can then still belong to one cluster.
+//! One cluster can show two ids, in two ways:
+//!
+//! - A leader appends id X and dies before X commits. The next leader appends id Y. This is why the table's second
+//!   column matters.
+//! - A cluster has id X at version 1. A leader of release 0.2.0, which does not know id entries, raises the version to
+//!   2 and draws id Y. The claim is then Y, and X is the `earlier_id`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -59,7 +68,8 @@ pub(super) struct RestoreSourceFacts {
     /// The entries that can be read. An entry with several writes spans several indexes, and is listed under each of
     /// them.
     pub(super) entries: BTreeMap<Index, EntryFingerprint>,
-    /// The positions of entries that the source knows to be committed.
+    /// The positions of entries that the source knows to be committed: those of its snapshots, the entry that the file
+    /// `COMMIT` names, and the entries that are proven to carry a committed cluster id.
     pub(super) committed: Vec<Position>,
 }
 
@@ -118,6 +128,8 @@ impl RestoreSourceFacts {
         let snapshot_name = source.headers.first().map(|header| header.authority);
         let logged = logged_configurations(source);
 
+        // Start with what the snapshots and configurations show. The steps below fill in the entries, and then the
+        // claim.
         let mut facts = Self {
             path: source.path.clone(),
             last: source.last_entry_position(),
@@ -194,6 +206,7 @@ impl RestoreSourceFacts {
         recorded_id: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
+        // The first two rows of the table.
         let in_header = source
             .headers
             .iter()
@@ -207,6 +220,7 @@ impl RestoreSourceFacts {
             self.committed.push(position);
         }
 
+        // The last two rows. The first row that has an id wins.
         let in_cluster_file = recorded_id.map(|id| SourceClusterId::outside_configuration(id, None));
         let in_id_entry =
             in_entry.map(|(position, id)| SourceClusterId::outside_configuration(id, Some(position.term)));
@@ -228,8 +242,11 @@ impl RestoreSourceFacts {
     ) -> Option<SourceClusterId> {
         let ((position, newest), earlier) = logged.split_last()?;
 
-        // A leader appends a configuration only after the previous configuration is committed. So an earlier
-        // configuration with the same origin, which holds the cluster id, proves that the id is committed.
+        // The id is known to be committed in two cases:
+        //
+        // - An earlier configuration has the same id. A leader appends a configuration only after the previous one is
+        //   committed, so that earlier configuration is committed.
+        // - `CLUSTER` has the same id.
         let committed_at =
             match earlier.iter().find(|(_, configuration)| configuration.origin == newest.origin) {
                 Some((first, _)) => Some(*first),
@@ -283,9 +300,11 @@ fn check_snapshot_cluster_ids<F: Fs>(
     for header in &source.headers {
         let Some(id) = header.configuration.cluster_id() else { continue };
 
+        // Gather the configurations to compare with: all snapshots', and the log's newest if it follows this snapshot.
         let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
         let in_snapshots = source.headers.iter().map(|other| &other.configuration);
         let others = in_snapshots.chain(newest.map(|(_, configuration)| configuration));
+
         // `CLUSTER` may rightly still hold an id of cluster version 1 that the snapshot's id has replaced.
         let recorded_id = if header.configuration.origin_ignores_v1_id() { None } else { recorded_id };
 
@@ -304,6 +323,8 @@ fn cluster_id_in_log<F: Fs>(log: &mut SalvagedLog<F>) -> Option<(Position, Clust
     let (position, body) =
         readable.find_map(|entry| Some((entry.position, entry::command_body(&entry.payload)?)))?;
 
+    // `cluster_id_in_command` takes the map to which the command would be applied, and accepts an id only if that map
+    // has applied no command. An empty map stands for the state before the log's first command.
     let empty_map = StateMachine::new(Limits::default());
     let id = id_entry::cluster_id_in_command(&empty_map, &body)?;
     Some((position, id))

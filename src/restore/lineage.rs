@@ -46,14 +46,18 @@ use super::{RestoreError, Source};
 use crate::node::core::membership::id_entry::has_applied_client_command;
 use crate::raft::membership::configuration::ClusterUuid;
 
-/// The result of comparing the sources. A source is identified by its position in `sources`, and all lists are in that
-/// order.
+/// The result of comparing the sources.
+///
+/// A source is identified by its number, so `sources[n]`, `groups[n]`, `claims[n]` and the caller's `opened[n]` all
+/// describe the same source. `sources` has the collected facts, and `opened` has the files from which a map can be
+/// loaded.
 pub(super) struct RestoreSourceComparison<'a> {
     /// The facts about each source.
     sources: &'a [RestoreSourceFacts],
     /// The group number of each source. Linked sources have the same number.
     groups: Vec<usize>,
-    /// The cluster id of each source, except for an id that a later leader replaced before it was committed.
+    /// The claim of each source that still counts. `sources[n].claim` is what the source shows, and never changes.
+    /// `claims[n]` starts as a copy, and becomes `None` if another source proves that the id never committed.
     claims: Vec<Option<SourceClusterId>>,
     /// The source whose group is restored: the newest source with a cluster id, or else the newest with a
     /// configuration.
@@ -80,6 +84,9 @@ impl<'a> RestoreSourceComparison<'a> {
         let claims = sources.iter().map(|source| source.claim).collect();
         let mut comparison = Self { sources, groups, claims, anchor: 0 };
 
+        // Link the sources that share an id or an entry. Two later steps add links: `check_snapshot_states` for equal
+        // maps, and `choose_anchor` by assumption. They come after the checks of the ids, which therefore rely only on
+        // the links made here.
         for (one, other) in comparison.source_index_pairs() {
             if share_history(&sources[one], &sources[other]) {
                 comparison.merge_source_groups(one, other);
@@ -170,25 +177,32 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// Returns whether the log of source `later_at` shows that the cluster id of source `earlier_at` never committed.
-    /// That is so if the later log has continued in a later term without the id.
     ///
-    /// The two logs must be linked, unless the earlier log holds nothing but its id: at cluster version 1, logs have no
-    /// link before their first write.
+    /// For example, the leader of term 2 appends id X to its own log, and dies. The leader of term 3 never received X,
+    /// and appends id Y. The two directories show different ids, but belong to one cluster, and X must be disregarded.
     fn supersedes_cluster_id(&self, later_at: usize, earlier_at: usize) -> bool {
         let later = &self.sources[later_at];
         let earlier = &self.sources[earlier_at];
+        // Only an id that may be uncommitted can be superseded. `term` is the term of the entry that carries it.
         let Some(SourceClusterId { id, uncommitted_term: Some(term), is_in_configuration, .. }) =
             earlier.claim
         else {
             return false;
         };
 
+        // The later log must have gone on in a term after that of the id.
         let is_later = later.last.term > term && up_to_date_rank(later.last) >= up_to_date_rank(earlier.last);
+
+        // The two logs must belong to one cluster, which a link proves. No link is demanded of a log that holds nothing
+        // but its id entry, because logs of cluster version 1 have no link before their first write.
         let holds_only_id = !is_in_configuration && !earlier.has_data;
         let is_linked = self.groups[earlier_at] == self.groups[later_at];
+
+        // The later log must lack the id.
         let lacks_id = match later.claim {
             Some(_) => later.known_cluster_ids().all(|known| known != id),
-            // A log without any id may have lost this very id to damage or compaction.
+            // The later log may have had this very id, and lost it to damage or compaction. Disregard the id only if
+            // the earlier log holds nothing else.
             None => holds_only_id,
         };
 
@@ -222,12 +236,19 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// Returns whether source `raised` has reached cluster version 2 with a new id, in place of the id that source
-    /// `behind` still has at version 1. Either `raised` remembers the old id, or its id is marked as a replacement and
-    /// the two are linked.
+    /// `behind` still has at version 1.
+    ///
+    /// For example, a cluster has id X at version 1, and member B stops. A leader of release 0.2.0 then raises the
+    /// version, and draws id Y. Member A shows Y, and B still shows X. Either of two findings proves that they are one
+    /// cluster:
+    ///
+    /// - A still has X in an older place, as its `earlier_id`.
+    /// - A's configuration shows that it was made by such a leader (`replaces_v1_id`), and A and B are linked.
     fn has_replaced_cluster_id(&self, raised: usize, behind: usize) -> bool {
         let (Some(new), Some(old)) = (self.claims[raised], self.claims[behind]) else { return false };
         let is_linked = self.groups[raised] == self.groups[behind];
         let remembers_old_id = self.sources[raised].earlier_id == Some(old.id);
+        // An id outside a configuration is an id of version 1.
         !old.is_in_configuration && (remembers_old_id || (new.replaces_v1_id && is_linked))
     }
 

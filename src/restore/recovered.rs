@@ -58,7 +58,7 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) configuration: Configuration,
     /// The highest term in any source.
     pub(super) term: Term,
-    /// The index after the map's last entry, if the replay ended because of damage.
+    /// The index after the map's last entry, if the replay ended because of damage. See `replay` for the three cases.
     pub(super) missing: Option<Index>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
     _held: Vec<OpenedSource<F>>,
@@ -105,7 +105,8 @@ fn merge_restore_sources<F: Fs>(
     opened: &mut [OpenedSource<F>],
     reading: &SourceReadOptions,
 ) -> Result<RecoveredState<F>, RestoreError> {
-    // Step 1: compare the sources.
+    // Step 1: compare the sources. `facts` has what each source shows about its cluster. `comparison` fails if they
+    // contradict each other, and says which sources may be used.
     let facts =
         opened.iter_mut().map(|source| RestoreSourceFacts::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
     let comparison = RestoreSourceComparison::of(&facts, opened)?;
@@ -122,6 +123,7 @@ fn merge_restore_sources<F: Fs>(
         return Err(no_beginning_error(&used));
     };
 
+    // Three fields are set later: `missing` by the replay, `cluster_id` after it, and `_held` by the caller.
     let mut state = RecoveredState {
         sources,
         cluster,
@@ -167,7 +169,8 @@ struct StartingState {
 fn starting_state_for_replay<F: Fs>(
     opened: &mut [&mut OpenedSource<F>],
 ) -> Result<Option<StartingState>, RestoreError> {
-    // Find the highest index in any log.
+    // Find the highest index in any log. `last(limit)` is a log's last entry up to `limit`, so `u64::MAX` means no
+    // limit.
     let logs = opened.iter().filter_map(|source| source.log.as_ref());
     let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
 
@@ -176,8 +179,9 @@ fn starting_state_for_replay<F: Fs>(
         opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
     for snapshot in snapshots {
-        // A large snapshot need not be loaded if no entry has to be applied to it. Its outline, the map without the
-        // pairs, is then enough.
+        // A snapshot stays in its file if it is too large for memory, and no log has an entry to apply to it. Then read
+        // only its *outline*, the map without the pairs. Otherwise load the whole map. Either way, `map` is `None` if
+        // the content is invalid.
         let stays_in_file = snapshot.needs_copy_to_table() && log_end <= snapshot.position().index;
         let outline = if stays_in_file { snapshot.outline()? } else { None };
         let map = if stays_in_file {
@@ -211,11 +215,18 @@ struct UnclearIndex(Index);
 
 impl<F: Fs> RecoveredState<F> {
     /// Applies the entries after the map's position, stopping at the first entry that no source has intact.
+    ///
+    /// Sets `missing` if damage has cut the history short, which happens in three ways:
+    ///
+    /// 1. A gap that no log bridges separates the newest entries from the older ones.
+    /// 2. An entry of the history is known to exist, but no log has a usable copy.
+    /// 3. Every log that ends at the last applied entry may have lost further entries without a trace.
     fn replay(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
         let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
 
-        // If the history is unclear at some index, it must end below that index. Try again from there.
+        // Case 1: if the history is unclear at some index, it must end below that index. Start without a limit, and
+        // lower the limit until the selection succeeds.
         let base = self.map.applied();
         let mut limit = Index(u64::MAX);
         let mut is_cut_short = false;
@@ -229,7 +240,8 @@ impl<F: Fs> RecoveredState<F> {
             }
         };
 
-        // Apply the entries. Terms never decrease, so an entry of an earlier term does not continue this history.
+        // Apply the entries, watching for case 2. Terms never decrease, so an entry of an earlier term does not
+        // continue this history.
         while self.map.applied().index < last {
             let index = self.map.applied().index.next();
             match read_entry_of_history(&mut logs, &piece_limits, index, last) {
@@ -241,8 +253,7 @@ impl<F: Fs> RecoveredState<F> {
             }
         }
 
-        // Damage at the end of a log can destroy every trace of further entries. Nothing is missing as long as one
-        // log is known to end here.
+        // Case 3: nothing is missing as long as one log is known to really end here.
         let end = self.map.applied();
         let ending_here: Vec<_> = logs.iter().filter(|log| log.last(Index(u64::MAX)) == end).collect();
         if !ending_here.is_empty() && ending_here.iter().all(|log| log.may_have_lost_tail_entries()) {
@@ -291,6 +302,14 @@ fn read_entry_of_history<F: Fs>(
 /// Finds the log pieces that belong to the history, walking from the most up-to-date entry at or below `limit` down to
 /// `base`, the position of the starting state. Returns the index of that entry, and the pieces.
 ///
+/// Two entries with the same index and term have the same predecessors. So once a piece is right at one index, it is
+/// right at all its lower indexes. With the logs of the module's example:
+///
+/// 1. At index 9, A's upper piece has the most up-to-date entry, and is selected.
+/// 2. At index 8, that piece gives the right term. B has the same term, so B is selected up to 8.
+/// 3. At indexes 6 and 5, B gives the right term.
+/// 4. At index 4, A's lower piece has the same term as B, and is selected up to 4.
+///
 /// # Errors
 /// Returns the highest index at which the sources do not determine the right entry.
 fn select_log_pieces<F: Fs>(
@@ -302,7 +321,7 @@ fn select_log_pieces<F: Fs>(
     let mut piece_limits = PieceLimits::new();
 
     for index in (base.index.0 + 1..=best.index.0).rev().map(Index) {
-        // The number of each log that has this index, with the term and the piece that it has there.
+        // Yields `(log number, (term, piece))` for each log that has this index.
         let places = || logs.iter().enumerate().filter_map(|(at, log)| Some((at, log.place(index)?)));
 
         // A piece that belongs to the history at a higher index has the right term here too.

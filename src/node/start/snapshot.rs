@@ -10,8 +10,18 @@
 //! Several maps may share the memory of one process. Each map therefore reports its estimated size before it loads
 //! anything, and learns in return what the other maps leave to it. That response is called `others` in the code.
 //!
-//! `MemoryNeed::check` fails the start if what must stay in memory does not fit with a margin. Its
-//! variant names the reason why those bytes cannot move to a table.
+//! The decision compares these figures, all in bytes:
+//!
+//! | figure                | meaning                                                        |
+//! |-----------------------|----------------------------------------------------------------|
+//! | `sizes.memory_bytes`  | the node's whole memory                                        |
+//! | `sizes.map_bytes`     | the size above which a map moves to tables, or `u64::MAX`      |
+//! | `others.others_bytes` | what the other maps already keep in the same memory            |
+//! | `others.share`        | this map's part of the process, which lowers `sizes.map_bytes` |
+//! | `size.loaded_bytes`   | the estimated memory of this map with all its pairs loaded     |
+//!
+//! `MemoryNeed::X.check(bytes, memory)` has no side effect. It returns an error, which fails the start, unless `bytes`
+//! plus a margin fit into `memory`. `X` is the reason why those bytes cannot move to a table, and selects the margin.
 
 use std::sync::Arc;
 
@@ -34,8 +44,8 @@ use crate::node::options::Repair;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 
-/// The memory that a map with tables needs, as a multiple of its TTLs. Its cache and its latest changes take up to as
-/// much as the TTLs.
+/// The bytes of memory that a map with tables needs for each byte of TTLs (the expiry times of its keys) that it keeps
+/// in memory: one for the TTLs themselves, and up to one more for its cache and its latest changes.
 const MEMORY_TO_TTL_RATIO: u64 = 2;
 
 /// The state that a node starts from, before it applies its log.
@@ -104,7 +114,8 @@ impl<F: Fs> SnapshotLoader<'_, F> {
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
 
-        // The snapshot holds all pairs, so any tables in the directory are left over. `recover(0)` unlinks them all.
+        // The snapshot holds all pairs, so any tables in the directory are left over. `recover(index)` keeps only the
+        // tables of the snapshot at `index`, and index 0 means "no tables", so this unlinks them all.
         let others = self.report_usage_in_memory(footprint.bytes);
         self.table_dir.recover(0)?;
         let format = tables::table_format_at(configuration.cluster_version);
@@ -156,7 +167,16 @@ impl<F: Fs> SnapshotLoader<'_, F> {
     }
 
     /// Decides whether a snapshot that holds all pairs is loaded into memory (`true`) or copied into a table (`false`).
-    /// Fails if the map cannot move to a table, and does not fit into memory either.
+    ///
+    /// The first line that applies decides:
+    ///
+    /// 1. The map is read-only: memory.
+    /// 2. Tables are not allowed: memory.
+    /// 3. The map is small enough: memory.
+    /// 4. The disk can hold the table: table.
+    /// 5. Otherwise: memory, with a warning.
+    ///
+    /// In lines 1, 2 and 5 the map has nowhere else to go, so the function fails if it does not fit into memory.
     fn stays_in_memory(
         &self,
         configuration: &Configuration,
@@ -165,7 +185,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
     ) -> Result<bool, SnapshotLoadError> {
         let free_memory = self.sizes.memory_bytes.saturating_sub(others.others_bytes);
 
-        // A read-only map, the only kind without merges, cannot write a table.
+        // `merges_enabled` is false exactly for a read-only map, which cannot write a table.
         if !self.sizes.merges_enabled {
             MemoryNeed::ReadOnly.check(size.loaded_bytes, free_memory)?;
             return Ok(true);

@@ -1,10 +1,15 @@
 //! Decides whether another entry fits in a node's log.
 //!
-//! Three limits apply, of which the last two come from the *driver*, the code that performs the I/O:
+//! An entry can fail to fit in three ways. The *driver*, the code that performs the I/O, reports the last two.
 //!
-//! 1. The log's *size limit* (`log_bytes_max`) bounds the entries above the snapshot. The next snapshot frees them.
-//! 2. On a nearly full disk, entries must fit in the files that the log already has (`preallocated_bytes`).
-//! 3. On a full disk (`no_space`), the remaining bytes are kept for votes.
+//! | state               | field                          | effect                                                 |
+//! |---------------------|--------------------------------|--------------------------------------------------------|
+//! | log at its limit    | `config.log_bytes_max`         | entries wait until a snapshot has compacted the log    |
+//! | disk is nearly full | `preallocated_bytes` is `Some` | entries must fit in the files that the log already has |
+//! | disk is full        | `no_space`                     | the remaining bytes are kept for votes                 |
+//!
+//! `can_hold_more_entries` tests the first and the third state. `has_disk_space_for` tests the second, and
+//! `reserve_disk_space` also deducts the entry. The *spare* is the log's next file, which ends the second state.
 //!
 //! A leader refuses a proposal that does not fit, and a follower skips such an entry until the leader sends it again.
 //! But a full log shrinks only after more entries have committed, so a follower must accept some entries anyway:
@@ -89,7 +94,7 @@ impl RaftCore {
     /// Reserves disk space for an entry, and returns whether the entry may be appended.
     ///
     /// An entry that waited for space would block the votes queued after it, so an entry that does not fit is normally
-    /// refused.
+    /// refused. A refusal also requests a sync if none is in flight, to get a new figure from the driver.
     pub(in crate::raft) fn reserve_disk_space(&mut self, payload_len: usize) -> bool {
         let Some(free) = &mut self.preallocated_bytes else { return true };
         if let Some(left) = free.checked_sub(frame_len(payload_len as u64)) {
@@ -97,8 +102,8 @@ impl RaftCore {
             return true;
         }
 
-        // A single entry may wait for the log's next file. If that file never comes, the entry shows the disk to be
-        // stuck.
+        // The entry does not fit, but the spare is expected. Let one entry wait for it, if no other is unsynced. If the
+        // spare never comes, that entry's sync never completes, which is how the node notices that its disk is stuck.
         if self.expects_spare {
             let (unsynced_entries, _) = self.disk.unsynced_entries_and_bytes(&self.log);
             if unsynced_entries == 0 {
@@ -127,12 +132,14 @@ impl RaftCore {
     ///
     /// A full log refuses entries, except for those without which the cluster could never make progress again.
     pub(in crate::raft) fn try_reserve_entry(&mut self, entry: &Entry, commit: Index) -> bool {
-        // Nothing commits until a new leader's no-op does (thesis 3.6.2). Without configurations, a member that the log
-        // is waiting for could never be replaced.
+        // Always accept two kinds of entry. A new leader can commit nothing until its no-op commits. And a log may be
+        // full because a member is lost, which only a configuration can replace.
         if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::NoOp | EntryKind::Configuration)) {
             return true;
         }
 
+        // Check the disk first. `fits_existing_files` must be read before the reservation lowers the free bytes. If the
+        // entry is refused at the end, its bytes stay deducted until the driver's next report.
         let frame_bytes = frame_len(entry.payload.len() as u64);
         let fits_existing_files = self.preallocated_bytes.is_some_and(|free| free >= frame_bytes);
         let is_reserved = self.reserve_disk_space(entry.payload.len());
@@ -151,16 +158,18 @@ impl RaftCore {
             return false;
         }
 
-        // A damaged map is repaired with a snapshot above its applied index. If the log ends at that index, one more
-        // entry must commit before such a snapshot can exist, and the quorum may need this node's copy.
+        // Suppose that this node's map is damaged (`needs_snapshot`), and that it has applied its whole log, up to 50.
+        // Only a snapshot above 50 can repair the map, so entry 51 must commit first. The quorum for 51 may need this
+        // node.
         if self.needs_snapshot && self.log.last().index <= self.applied {
             sometimes!("a full follower accepted the entry that its repair needs");
             return true;
         }
 
-        // A new leader can commit nothing until its no-op is on a quorum, and the no-op comes after all entries of
-        // earlier terms. A leader with a higher limit may have more of those than fit here. So accept them, unless
-        // waiting for a compaction would help.
+        // Suppose that this log is full at 50, and a new leader with a higher limit has uncommitted entries up to 60.
+        // Those entries commit only together with its no-op at 61. If this node refused 51 to 60, it could never
+        // receive the no-op, and nothing would commit. So accept entries of earlier terms, unless a compaction can make
+        // space for them.
         let is_of_earlier_term = entry.position.term < self.term();
         let accepts = is_of_earlier_term && (self.no_space || self.is_compaction_blocked(commit));
         if accepts {

@@ -11,15 +11,26 @@
 //! 4. Once that configuration is committed, the request succeeds. The [`change`](super::change) module promotes the
 //!    member when it has caught up.
 //!
-//! Several functions here return the configuration to append next, or `None` if the newest configuration already meets
-//! the goal.
+//! # Reading the results
+//!
+//! The error `UnderWay` is the normal answer to an unfinished request: it tells the client to ask again.
+//!
+//! The functions that plan a step return a `Result<Option<Configuration>, AdminError>`:
+//!
+//! - `Ok(Some(next))`: the next step is to append `next`.
+//! - `Ok(None)`: the newest configuration already meets the goal.
+//! - `Err(_)`: no step is possible, for now or for good.
 //!
 //! # Terms
 //!
-//! - A *joiner* is a node that asks to become a member. It becomes either a voter or a *learner*, which has no vote.
-//! - At cluster version 1 the membership is *static*: the bootstrap entry lists the voters, without disk ids. The first
-//!   step of a change is then to append the first *dynamic* configuration, which records them.
-//! - During joint consensus the old voters are *outgoing*. Those that are no longer members are *leaving*.
+//! - A *joiner* is a node that asks to become a member. It asks either for a vote (`JoinerWantedRole::Vote`), or only
+//!   for a copy of the map (`JoinerWantedRole::Copy`), which makes it a *learner*.
+//! - At cluster version 1, that of the first release, the membership is *static*: the log's first entry, the *bootstrap
+//!   entry*, lists the voters without disk ids, and cannot record any change. A request then begins with an extra step:
+//!   the leader appends `first_dynamic_configuration`, which has the same voters, their disk ids, and version 2 or
+//!   later.
+//! - *Joint consensus* is the phase of a change in which every decision needs a majority of the old voters and a
+//!   majority of the new voters. The old voters are *outgoing*. Those that are no longer members are *leaving*.
 //! - A configuration's `closed` set holds the ids that an operator has removed, and that may not rejoin.
 //! - An *origin* identifies the cluster that a log belongs to. A joiner sends its own, or `None` if its log is empty.
 
@@ -46,6 +57,7 @@ impl Leader {
     ) -> Result<(), AdminError> {
         // Work out the next configuration, if one is needed.
         let wanted = match admin_request {
+            // A *final* error, such as "your id is closed", makes the joiner give up, so confirm the error first.
             AdminRequest::Join(joiner) => match self.with_joiner(core, joiner) {
                 Err(error) if error.is_final() => {
                     return Err(self.confirmed_error(core, error));
@@ -62,7 +74,7 @@ impl Leader {
             }
             AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
             AdminRequest::Revoke(key) => self.configuration_with_revoked_key(core, *key)?,
-            // The bootstrap entry cannot hold a quota.
+            // The bootstrap entry cannot hold a quota, so leave version 1 first. The repeated request sets the quota.
             AdminRequest::Quota(Some(_)) if core.configuration().cluster_version.has_static_membership() => {
                 Some(self.first_dynamic_configuration(core, &[])?)
             }
@@ -101,8 +113,10 @@ impl Leader {
         }
     }
 
-    /// Tries to append `next` as the next step of a request. Always returns an error, because the request succeeds only
-    /// after the step has committed.
+    /// Tries to append `next` as the next step of a request.
+    ///
+    /// Never returns `Ok`. Even after a successful append the answer is `UnderWay`, because `next` is not committed
+    /// yet. The client learns of its success when it repeats the request.
     fn append_requested_configuration(
         &mut self,
         core: &mut RaftCore,
@@ -265,16 +279,21 @@ impl Leader {
             return Err(AdminError::Foreign);
         }
 
-        // The joiner's log was empty when it sent the request, but it may have bootstrapped the cluster with the others
-        // since. It is then an initial member, which this leader keeps hearing from. A node whose log stays empty falls
-        // silent instead, and is replaced below.
+        // The request shows an empty log, but may be outdated:
+        //
+        // 1. Node 3 starts with an empty log, and sends a join request.
+        // 2. Node 3 bootstraps the cluster together with nodes 1 and 2, and so becomes an initial member.
+        // 3. The old request reaches this leader, which must not replace node 3.
+        //
+        // The leader recognizes this case because it keeps hearing from the joiner's disk. A node whose log stays empty
+        // falls silent instead, and is replaced below.
         let heard_disk = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id);
         if heard_disk == Some(incarnation.disk) && !self.is_replaceable(core, incarnation.id) {
             return Ok(None);
         }
 
-        // The joiner succeeds the voter with its own id, and the voter that it asks to replace. Those may be gone for
-        // good, so the change must not wait for them.
+        // The joiner takes the place of the voter with its own id, and of the voter that it asks to replace. Both may
+        // be gone for good, so pass them as `lost`: the configuration is then built even without their disk ids.
         self.check_id_is_free(core, incarnation.id)?;
         let replacing = joiner.wanted_role.member_to_replace();
         let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
@@ -283,9 +302,14 @@ impl Leader {
 
     /// Returns the role that a joiner asks for, but without the member to replace if that request may be outdated.
     ///
-    /// For example, node 4 keeps asking to replace node 3. Node 3 is removed, so node 4 is recorded as replacing
-    /// nobody. If a new node then joins as node 3, the repeated request must not remove it. So a joiner that is
-    /// recorded as replacing nobody may name only a member that has long been silent.
+    /// A joiner repeats its request unchanged, which could remove the wrong node:
+    ///
+    /// 1. Node 4 asks to replace node 3.
+    /// 2. Node 3 is removed, so the configuration records node 4 as replacing nobody.
+    /// 3. A new, healthy node joins as node 3.
+    /// 4. Node 4 asks again to replace node 3.
+    ///
+    /// So a joiner that is recorded as replacing nobody may name only a member that has long been silent.
     fn checked_wanted_role(&self, core: &RaftCore, joiner: &JoinRequest) -> JoinerWantedRole {
         let Some(target) = joiner.wanted_role.member_to_replace() else { return joiner.wanted_role };
 
@@ -325,8 +349,9 @@ impl Leader {
         Err(AdminError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
     }
 
-    /// Returns whether a member has been silent for so long that a new incarnation may replace it. For a member without
-    /// a progress record, the silence counts from the start of this leader's term.
+    /// Returns whether a member has been silent for so long (10 s by default) that a new incarnation may replace it.
+    /// For a member without a progress record, the silence counts from `self.began`, the tick at which this node became
+    /// leader.
     pub(super) fn is_replaceable(&self, core: &RaftCore, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, FollowerProgress::silent_since);
         core.now.saturating_sub(since) >= core.config.member_replacement_wait_ticks()
@@ -349,7 +374,8 @@ impl Leader {
         };
         self.probe = Some(probe);
 
-        // This node counts as having answered. A follower must have answered this round or a later one.
+        // `value_per_voter` builds a function that says of each voter whether it has answered: `true` for this node,
+        // and `has_answered` for a follower. A follower must have answered this round or a later one.
         let has_answered = |peer: &FollowerProgress| peer.round >= probe.round && peer.is_recently_active();
         if next.is_quorum(self.value_per_voter(core, true, has_answered)) {
             self.probe = None;
@@ -386,8 +412,8 @@ fn is_probe_usable(core: &RaftCore, probe: QuorumProbe) -> bool {
 fn with_new_member(configuration: &Configuration, joiner: &JoinRequest) -> Result<Configuration, AdminError> {
     let incarnation = joiner.incarnation;
 
-    // The origin identifies the cluster that the joiner's log belongs to. It is all zeros in a log of cluster
-    // version 1.
+    // Refuse a log of another cluster. A log of cluster version 1 has no origin yet, and reports all zeros. Such a log
+    // may be this cluster's, so it passes here, and is refused further down.
     if joiner.origin.is_some_and(|origin| origin != configuration.origin && origin != [0; 32]) {
         return Err(AdminError::Foreign);
     }

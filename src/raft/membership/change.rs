@@ -1,4 +1,8 @@
-//! Membership changes on the leader: appending configurations, and the steps that need no request (thesis 4).
+//! Membership changes on the leader: appending configurations, and the steps that need no request.
+//!
+//! The voters change by *joint consensus* (Raft paper, section 6). The leader first appends a *joint* configuration, in
+//! which every decision needs a majority of the old voters and a majority of the new voters. Once that is committed,
+//! the leader appends the configuration with only the new voters.
 //!
 //! On every tick, [`Leader::advance_membership`] takes the first of these steps that is due:
 //!
@@ -68,11 +72,11 @@ impl Leader {
             return Err(ChangeError::LeaderLeaves);
         }
 
-        // The configuration that ends cluster version 1 fixes the *origin*: the 32 bytes that identify this cluster's
-        // history, and that begin with the cluster id.
+        // At cluster version 1, configurations have no *origin*: the 32 bytes that identify the cluster's history, and
+        // that begin with the cluster id. So the configuration that ends version 1 must be given one here.
         let position = if core.configuration().cluster_version.has_static_membership() {
-            // At version 1, an ordinary entry of an earlier leader may already carry a cluster id. The driver knows
-            // that id only once the entry is applied.
+            // An earlier leader may have logged a cluster id in an ordinary entry, and the origin must keep that id.
+            // `core.cluster_id` shows it only once the entry is applied, so wait until this term's no-op is applied.
             if core.applied < self.first {
                 return Err(ChangeError::UnderWay);
             }
@@ -97,6 +101,7 @@ impl Leader {
     /// Returns whether a configuration may be appended now. This term's no-op and the newest configuration must be
     /// committed, and no leadership transfer may be in progress.
     pub(in crate::raft) fn may_append_configuration(&self, core: &RaftCore) -> bool {
+        // `self.first` is the index of the no-op, and `newest().0` is the index of the newest configuration.
         let settled = core.committed >= self.first && core.committed >= core.configurations.newest().0;
         settled && !self.is_transferring_leadership()
     }
@@ -134,8 +139,8 @@ impl Leader {
         };
         let Some(next) = next else { return };
 
-        // Check the quorums even if this leader must transfer leadership first, because the next leader would lack them
-        // too.
+        // Before a change of voters, confirm with a new round of heartbeats that the old and the new voters respond. Do
+        // so even if this leader must transfer leadership first, because the next leader would lack the same voters.
         if next.is_joint() && self.confirm_quorums_respond(core, &next).is_err() {
             return;
         }
@@ -153,14 +158,18 @@ impl Leader {
 
     /// Returns the configuration that ends joint consensus or promotes the joiners that have caught up, or `None` if
     /// neither is due.
+    ///
+    /// A promotion must pass three checks: a new cluster's founding members are all ready, the change is safe even if a
+    /// voter is down, and both the old and the new voters have an active majority.
     fn next_configuration(&self, core: &RaftCore) -> Option<Configuration> {
         let configuration = core.configuration();
         if configuration.is_joint() {
             return Some(configuration.without_outgoing_voters());
         }
 
-        // The joiner that replaces this leader is promoted last. Otherwise, when all members are being replaced, each
-        // leader would pass the change on to the next, for ever.
+        // Prefer the joiners that do not replace this leader. Promoting the leader's own replacement forces a transfer
+        // of leadership. If every member is being replaced, each new leader would do the same, and no joiner would ever
+        // be promoted.
         let mut next = self.with_caught_up_promoted(core, |replacing| replacing != Some(core.id()));
         if next == *configuration {
             next = self.with_caught_up_promoted(core, |_| true);
@@ -170,15 +179,18 @@ impl Leader {
             return None;
         }
 
-        // The members with which a new cluster is founded are promoted all at once, so wait until all have caught up.
+        // `initial_voters` lists the members with which an `init` request founds a cluster, and is otherwise empty.
+        // They are promoted in one change, so wait until all have caught up.
         if !core.initial_voters.iter().all(|incarnation| next.has_vote(*incarnation)) {
             return None;
         }
 
+        // Keeping the current voters as outgoing makes `next` a joint configuration.
         next.outgoing = configuration.incoming_voters();
 
-        // While a voter is down, promote only if more failures are tolerated afterwards. A fourth voter beside a dead
-        // third would raise the quorum to three, and the next failure would be fatal.
+        // While a voter is down, promote only if the cluster then tolerates more failures than before. For example,
+        // with one of three voters dead, a fourth voter raises the quorum from two to three. All three living voters
+        // are then needed, so the promotion would gain nothing.
         let is_safer = self.failures_tolerated(core, &next) > self.failures_tolerated(core, configuration);
         let all_heard = core
             .other_voters()
@@ -229,7 +241,10 @@ impl Leader {
 
     /// Returns whether this node and the active followers form every quorum of `configuration`. Without that, a change
     /// to it could be neither completed nor rolled back.
+    ///
+    /// This judges by past responses, and sends nothing. `confirm_quorums_respond` waits for new responses instead.
     fn has_responsive_quorums(&self, core: &RaftCore, configuration: &Configuration) -> bool {
+        // `value_per_voter` yields `true` for this node, and `is_recently_active` for each follower.
         configuration.is_quorum(self.value_per_voter(core, true, FollowerProgress::is_recently_active))
     }
 
@@ -243,8 +258,11 @@ impl Leader {
     }
 }
 
-/// Panics if a leader has more than one change in progress, or has no vote. These are
-/// [invariants](crate::raft#invariants) 10 and 12. `first` is the index of the leader's no-op.
+/// Panics unless a leader keeps two of the [invariants](crate::raft#invariants), whose numbers begin the messages:
+///
+/// - Invariant 10: once its no-op (at index `first`) is committed, at most one configuration is uncommitted, and that
+///   configuration comes after the no-op.
+/// - Invariant 12: the leader is a voter.
 pub(in crate::raft) fn check_membership_invariants(core: &RaftCore, first: Index) {
     // Until its no-op commits, a leader may have inherited any number of configurations that it does not know to be
     // committed.

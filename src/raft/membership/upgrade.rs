@@ -8,9 +8,21 @@
 //! can roll any of them back. Then the leader appends a configuration with the new cluster version. A new cluster has
 //! no old release to return to, and waits only for initial members that have not connected.
 //!
-//! Leaving version 1 takes more. There the membership is *static*: the log's first entry, the *bootstrap entry*, lists
-//! the voters by node id alone. The first *dynamic* configuration must add each voter's address and *disk id*, the id
-//! of its data directory, which the leader knows only of voters that have connected.
+//! # Leaving version 1
+//!
+//! At version 1 the membership is *static*: the log's first entry, the *bootstrap entry*, lists the voters by node id
+//! alone. The first *dynamic* configuration must add each voter's address and *disk id*, the id of its data directory,
+//! which the leader knows only of voters that have connected.
+//!
+//! Three kinds of voter matter for this step:
+//!
+//! - An *older* voter supports only version 1, and blocks the step.
+//! - A *lost* voter is one that the caller is willing to go on without. It blocks nothing, provided that it is
+//!   *replaceable*: silent for long enough, 10 s by default.
+//! - An *overdue* voter has not connected in the first minute of a new cluster. The automatic step passes it as lost.
+//!
+//! `all_ready_for_v2` and `first_dynamic_configuration` serve this step. `upgraded_configuration` serves all later
+//! upgrades.
 //!
 //! This module only builds the configurations. The [`change`](super::change) module appends them.
 
@@ -27,11 +39,12 @@ impl Leader {
     /// Checks that the newest configuration has cluster version 2 or later, which allows both membership changes and
     /// transactions. The error says what the cluster is waiting for.
     pub(in crate::raft) fn check_dynamic_membership(&self, core: &RaftCore) -> Result<(), AdminError> {
+        // Transactions and dynamic membership both came with version 2, so one test covers both.
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
         }
 
-        // Report first any voter that is too old or not connected.
+        // Build the configuration only for its error, which names any voter that is too old or not connected.
         self.first_dynamic_configuration(core, &[])?;
         let waits_for = if self.all_ready_for_v2(core) {
             "the next heartbeat"
@@ -46,6 +59,9 @@ impl Leader {
     ///
     /// An unreachable voter blocks the step, because it may be in the middle of a rollback.
     pub(super) fn all_ready_for_v2(&self, core: &RaftCore) -> bool {
+        // A cluster is new if it has had no other leader, or if this process bootstrapped it with peers that all
+        // support version 2. (`bootstrapped_with` is the version that those nodes had in common.) A new cluster has no
+        // older release to roll back to, so its upgrades are final at once.
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
         let absent = self.overdue_initial_members(core);
         let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
@@ -57,6 +73,7 @@ impl Leader {
     /// A new cluster stays at version 1 for a while, so that a member that arrives in time votes at once, even if it
     /// runs release 0.1.0. A member that arrives later must install a snapshot first.
     pub(super) fn overdue_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
+        // `self.began` is the tick at which this node became leader.
         let has_waited = core.now.saturating_sub(self.began) >= core.config.upgrade_wait_ticks();
         if !self.is_first_leader() || !has_waited {
             return Vec::new();
@@ -67,6 +84,7 @@ impl Leader {
     /// Returns whether no other leader has written to this log, so that this term's no-op directly follows the
     /// bootstrap entry.
     fn is_first_leader(&self) -> bool {
+        // The bootstrap entry has index 1, and `self.first` is the index of the no-op that began this term.
         self.first == Index(2)
     }
 
@@ -132,6 +150,7 @@ impl Leader {
     ///
     /// Returns `None` if there is no such version, or while a new cluster is still adding its initial members.
     fn highest_common_version(&self, core: &RaftCore) -> Option<Version> {
+        // `initial_voters` is filled only while an operator's `init` request adds the founding members.
         if !core.initial_voters.is_empty() {
             return None;
         }

@@ -16,8 +16,16 @@
 //! # Lost entries
 //!
 //! Raft assumes that a follower never loses an entry that it has acknowledged, but a faulty disk can. [`AckTrust`]
-//! tracks the evidence for such a loss, and keeps the follower out of quorums until it has recovered. Appends are
-//! numbered, so that fresh evidence can be told from a late response. For example:
+//! tracks the evidence for such a loss, and keeps the follower out of quorums until it has recovered:
+//!
+//! ```text
+//! Trusted   -> Doubted     a rejection shows fewer entries than were acknowledged
+//! Doubted   -> Trusted     the follower acknowledges `matched` again
+//! Doubted   -> Regressed   an append that was sent after the doubt arose is rejected too
+//! Regressed -> Trusted     the follower holds as much as before the loss
+//! ```
+//!
+//! Appends are numbered, so that fresh evidence can be told from a late response. For example:
 //!
 //! 1. The follower has acknowledged index 90, and the leader has sent 12 appends.
 //! 2. A rejection of append 11 says that the log ends at 80. It may have been delayed, so the follower is only
@@ -25,13 +33,15 @@
 //! 3. Append 13 is rejected too, so the follower has *regressed*. The leader resends the entries from 81 on.
 //! 4. The follower acknowledges index 90 again, and is *trusted*.
 //!
-//! # Timers
+//! # Order of calls
 //!
-//! Time is counted in *ticks*. The leader has two periodic timers, and each has its own fields here:
+//! Time is counted in *ticks*. The leader calls:
 //!
-//! - After each *heartbeat interval*, it notes whether a response to an append is missing (`answered`, `overdue`).
-//! - At each *quorum check*, once per election timeout, it notes whether the follower has responded at all
-//!   (`recent_active`, `silent_checks`).
+//! - to send: `may_send`, and then `record_sent_append`;
+//! - for the response to an append: `on_accepted` or `on_rejected`;
+//! - after each heartbeat interval: `end_heartbeat_interval`, which notes whether a response is overdue;
+//! - for the response to a heartbeat: `follow_up_if_overdue`, which allows another append;
+//! - once per election timeout: `on_quorum_check`, which notes whether the follower has been silent.
 //!
 //! Heartbeats are sent in numbered *rounds*. A follower that answers a round confirms the leader for the reads that
 //! wait for that round.
@@ -64,7 +74,8 @@ pub(in crate::raft) enum ReplicationMode {
     Snapshot(SnapshotTransferState),
 }
 
-/// The state of a snapshot transfer to a follower.
+/// The state of a snapshot transfer to a follower. A transfer goes from `Asked` to `Sent` or `Failed`, and a retry
+/// begins at `Asked` again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum SnapshotTransferState {
     /// The driver was asked to send a snapshot, and will report the result.
@@ -100,7 +111,7 @@ enum AckTrust {
         /// The number of the newest append that had been sent when a loss was last seen. Only responses to later
         /// appends count as evidence.
         asked: u64,
-        /// Whether there is an unconfirmed sign of a further loss.
+        /// Whether a rejection suggests a second loss during the recovery. As in `Doubted`, the next probe decides.
         doubted: bool,
     },
 }
@@ -122,6 +133,18 @@ pub(in crate::raft) enum AppendRejectionEffect {
 }
 
 /// The leader's record of one follower, for a single term.
+///
+/// Several fields record a sign of life, each for its own question:
+///
+/// | field           | question                                                    | cleared                 |
+/// |-----------------|-------------------------------------------------------------|-------------------------|
+/// | `heard`         | When was the follower last alive, if only to connect?       | only by a reset         |
+/// | `has_responded` | Has it ever responded to this leader?                       | only by a reset         |
+/// | `recent_active` | Does it count towards the quorum that keeps this leader on? | each quorum check       |
+/// | `answered`      | Are its appends getting through?                            | each heartbeat interval |
+///
+/// A missing answer sets `overdue`. While pipelining, the next heartbeat response turns `overdue` into `must_probe`,
+/// and the next append clears `must_probe`.
 #[derive(Debug)]
 pub(in crate::raft) struct FollowerProgress {
     /// The id of the data directory from which the follower was last heard, and the tick at which it was heard.
@@ -130,6 +153,7 @@ pub(in crate::raft) struct FollowerProgress {
     began: u64,
     /// Whether the follower has answered an append or a heartbeat, as opposed to only having connected.
     has_responded: bool,
+
     /// The number of appends sent in this term, which is also the number of the newest append.
     appends: u64,
     /// The highest index known to be durable on the follower. Within a term, only a confirmed loss or a reset lowers
@@ -139,6 +163,7 @@ pub(in crate::raft) struct FollowerProgress {
     next: Index,
     /// The highest index in any append or snapshot of this term. The follower cannot acknowledge more.
     sent: Index,
+
     /// The current replication mode.
     sending: ReplicationMode,
     /// The number of consecutive failed snapshot transfers.
@@ -147,11 +172,13 @@ pub(in crate::raft) struct FollowerProgress {
     ack_trust: AckTrust,
     /// The window of unacknowledged appends, used while pipelining.
     inflight: InflightAppends,
+
     /// Whether the follower is a voter. A non-voter is sent only committed entries: with more, it might later refuse
     /// its vote to every candidate that could win.
     pub(in crate::raft) has_vote: bool,
     /// Whether the follower's next entries are being read back from the leader's disk.
     pub(in crate::raft) awaits_evicted: bool,
+
     /// Whether the follower has responded since the last quorum check.
     pub(in crate::raft) recent_active: bool,
     /// The number of consecutive quorum checks at which the follower had not responded.
@@ -163,6 +190,7 @@ pub(in crate::raft) struct FollowerProgress {
     /// Whether the follower has connected anew since it last acknowledged `matched`. It may have restarted with a
     /// shorter log, which only its response to an append reveals.
     pub(in crate::raft) reconnected: bool,
+
     /// The highest commit index that the follower was sent and can act on.
     commit_sent: Index,
     /// Whether a response to an append has arrived in the current heartbeat interval.
@@ -482,8 +510,10 @@ impl FollowerProgress {
 
     /// Handles the rejection of append `number`, for which the follower had no matching entry at `prev`.
     ///
-    /// `last` and `conflict` describe the follower's log, as in `AppendOutcome::Rejected`. `hint` is the index that the
-    /// leader has derived from them as worth sending next.
+    /// - `prev` is the index just before the entries of the rejected append.
+    /// - `last` is the end of the follower's log.
+    /// - `conflict` is set if the follower has an entry of another term at `prev`, and tells where that term begins.
+    /// - `hint` is the index that the leader has derived from `last` and `conflict` as worth sending next.
     pub(in crate::raft) fn on_rejected(
         &mut self,
         number: u64,
@@ -506,13 +536,15 @@ impl FollowerProgress {
             return AppendRejectionEffect::Late;
         }
 
-        // Work out how far the follower's log may still match: up to its end, or to just before the conflicting term.
+        // `shown` is the highest index at which the follower's log may still match: its end, or the index just before
+        // the conflicting term.
         let shown = match conflict {
             Some(conflict) => conflict.index.prev().min(last),
             None => last,
         };
 
-        // If the follower lacks the entry at `matched`, it has lost data, unless this response is stale after all.
+        // The follower has acknowledged `matched`, but its log now ends before that index, or it has rejected that very
+        // index. It has lost data, unless this response is stale after all.
         if self.matched > Index(0) && (last < self.matched || prev == self.matched) {
             return self.on_acknowledged_entries_missing(number, shown.min(self.matched.prev()));
         }
@@ -528,6 +560,8 @@ impl FollowerProgress {
     /// The first such rejection only raises a doubt, because it may predate the acknowledgement. The loss is confirmed
     /// when an append that was sent after the doubt arose is rejected too.
     fn on_acknowledged_entries_missing(&mut self, number: u64, shown: Index) -> AppendRejectionEffect {
+        // A new state records the number of the newest append. The `asked` that is matched below is the number that the
+        // previous state recorded.
         let asked = self.appends;
 
         // Unless the loss is confirmed, return early. Otherwise find the index that the follower must reach again.
@@ -569,9 +603,11 @@ impl FollowerProgress {
         self.recent_active = false;
     }
 
-    /// Records that the member has reported an empty log. Such a member cannot help a quorum, so it stays inactive. But
-    /// its count of silent checks is held at 1, so that the leader keeps the entries that will follow the member's
-    /// snapshot.
+    /// Records that the member has reported an empty log.
+    ///
+    /// The member cannot help a quorum, so `recent_active` is not set, and each quorum check counts it as silent. But
+    /// while it receives its snapshot, the leader must keep the entries after that snapshot. So the count is capped at
+    /// 1, which stays below the limit in [`Self::first_needed_index`].
     pub(in crate::raft) fn on_empty_log(&mut self) {
         self.silent_checks = self.silent_checks.min(1);
     }

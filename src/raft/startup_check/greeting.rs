@@ -10,19 +10,37 @@
 //! 3. The requester compares that with what it has ([`Raft::on_greeting`]). If it has less, it tells the
 //!    surrounding code to stop the node.
 //!
-//! After a restart, a node also waits for the greetings of all voters before it takes part in Raft. That is the
-//! *startup check*, whose rules are in [`wait`](super::wait). The check has two phases:
+//! # The startup check
 //!
-//! 1. While it is *open*, the node waits for greetings and ignores all other Raft messages.
-//! 2. Afterwards the *vote restriction* remains for a while: the node supports no candidate whose log is behind the
-//!    longest log in any greeting.
+//! After a restart, a node also waits for the greetings of all voters before it takes part in Raft. The field
+//! `startup_check` passes through three states, in this order:
+//!
+//! 1. **Waiting** (`Some`, with `is_open`). The node collects greetings, and ignores all other Raft messages. The wait
+//!    ends when every voter has greeted, or at the tick `until`.
+//! 2. **Vote restriction** (`Some`, without `is_open`). The node takes part in Raft, but supports no candidate whose
+//!    log is behind the longest log in any greeting. The restriction ends when the node holds every committed entry, or
+//!    at the tick `until`, which moves on for as long as there is a leader.
+//! 3. **Done** (`None`).
+//!
+//! [`wait`](super::wait) decides whose greetings are still missing. In this file, the methods of `RaftCore` need no
+//! knowledge of the node's role, and the methods of `Raft` handle the events that may read or change the role.
 //!
 //! # Terms
 //!
-//! - A *run* is one process of a node, from its start to its exit. `RaftConfig::start` identifies this node's run.
+//! - A *run* is one process of a node, from its start to its exit. Its `NodeRunId` consists of a *boot counter*, which
+//!   the data directory stores and each start raises, and a random number. `config.start` is the id of this node's run.
 //! - An [`Incarnation`] is a node id together with the id of one data directory.
-//! - Version 2 of the protocol introduced both greetings and *dynamic membership*, by which a node with a stale
-//!   directory can be replaced by a new incarnation. Release 0.1.0 has only version 1.
+//! - A *hello* is the handshake that opens a connection. `core.hellos` has the hellos of the peers.
+//!
+//! # Versions
+//!
+//! Version 2 introduced both greetings and *dynamic membership*, by which a new incarnation can replace a stale one. So
+//! `has_dynamic_membership()` means "version 2 or later", and is asked of three versions:
+//!
+//! - `config.max_protocol`: may this node use greetings?
+//! - `hello.max_protocol`: may the peer use greetings?
+//! - the `cluster_version` of the *newest irrevocable* configuration, the newest that no leader can roll back: can the
+//!   cluster replace a stale directory?
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -97,7 +115,8 @@ impl RaftCore {
     /// more. `matched` is the index up to which the log matches the leader's, and `commit` is the leader's commit
     /// index.
     ///
-    /// A new leader's commit index may lag, so it counts only if it points to an entry of the current term.
+    /// For example, a leader that was just elected may report commit index 80, although its predecessor committed 90.
+    /// The index is up to date only once it points to an entry of the current term, so only then does it count.
     pub(in crate::raft) fn maybe_lift_vote_restriction(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
             && commit <= matched
@@ -107,8 +126,10 @@ impl RaftCore {
         }
     }
 
-    /// Returns the commit index to put in heartbeats. Followers remember that index as held by this node, and would
-    /// report a loss if a crash took it away. So it is capped at what is durable here.
+    /// Returns the commit index to put in heartbeats, capped at what is durable on this node.
+    ///
+    /// Followers can commit index 90 while the leader has synced only 88. If the leader announced 90 and then crashed,
+    /// the followers would remember that it held 90, and would wrongly report its directory as stale.
     pub(in crate::raft) fn durable_commit_index(&self, committed: Index) -> Index {
         if self.config.max_protocol.has_dynamic_membership() {
             committed.min(self.disk.durable_index())
@@ -161,10 +182,13 @@ impl Raft {
     /// Records that `incarnation` has connected from `address`, and supports protocol versions up to `max_protocol`.
     /// Asks the peer for its greeting.
     ///
-    /// After this call, the caller must not pass in a [`MessageBody::GreetingRequest`] from an earlier connection. Such
-    /// a request may come from a process that has since exited. Runs are normally ordered by a boot counter, but a node
-    /// with a full disk cannot raise that counter. The late request would then look like a second running copy, and the
-    /// live member would be rebuilt needlessly.
+    /// After this call, the caller must not pass in a [`MessageBody::GreetingRequest`] from an earlier connection.
+    /// Otherwise a healthy member could be rebuilt needlessly:
+    ///
+    /// 1. A peer sends a request, exits, and restarts.
+    /// 2. The peer's disk is full, so it cannot store a higher boot counter. Its two runs have the same counter.
+    /// 3. The old request arrives late. This node cannot tell that its run has ended, and takes that run for a second
+    ///    running copy of the peer's directory.
     pub fn on_peer_connected(
         &mut self,
         incarnation: Incarnation,
@@ -183,8 +207,8 @@ impl Raft {
         core.record_hello(incarnation, max_protocol, address);
         core.greetings.others.on_connected(incarnation);
 
-        // Ask for a greeting, unless this node's log is empty and so has nothing to lose. The peer's handshake, or
-        // *hello*, is missing if too many peers are known.
+        // Ask for a greeting, unless this node's log is empty and so has nothing to lose. The peer's hello was not
+        // recorded if too many peers are known.
         let wants_greeting = core.config.max_protocol.has_dynamic_membership() && core.is_bootstrapped();
         let can_greet = core.hellos.contains_key(&incarnation.id) && core.supports_greetings(incarnation.id);
         if wants_greeting && can_greet {
@@ -248,7 +272,8 @@ impl Raft {
         }
         core.greetings.called.remove(&by.id);
 
-        // Compare what the peer remembers with what this node's data directory has.
+        // Compare what the peer remembers (`known`) with what this node's data directory has (`shown`). A loss is
+        // reported in `ready.forgot`, upon which the surrounding code stops the node.
         let shown =
             ReportedDirectoryState { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
         if let Some(loss) = greeting.known.and_then(|known| known.find_loss(by.id, shown)) {
@@ -305,7 +330,7 @@ impl Raft {
             return;
         }
 
-        // Close the check, but keep its result for the vote restriction.
+        // Go from waiting to the vote restriction. From here on, `until` is the deadline of the restriction.
         let highest_term = check.term;
         let until = core.now + core.config.vote_restriction_timeout();
         if let Some(check) = &mut core.greetings.startup_check {
@@ -313,7 +338,8 @@ impl Raft {
             check.until = until;
         }
 
-        // This node may have voted in any term that a peer has reached.
+        // A stale directory may have lost a vote in any term that a peer has reached. Until a later term begins,
+        // `is_vote_certain` is false.
         core.greetings.lost_votes_through = highest_term;
         if highest_term > core.term() {
             self.apply_role_transition(RoleTransition::Follow { term: highest_term, leader: None });

@@ -10,8 +10,17 @@
 //! - **Every table that a script can reach is made for its run.** Runs share only strings and functions, which a script
 //!   can neither change nor look into.
 //! - **No script in the kept state can observe the garbage collector or the limit on memory,** because both depend on
-//!   the garbage of earlier scripts. The collector runs only between scripts. A script that fills the state to
-//!   `KEPT_STATE_BYTES_MAX` has *outgrown* it: its writes are undone, and it starts again in a state of its own.
+//!   the garbage of earlier scripts. The collector runs only between scripts.
+//!
+//! A script that fills the kept state has *outgrown* it. Its writes are undone, and it starts again in a new state of
+//! its *own*. The sizes are chosen so that a script cannot tell which kind of state it is in:
+//!
+//! | memory in use | kept state                | own state                  |
+//! |---------------|---------------------------|----------------------------|
+//! | up to 1 MiB   | runs without a collection | runs without a collection  |
+//! | above 1 MiB   | is outgrown               | goes on                    |
+//! | from 2 MiB    |                           | collects garbage           |
+//! | above 32 MiB  |                           | fails for a lack of memory |
 //!
 //! # One run
 //!
@@ -147,12 +156,15 @@ impl LuaSandbox {
         let outcome = match self.run_in_kept_state(call, draft) {
             Some(outcome) => outcome,
             None => {
+                // `rewind` undoes the writes like `roll_back`, and also refunds their bytes to the draft's size limit,
+                // so that the second attempt is not charged twice.
                 draft.rewind(&before);
                 self.run_in_own_state(call, draft)
             }
         };
 
-        // A stop by the budget takes precedence over whatever the script has made of that error.
+        // A script can catch the error with which the budget stops it. So ask the budget first, and let its reason
+        // override the script's outcome.
         let result = match (self.budget.spend_steps(0), outcome) {
             (Err(stop_reason), _) => Err(err_reply(stop_reason)),
             (Ok(()), Err(error)) => Err(lua_error_reply(error)),
@@ -175,8 +187,12 @@ impl LuaSandbox {
         interpreter.evaluate(call, draft, &self.budget)
     }
 
-    /// Runs a script in the kept state, which is created if necessary. Returns `None` if the script must run in a state
-    /// of its own, because it has outgrown the kept state or none could be created.
+    /// Runs a script in the kept state, which is created if necessary. Returns:
+    ///
+    /// - `None` if the script must run in a state of its own, because it has outgrown the kept state or none could be
+    ///   created;
+    /// - `Some(Err(_))` if the interpreter has failed;
+    /// - `Some(Ok(result))` with the script's reply, or with the error that the script has raised.
     fn run_in_kept_state(
         &mut self,
         call: &ScriptCall<'_>,
@@ -188,6 +204,8 @@ impl LuaSandbox {
         };
         let outcome = interpreter.evaluate(call, draft, &self.budget);
 
+        // Ask the budget whether it has stopped the run. The hook looks at the memory only now and then, so check that
+        // too.
         let stopped = self.budget.spend_steps(0);
         if matches!(stopped, Err(ScriptBudgetExceeded::Outgrown))
             || interpreter.lua.used_memory() > interpreter.bytes_max
@@ -239,9 +257,12 @@ impl LuaInterpreter {
         let interpreter = Self::new(budget, usize::MAX)?;
         let lua = &interpreter.lua;
 
-        // Delay the first collection until `FIRST_COLLECTION_BYTES`. Lua offers only the "pause": at the end of a
-        // collection, it schedules the next one at that percentage of the live memory. So measure the live memory,
-        // collect once with a pause that gives the wanted size, and restore the default.
+        // Delay the first collection until `FIRST_COLLECTION_BYTES`. Lua has no setting in bytes, only the *pause*:
+        // each collection schedules the next one at that percentage of the live memory.
+        //
+        // 1. Collect, to measure the live memory.
+        // 2. Collect again with the pause that gives the wanted size: 2,048% if 100 KiB are live.
+        // 3. Restore the default pause for the later collections.
         lua.gc_collect()?;
         let pause_percent = 100 * FIRST_COLLECTION_BYTES / lua.used_memory().max(100);
         lua.gc_set_pause(pause_percent as i32);
@@ -255,7 +276,8 @@ impl LuaInterpreter {
     fn new(budget: &Arc<ScriptBudget>, bytes_max: usize) -> LuaResult<Self> {
         let lua = new_lua_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
 
-        // These are the functions that the prelude needs from Rust.
+        // These are the functions that the prelude needs from Rust: `string.find`, a way to charge the budget, SHA-1, a
+        // constructor for the `cjson` table, and the two halves of the random generator.
         let search = metered_function(&lua, budget, string_find)?;
         let spend =
             metered_function(&lua, budget, |_, budget, steps: f64| Ok(budget.spend_steps(steps as u64)?))?;
@@ -267,6 +289,7 @@ impl LuaInterpreter {
         let seeded_state = lua.create_function(random::seeded_state)?;
         let draw = lua.create_function(random::draw)?;
 
+        // The order must match the first `local` statement of `prelude.lua`, which receives these values.
         let natives = (search, spend, sha1hex, new_cjson, seeded_state, draw, BYTES_PER_SCRIPT_STEP);
         let (prepare, run) = PRELUDE.load(&lua)?.call(natives)?;
         Ok(Self { prepare, run, compiled: BTreeMap::new(), bytes_max, live_bytes: lua.used_memory(), lua })
@@ -299,8 +322,10 @@ impl LuaInterpreter {
         Ok(script)
     }
 
-    /// Installs the hook that charges instructions to the budget, and that stops a script which outgrows the state.
-    /// This also restarts the hook's count, so that no run inherits instructions from the run before.
+    /// Installs the *hook*, a callback that Lua makes after every so many instructions. The hook charges them to the
+    /// budget, and stops the script by returning an error if the budget is used up or the state is outgrown.
+    ///
+    /// Installing the hook also restarts its count, so that no run inherits instructions from the run before.
     fn set_hook(&self, budget: &Arc<ScriptBudget>) -> LuaResult<()> {
         let budget = budget.clone();
         let bytes_max = self.bytes_max;
@@ -334,7 +359,8 @@ impl LuaInterpreter {
         lua.set_type_metatable::<LuaString>(Some(string_metatable));
         self.set_hook(budget)?;
 
-        // Run the script. Its `redis.call` and `redis.pcall` come back here through `execute`.
+        // Run the script. Its `redis.call` and `redis.pcall` come back here through `execute`. `lua.scope` lets that
+        // function borrow the draft, and invalidates the function when the scope ends.
         let mut reader = LuaValueReader { draft, budget };
         let (has_returned, value): (bool, LuaValue) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args: LuaTable| {

@@ -3,12 +3,16 @@
 //! By now the log is recovered, and the map is loaded as of the log's snapshot. These terms occur:
 //!
 //! - The *bootstrap entry* is the first entry of a cluster's log, with the initial voters and the limits on keys and
-//!   values. `bootstrap` is that entry as the node's options would have it, which may differ from the logged entry.
+//!   values.
 //! - *Configurations* are the log entries that define the members from cluster version 2 on. Without any, the members
 //!   are the *first voters*: those of the snapshot, or else those of the bootstrap entry.
 //! - A *run* lasts from one start of the node to its stop. The *boot count* is the number of runs from this directory.
 //! - The *hello* is the first message that the node sends on a connection to a peer.
 //! - A *private map* is a single node without a network.
+//!
+//! Each component takes its own part of the `NodeOptions`, which the user has given: a `RaftConfig` for Raft, the
+//! membership settings for `Membership` (the replica's part that bootstraps or joins a cluster), and a replica config
+//! for the rest.
 
 use std::io;
 use std::sync::Arc;
@@ -37,8 +41,14 @@ use crate::raft::membership::configuration::Configuration;
 use crate::raft::{NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
 
 impl<F: Fs> NodeOpener<'_, F> {
-    /// Builds the Raft core and the replica from the recovered state. `bootstrap` is the bootstrap entry that follows
-    /// from the node's options.
+    /// Builds the Raft core and the replica from the recovered state.
+    ///
+    /// `bootstrap` is the bootstrap entry as the node's options would have it, which may differ from the logged entry.
+    /// `log_state` is one of:
+    ///
+    /// - `Begun`: the log has entries or a snapshot, or has just been bootstrapped.
+    /// - `AwaitsPeers`: the log is empty, and the peers will tell whether to join a cluster or to bootstrap one.
+    /// - `AwaitsLeader`: the log is empty, but the cluster is known to exist, so the node waits for its leader.
     pub(super) fn build_node(
         &self,
         recovered: RecoveredDirectory<F>,
@@ -59,7 +69,8 @@ impl<F: Fs> NodeOpener<'_, F> {
         let first_voters = configuration.membership();
         let sizes = self.sizes;
 
-        // Check the options against the log. Peers are told the log's settings, even if the options have changed since.
+        // Check the options against the log. `logged_bootstrap` takes the voters and limits from the log, because peers
+        // are told those, even if the options have changed since.
         let mut logged_bootstrap = bootstrap.clone();
         if log_state == LogState::Begun {
             // Once the log has configurations, they alone define the members.
@@ -68,6 +79,8 @@ impl<F: Fs> NodeOpener<'_, F> {
             logged_bootstrap.voters = first_voters.voters.clone();
             logged_bootstrap.limits = map.limits().encode().map_err(bootstrap_error)?.into();
         }
+
+        // From here on, use `options`: a copy of `self.options` whose `max_protocol` is raised to what the log needs.
         let options =
             &with_required_protocol(self.options, &configurations, log_state == LogState::AwaitsLeader);
 
@@ -90,6 +103,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         // Build the Raft core. An empty log may catch up from a cluster with any limits.
         let limits = if log_state == LogState::Begun { map.limits() } else { &Limits::WIDEST };
         let raft_config = raft_config(options, limits, sizes, wal.disk_id(), run_id, entropy.seed);
+
         // The sealed segments are the log's older files, from which the replica reads entries that are not in memory.
         let sealed = std::mem::take(&mut log.sealed);
         let snapshot = log.snapshot;
@@ -147,21 +161,23 @@ fn configure_private_map<F: Fs>(
     private: &OpenOptions,
     files: &StateFiles<F>,
 ) -> io::Result<()> {
-    // With `keeps_clock`, TTLs follow the wall clock if they did so in the last run, which has then left a clock
-    // anchor.
+    // TTLs follow the wall clock if the user asks for that. The option `keeps_clock` means "as in the last run". A run
+    // on the wall clock leaves a *clock anchor*, a file that relates the log's time to the wall clock.
     let status = replica.raft().status();
     let follows_wall_clock =
         private.wall_clock_ttls || (private.keeps_clock && files.has_clock_anchor(status.last.term));
 
     let mut wall_clock = None;
     if follows_wall_clock {
+        // Only a simulation sets `clocks_at_open`.
         let (boot, reading) = private.clocks_at_open.unwrap_or_else(read_machine_clocks);
         let mapping = files.load_wall_clock(status.last, status.term.next(), boot, reading);
         wall_clock = Some(mapping.map_err(io::Error::other)?);
     }
     replica.start_as_private_map(wall_clock);
 
-    // With `keeps_clients`, the sessions and leases in the map stay, because running processes may hold them.
+    // A shared map also serves other processes. `keeps_clients` says that such processes may still be running from
+    // before this open, so the sessions and leases in the map must stay.
     if private.is_shared || private.keeps_clients {
         replica.share_private_map(private.keeps_clients);
     }
