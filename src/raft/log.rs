@@ -91,23 +91,23 @@ pub(super) struct RaftLog {
     sealed: Index,
 
     /// The frame bytes of the live entries.
-    bytes: u64,
+    live_bytes: u64,
 
     /// The first index that some follower still needs. Trailing entries from this index on may be retained. `None`
     /// retains nothing.
-    awaited: Option<Index>,
+    retained_from: Option<Index>,
     /// The frame bytes of the trailing entries.
-    trailing: u64,
+    trailing_bytes: u64,
     /// The limit on the trailing bytes that are retained. This is the size of the snapshot, because sending more log
     /// would take longer than sending another snapshot.
-    trailing_max: u64,
-    /// The amount of trailing log that may be retained even if it exceeds `trailing_max`, so that a small map does not
-    /// send a snapshot for every short lag.
+    trailing_bytes_max: u64,
+    /// The amount of trailing log that may be retained even if it exceeds `trailing_bytes_max`, so that a small map
+    /// does not send a snapshot for every short lag.
     trailing_max_floor: TrailingLogLimits,
 
     /// The index up to which the driver, the code that performs the I/O, was allowed to delete the log's files. No
     /// entry up to this index can be read back, so none can be retained.
-    forgotten: Index,
+    deletable_through: Index,
 }
 
 impl RaftLog {
@@ -120,7 +120,7 @@ impl RaftLog {
         sealed: Index,
         tail_bytes_max: usize,
     ) -> Self {
-        let bytes = metas.iter().map(meta_frame_len).sum();
+        let live_bytes = metas.iter().map(meta_frame_len).sum();
         let tail_bytes = tail.iter().map(|entry| entry.payload.len()).sum();
         let metas = VecDeque::from(metas);
         let tail = VecDeque::from(tail);
@@ -133,12 +133,12 @@ impl RaftLog {
             tail_bytes,
             tail_bytes_max,
             sealed,
-            bytes,
-            awaited: None,
-            trailing: 0,
-            trailing_max: 0,
+            live_bytes,
+            retained_from: None,
+            trailing_bytes: 0,
+            trailing_bytes_max: 0,
             trailing_max_floor: TrailingLogLimits::default(),
-            forgotten: base.index,
+            deletable_through: base.index,
         };
 
         log.sealed = sealed.min(log.last().index);
@@ -164,7 +164,7 @@ impl RaftLog {
 
     /// Returns the size on disk of the entries above the snapshot.
     pub(super) fn frame_bytes_above_snapshot(&self) -> u64 {
-        self.bytes
+        self.live_bytes
     }
 
     /// Returns the metadata at `index`, or `None` if `index` is after the end or not after the base.
@@ -248,7 +248,7 @@ impl RaftLog {
 
         let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX); // frames are far smaller
         let meta = EntryMeta { term: entry.position.term, payload_len };
-        self.bytes += meta_frame_len(&meta);
+        self.live_bytes += meta_frame_len(&meta);
         self.tail_bytes += entry.payload.len();
 
         // Only the entry's last index carries its length.
@@ -266,7 +266,7 @@ impl RaftLog {
         assert!(!self.entry_continues_after_index(last), "truncating to {last}, in the middle of an entry");
 
         while self.last().index > last {
-            self.bytes -= self.metas.pop_back().as_ref().map_or(0, meta_frame_len);
+            self.live_bytes -= self.metas.pop_back().as_ref().map_or(0, meta_frame_len);
         }
 
         while self.tail.back().is_some_and(|entry| entry.position.index > last) {
@@ -283,24 +283,24 @@ impl RaftLog {
 
         for index in self.snapshot.next().0..=snapshot.0 {
             let frame = self.meta(Index(index)).map_or(0, meta_frame_len);
-            self.bytes -= frame;
-            self.trailing += frame;
+            self.live_bytes -= frame;
+            self.trailing_bytes += frame;
         }
 
         self.snapshot = self.snapshot.max(snapshot);
-        self.trailing_max = length;
+        self.trailing_bytes_max = length;
         self.trim_memory();
     }
 
     /// Sets the first index that some follower still needs, or `None` to retain nothing for followers.
     pub(super) fn set_retained_from(&mut self, first_needed: Option<Index>) {
-        self.awaited = first_needed;
+        self.retained_from = first_needed;
         self.trim_memory();
     }
 
     /// Records that one more follower needs the entries starting at `from`.
     pub(super) fn lower_retained_from(&mut self, from: Index) {
-        self.awaited = Some(self.awaited.map_or(from, |awaited| awaited.min(from)));
+        self.retained_from = Some(self.retained_from.map_or(from, |retained_from| retained_from.min(from)));
     }
 
     /// Gives up reading back the trailing entries that no follower needs. Returns the index up to which the driver may
@@ -309,18 +309,18 @@ impl RaftLog {
     /// For example, with the snapshot at 100 and a follower that needs entry 70, the files up to 69 may go. The result
     /// never decreases, because deleted files do not come back.
     pub(super) fn release_unneeded_evicted_entries(&mut self) -> Index {
-        let unneeded_through = match self.awaited {
+        let unneeded_through = match self.retained_from {
             Some(first_needed) => first_needed.prev().min(self.snapshot),
             None => self.snapshot,
         };
-        self.forgotten = self.forgotten.max(unneeded_through).max(self.base.index);
-        self.forgotten
+        self.deletable_through = self.deletable_through.max(unneeded_through).max(self.base.index);
+        self.deletable_through
     }
 
     /// Returns whether the trailing entry at `index` must stay readable after it is evicted from memory.
     fn is_retained(&self, index: Index) -> bool {
-        let Some(first_needed) = self.awaited else { return false };
-        if index < first_needed || index <= self.forgotten {
+        let Some(first_needed) = self.retained_from else { return false };
+        if index < first_needed || index <= self.deletable_through {
             return false;
         }
 
@@ -328,8 +328,8 @@ impl RaftLog {
         // small maps. Otherwise the follower is better served by another snapshot.
         let floor = self.trailing_max_floor;
         let trailing_indexes = self.snapshot.0 - self.base.index.0;
-        let is_within_floor = self.trailing <= floor.bytes && trailing_indexes <= floor.indexes;
-        self.trailing <= self.trailing_max || is_within_floor
+        let is_within_floor = self.trailing_bytes <= floor.bytes && trailing_indexes <= floor.indexes;
+        self.trailing_bytes <= self.trailing_bytes_max || is_within_floor
     }
 
     /// Frees the memory that is no longer needed after a limit or the snapshot has changed.
@@ -359,10 +359,10 @@ impl RaftLog {
         self.snapshot = snapshot.index;
         self.sealed = snapshot.index;
 
-        self.bytes = 0;
+        self.live_bytes = 0;
         self.tail_bytes = 0;
-        self.trailing = 0;
-        self.forgotten = snapshot.index;
+        self.trailing_bytes = 0;
+        self.deletable_through = snapshot.index;
     }
 
     /// Records that the entries up to `through` are sealed, and so can be evicted and read back.
@@ -398,7 +398,7 @@ impl RaftLog {
     /// Drops the metadata at every index of the oldest trailing entry, and advances the base past that entry.
     fn drop_first_entry(&mut self) {
         while let Some(meta) = self.metas.pop_front() {
-            self.trailing -= meta_frame_len(&meta);
+            self.trailing_bytes -= meta_frame_len(&meta);
             self.base = Position { index: self.base.index.next(), term: meta.term };
 
             // Only an entry's last index has a length.
@@ -545,9 +545,13 @@ impl RaftLog {
         self.check_boundary_invariants();
 
         let live = self.metas.iter().skip((self.snapshot.0 - self.base.index.0) as usize);
-        assert_eq!(self.bytes, live.map(meta_frame_len).sum::<u64>(), "bytes of live entries");
+        assert_eq!(self.live_bytes, live.map(meta_frame_len).sum::<u64>(), "bytes of live entries");
         let trailing = self.metas.iter().take((self.snapshot.0 - self.base.index.0) as usize);
-        assert_eq!(self.trailing, trailing.map(meta_frame_len).sum::<u64>(), "bytes of trailing entries");
+        assert_eq!(
+            self.trailing_bytes,
+            trailing.map(meta_frame_len).sum::<u64>(),
+            "bytes of trailing entries"
+        );
         let tail_bytes = self.tail.iter().map(|entry| entry.payload.len()).sum::<usize>();
         assert_eq!(self.tail_bytes, tail_bytes, "payload bytes on the heap");
 

@@ -426,7 +426,7 @@ impl RoundRunner {
             reads_left -= 1;
             // If another pass can follow, a job with missing keys leaves its writes in the draft as a guess, so that
             // the later jobs reveal their keys in this pass too. Such a draft is discarded, never committed.
-            let looks_ahead = reads_left > 0;
+            let can_read_again = reads_left > 0;
 
             // Evaluate the jobs: on a thread for scripts if any job needs Lua, and otherwise right here.
             let draft =
@@ -436,16 +436,16 @@ impl RoundRunner {
                 Some(scripts) => {
                     scripts
                         .with_interpreter(reply_by, move |run| {
-                            evaluate_in_order(draft, &works, looks_ahead, run)
+                            evaluate_in_order(draft, &works, can_read_again, run)
                         })
                         .await?
                 }
-                None => evaluate_in_order(draft, &works, looks_ahead, &mut TransactionDraft::evaluate),
+                None => evaluate_in_order(draft, &works, can_read_again, &mut TransactionDraft::evaluate),
             };
 
             let has_missing_keys = evaluated.iter().any(|job| matches!(job, Evaluated::MissingKeys(_)));
             let results = collect_results(jobs, evaluated);
-            let reads_again = has_missing_keys && looks_ahead;
+            let reads_again = has_missing_keys && can_read_again;
             if !reads_again {
                 return Ok(EvaluatedRound { draft, results, keys, is_confirmed });
             }

@@ -144,19 +144,19 @@ impl RestoreSourceFacts {
         };
 
         // Only a data directory has a log and state files.
-        let mut recorded_id = None;
-        let mut in_entry = None;
+        let mut cluster_file_id = None;
+        let mut logged_id_entry = None;
         if let Some(log) = &mut source.log {
-            recorded_id = read_cluster_id(fs, &source.path);
-            in_entry = cluster_id_in_log(log);
+            cluster_file_id = read_cluster_id(fs, &source.path);
+            logged_id_entry = cluster_id_in_log(log);
             facts.fingerprint_log_entries(log);
 
             let mark = facts.read_commit_mark(fs, &source.path);
             facts.committed.extend(mark);
         }
 
-        check_snapshot_cluster_ids(source, &logged, recorded_id)?;
-        facts.find_cluster_id_claim(source, &logged, recorded_id, in_entry);
+        check_snapshot_cluster_ids(source, &logged, cluster_file_id)?;
+        facts.find_cluster_id_claim(source, &logged, cluster_file_id, logged_id_entry);
         Ok(facts)
     }
 
@@ -197,48 +197,48 @@ impl RestoreSourceFacts {
     /// Determines the source's cluster id by the table in the module documentation, and notes which entries are thereby
     /// known to be committed.
     ///
-    /// `logged` holds the configurations in the log, oldest first. `recorded_id` is the id in `CLUSTER`, and
-    /// `in_entry` is the id entry's position and id.
+    /// `logged` holds the configurations in the log, oldest first. `cluster_file_id` is the id in `CLUSTER`, and
+    /// `logged_id_entry` is the id entry's position and id.
     fn find_cluster_id_claim<F: Fs>(
         &mut self,
         source: &OpenedSource<F>,
         logged: &[(Position, Configuration)],
-        recorded_id: Option<ClusterUuid>,
-        in_entry: Option<(Position, ClusterUuid)>,
+        cluster_file_id: Option<ClusterUuid>,
+        logged_id_entry: Option<(Position, ClusterUuid)>,
     ) {
         // The first two rows of the table.
         let in_header = source
             .headers
             .iter()
             .find_map(|header| SourceClusterId::in_configuration(&header.configuration, None));
-        let in_log = self.claim_in_logged_configurations(logged, recorded_id);
+        let in_log = self.claim_in_logged_configurations(logged, cluster_file_id);
 
         // `CLUSTER` holds only a committed id, so it proves that an id entry with the same id is committed.
-        if let Some((position, id)) = in_entry
-            && recorded_id == Some(id)
+        if let Some((position, id)) = logged_id_entry
+            && cluster_file_id == Some(id)
         {
             self.committed.push(position);
         }
 
         // The last two rows. The first row that has an id wins.
-        let in_cluster_file = recorded_id.map(|id| SourceClusterId::outside_configuration(id, None));
-        let in_id_entry =
-            in_entry.map(|(position, id)| SourceClusterId::outside_configuration(id, Some(position.term)));
+        let in_cluster_file = cluster_file_id.map(|id| SourceClusterId::outside_configuration(id, None));
+        let in_id_entry = logged_id_entry
+            .map(|(position, id)| SourceClusterId::outside_configuration(id, Some(position.term)));
         self.claim = in_header.or(in_log).or(in_cluster_file).or(in_id_entry);
 
         // A different id in `CLUSTER` or in the id entry dates from cluster version 1.
         if let Some(claim) = self.claim {
-            let mut other_ids = recorded_id.into_iter().chain(in_entry.map(|(_, id)| id));
+            let mut other_ids = cluster_file_id.into_iter().chain(logged_id_entry.map(|(_, id)| id));
             self.earlier_id = other_ids.find(|id| *id != claim.id);
         }
     }
 
     /// Returns the cluster id in the newest of the `logged` configurations. If that id is known to be committed, adds
-    /// the entry that carries it to `committed`. `recorded_id` is the id in `CLUSTER`.
+    /// the entry that carries it to `committed`. `cluster_file_id` is the id in `CLUSTER`.
     fn claim_in_logged_configurations(
         &mut self,
         logged: &[(Position, Configuration)],
-        recorded_id: Option<ClusterUuid>,
+        cluster_file_id: Option<ClusterUuid>,
     ) -> Option<SourceClusterId> {
         let ((position, newest), earlier) = logged.split_last()?;
 
@@ -247,12 +247,14 @@ impl RestoreSourceFacts {
         // - An earlier configuration has the same id. A leader appends a configuration only after the previous one is
         //   committed, so that earlier configuration is committed.
         // - `CLUSTER` has the same id.
-        let committed_at =
-            match earlier.iter().find(|(_, configuration)| configuration.origin == newest.origin) {
-                Some((first, _)) => Some(*first),
-                None if recorded_id.is_some() && recorded_id == newest.cluster_id() => Some(*position),
-                None => None,
-            };
+        let committed_at = match earlier
+            .iter()
+            .find(|(_, configuration)| configuration.origin == newest.origin)
+        {
+            Some((first, _)) => Some(*first),
+            None if cluster_file_id.is_some() && cluster_file_id == newest.cluster_id() => Some(*position),
+            None => None,
+        };
         self.committed.extend(committed_at);
 
         let uncommitted_term = if committed_at.is_some() { None } else { Some(position.term) };
@@ -295,7 +297,7 @@ fn known_disk_ids<F: Fs>(source: &OpenedSource<F>, logged: &[(Position, Configur
 fn check_snapshot_cluster_ids<F: Fs>(
     source: &OpenedSource<F>,
     logged: &[(Position, Configuration)],
-    recorded_id: Option<ClusterUuid>,
+    cluster_file_id: Option<ClusterUuid>,
 ) -> Result<(), RestoreError> {
     for header in &source.headers {
         let Some(id) = header.configuration.cluster_id() else { continue };
@@ -306,9 +308,10 @@ fn check_snapshot_cluster_ids<F: Fs>(
         let others = in_snapshots.chain(newest.map(|(_, configuration)| configuration));
 
         // `CLUSTER` may rightly still hold an id of cluster version 1 that the snapshot's id has replaced.
-        let recorded_id = if header.configuration.origin_ignores_v1_id() { None } else { recorded_id };
+        let cluster_file_id =
+            if header.configuration.origin_ignores_v1_id() { None } else { cluster_file_id };
 
-        if others.filter_map(Configuration::cluster_id).chain(recorded_id).any(|other| other != id) {
+        if others.filter_map(Configuration::cluster_id).chain(cluster_file_id).any(|other| other != id) {
             return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
         }
     }

@@ -285,9 +285,9 @@ fn read_entry_of_history<F: Fs>(
     index: Index,
     last: Index,
 ) -> Option<Entry> {
-    for (at, log) in logs.iter_mut().enumerate() {
+    for (log_number, log) in logs.iter_mut().enumerate() {
         let Some((_, piece)) = log.place(index) else { continue };
-        let Some(highest) = piece_limits.get(&(at, piece)) else { continue };
+        let Some(highest) = piece_limits.get(&(log_number, piece)) else { continue };
 
         if index <= *highest
             && let Some(entry) = log.entry(index)
@@ -322,10 +322,12 @@ fn select_log_pieces<F: Fs>(
 
     for index in (base.index.0 + 1..=best.index.0).rev().map(Index) {
         // Yields `(log number, (term, piece))` for each log that has this index.
-        let places = || logs.iter().enumerate().filter_map(|(at, log)| Some((at, log.place(index)?)));
+        let places =
+            || logs.iter().enumerate().filter_map(|(log_number, log)| Some((log_number, log.place(index)?)));
 
         // A piece that belongs to the history at a higher index has the right term here too.
-        let known = places().find(|(at, (_, piece))| piece_limits.contains_key(&(*at, *piece)));
+        let known =
+            places().find(|(log_number, (_, piece))| piece_limits.contains_key(&(*log_number, *piece)));
         let term = match known {
             Some((_, (term, _))) => term,
             None if index == best.index => best.term,
@@ -333,9 +335,9 @@ fn select_log_pieces<F: Fs>(
         };
 
         // Every other piece with the same term belongs to the history from here down.
-        for (at, (found_term, piece)) in places() {
+        for (log_number, (found_term, piece)) in places() {
             if found_term == term {
-                piece_limits.entry((at, piece)).or_insert(index);
+                piece_limits.entry((log_number, piece)).or_insert(index);
             }
         }
     }

@@ -63,8 +63,8 @@ impl Leader {
         // support version 2. (`bootstrapped_with` is the version that those nodes had in common.) A new cluster has no
         // older release to roll back to, so its upgrades are final at once.
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
-        let absent = self.overdue_initial_members(core);
-        let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
+        let overdue = self.overdue_initial_members(core);
+        let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || overdue.contains(&id);
         core.configuration().members.keys().copied().all(is_ready)
     }
 
@@ -163,16 +163,16 @@ impl Leader {
     /// Returns whether every node of the newest configuration is reachable, and has finally upgraded to `version`.
     fn all_support_version(&self, core: &RaftCore, version: Version) -> bool {
         // A cluster that was founded with this version has no older release to roll back to.
-        let at_once = core.bootstrapped_with >= version;
+        let skips_wait = core.bootstrapped_with >= version;
         let mut nodes = core.configuration().members_and_leaving_voters();
-        nodes.all(|(id, _)| self.supports_version(core, *id, version, at_once))
+        nodes.all(|(id, _)| self.supports_version(core, *id, version, skips_wait))
     }
 
-    /// Returns whether member `id` is reachable and supports `version`. Unless `at_once` is set, the member must have
-    /// supported the version for long enough that its upgrade is final.
-    fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, at_once: bool) -> bool {
+    /// Returns whether member `id` is reachable and supports `version`. Unless `skips_wait` is set, the member must
+    /// have supported the version for long enough that its upgrade is final.
+    fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, skips_wait: bool) -> bool {
         let is_final =
-            |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait_ticks();
+            |since: u64| skips_wait || core.now.saturating_sub(since) >= core.config.upgrade_wait_ticks();
 
         // This node has supported its version since it started, at tick 0.
         if id == core.id() {

@@ -78,7 +78,7 @@ pub(in crate::raft) struct StartupCheckState {
     /// The highest term in which this node may have cast a vote that its data directory has lost.
     lost_votes_through: Term,
     /// The peers that were sent a `GreetingRequest` and have not responded yet.
-    called: BTreeSet<NodeId>,
+    awaited_peers: BTreeSet<NodeId>,
     /// What this node remembers of its peers' data directories.
     pub(in crate::raft) others: RememberedPeers,
 }
@@ -162,12 +162,12 @@ impl RaftCore {
     /// Returns whether a peer's greeting is outstanding. The peer's other messages are ignored until the greeting
     /// arrives.
     pub(in crate::raft) fn awaits_greeting_from(&self, from: NodeId) -> bool {
-        self.greetings.called.contains(&from)
+        self.greetings.awaited_peers.contains(&from)
     }
 
     /// Sends a `GreetingRequest` to a peer, and records that its greeting is outstanding.
     fn send_greeting_request(&mut self, other: NodeId) {
-        self.greetings.called.insert(other);
+        self.greetings.awaited_peers.insert(other);
         self.send(other, MessageBody::GreetingRequest { start: self.config.start });
     }
 
@@ -270,7 +270,7 @@ impl Raft {
         if greeting.to != core.config.start {
             return; // addressed to another run of this node
         }
-        core.greetings.called.remove(&by.id);
+        core.greetings.awaited_peers.remove(&by.id);
 
         // Compare what the peer remembers (`known`) with what this node's data directory has (`shown`). A loss is
         // reported in `ready.forgot`, upon which the surrounding code stops the node.
@@ -292,7 +292,7 @@ impl Raft {
     pub(in crate::raft) fn tick_startup_check(&mut self) {
         let core = &mut self.core;
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
-            for other in core.greetings.called.clone() {
+            for other in core.greetings.awaited_peers.clone() {
                 core.send_greeting_request(other);
             }
         }
