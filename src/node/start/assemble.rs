@@ -131,8 +131,9 @@ pub(in crate::node) fn start_node<F: Fs>(
     let client_bytes = memory::queue_bytes_max(usual.client_bytes, usable_memory);
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
 
-    // After an error, closing the inbox stops the threads that were already started.
     let dir_guard = opened.wal.guard();
+
+    // After an error, closing the inbox stops the threads that were already started.
     assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())
 }
 

@@ -108,7 +108,7 @@ impl<F: Fs> Wal<F> {
         !self.has_all_files()
     }
 
-    /// Returns whether every held file was in place at the latest check.
+    /// Returns `false` while a held file is lost, and could not be written again yet.
     fn has_all_files(&self) -> bool {
         self.upkeep.as_ref().is_none_or(|upkeep| upkeep.has_all_files)
     }
