@@ -105,7 +105,7 @@ fn a_command_that_has_had_its_effect_succeeds_even_if_its_result_cannot_be_print
 
     let commands: [&[&str]; 4] = [
         &["put", "k", "v"],
-        &["import", pairs.to_str().unwrap()],
+        &["import", "--partial", pairs.to_str().unwrap()],
         &["quota", "64MiB"],
         &["member", "allow", "7"],
     ];
