@@ -222,6 +222,8 @@ pub(in crate::kv) struct PairRecordIter<'a>(pub(in crate::kv) &'a [u8]);
 impl<'a> Iterator for PairRecordIter<'a> {
     type Item = StoredPair<'a>;
 
+    // Every get walks a page with this iterator, from another module.
+    #[inline]
     fn next(&mut self) -> Option<StoredPair<'a>> {
         let (header, rest) = self.0.split_first_chunk::<SNAPSHOT_RECORD_HEADER_BYTES>()?;
         let [_, length @ ..] = *header;
@@ -232,6 +234,7 @@ impl<'a> Iterator for PairRecordIter<'a> {
 }
 
 /// Decodes the body of a pair record. Returns `None` if the body is too short.
+#[inline]
 pub(in crate::kv) fn decode_pair(mut body: SnapshotRecordReader<'_>) -> Option<StoredPair<'_>> {
     let version = body.u64()?;
     let key_length = body.u32()?;
