@@ -102,7 +102,11 @@ fn check_status_commands(cluster: &Cluster) {
         let table = cluster.call(&["status"]).expect_code(0);
         let text = table.stdout_text();
         let is_settled = text.contains("leader") && text.matches("follower").count() == 2;
-        if is_settled && text.lines().count() == 7 { Ok(table) } else { Err(table) }
+        if is_settled && text.contains("release ") && text.lines().count() == 8 {
+            Ok(table)
+        } else {
+            Err(table)
+        }
     });
     for title in ["id", "address", "role", "term", "last", "committed", "applied", "fsync p99", "lag"] {
         assert!(table.stdout_text().lines().next().unwrap().contains(title), "{table:?}");
