@@ -41,7 +41,7 @@ pub struct Job {
 pub struct Queue {
     map: Clerk,
     jobs: TypedMap<Slot, Job>,
-    /// By job id. Whoever reads an outcome should delete it.
+    /// By job id. The reader of an outcome should delete it.
     pub outcomes: TypedMap<String, Outcome>,
 }
 

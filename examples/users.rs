@@ -68,7 +68,7 @@ impl Store {
         Ok(())
     }
 
-    /// The names of a city's users. Both maps are read in one snapshot, so nobody moves between the two reads.
+    /// The names of a city's users. Both maps are read in one snapshot, so no user moves between the two reads.
     pub fn names_in(&self, city: &str) -> Result<Vec<String>, TypedError> {
         let snapshot = self.map.snapshot()?;
         let mut names = Vec::new();

@@ -3,7 +3,7 @@
 //! The rest of `identity` reaches the disk through these helpers, which keep to four rules:
 //!
 //! - A private key is written for its owner only, and is refused if other users can read it.
-//! - No file is overwritten in place. A file is either created anew, or replaced by a rename.
+//! - No file is overwritten in place. A file is either a new file, or replaced by a rename.
 //! - Files are opened as [`ParentOnly`], so that a forked child keeps neither a descriptor nor a lock.
 //! - An error never quotes a key, not even one that was passed in place of a path.
 
