@@ -234,6 +234,11 @@ impl ClientCall {
         !matches!(request, AdminRequest::Join(_))
     }
 
+    /// Returns whether this is an operator's request that a server may have executed, counting the attempt in flight.
+    pub(super) fn is_operator_request_in_doubt(&self) -> bool {
+        self.is_operator_request() && (self.is_in_doubt || self.is_sent())
+    }
+
     /// Returns whether the call is a read or a write that servers of 0.1.0 cannot decode.
     pub(super) fn needs_release_0_2(&self) -> bool {
         match &self.kind {

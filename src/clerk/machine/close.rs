@@ -2,7 +2,8 @@
 //!
 //! A closing client refuses new calls, and at once ends the calls that cannot have changed the map. A write that a
 //! server may have executed goes on, so that its caller can still learn its outcome. The client waits for such writes
-//! before it closes its connections.
+//! before it closes its connections. An admin request that was sent ends at once too, but as unfinished, because it may
+//! take effect.
 
 use std::time::Duration;
 
@@ -16,7 +17,11 @@ impl ClientMachine {
         self.begin_input(now);
 
         for id in self.calls.ids_where(|call| !may_have_been_executed(call)) {
-            self.finish_call(id, CallOutcome::NotDone(Refusal::Stopping));
+            if self.calls.get(id).is_some_and(ClientCall::is_operator_request_in_doubt) {
+                self.end_without_response(id);
+            } else {
+                self.finish_call(id, CallOutcome::NotDone(Refusal::Stopping));
+            }
         }
     }
 

@@ -67,7 +67,7 @@ impl ClientMachine {
         }
 
         // An admin request that was sent may have taken effect, so it must not be reported as refused.
-        if call.is_operator_request() && (call.is_in_doubt || call.is_sent()) {
+        if call.is_operator_request_in_doubt() {
             let waits_for = "the response to the request, which may have taken effect".into();
             let refusal = Refusal::AdminRequest(AdminError::UnderWay { waits_for });
             return self.finish_call(id, CallOutcome::NotDone(refusal));

@@ -304,6 +304,20 @@ fn an_admin_request_that_times_out_is_reported_as_possibly_in_progress() {
     );
 }
 
+#[test]
+fn a_close_reports_an_admin_request_that_was_sent_as_possibly_in_progress() {
+    let mut machine = client_with_session();
+    let remove = RequestBody::AdminRequest(crate::wire::members::AdminRequest::Remove(NodeId(3)));
+    let call = machine.start_node_call(ms(10), ms(100), remove);
+    take_only_request(&mut machine, A);
+    machine.end_calls_without_effect(ms(20));
+    let ending = take_outcome_of(&mut machine, call);
+    assert!(
+        matches!(ending, CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. }))),
+        "{ending:?}"
+    );
+}
+
 /// The members advertise addresses that this client cannot reach. Its own list has working ones.
 #[test]
 fn a_listed_leader_is_found_although_redirects_name_an_unreachable_address() {
