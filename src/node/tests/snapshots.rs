@@ -344,6 +344,8 @@ fn a_received_snapshot_with_other_limits_is_not_installed() {
     let limits = Limits { key_bytes: 1, ..Limits::default() };
     cluster.step(follower, received_snapshot_input(leader, term, 120, limits));
     assert!(cluster.nodes[follower].0.map().applied().index < Index(120));
+    let jobs = &cluster.nodes[follower].1.jobs;
+    assert!(jobs.iter().any(|job| matches!(job, BackgroundJob::DropMap { .. })), "{jobs:?}");
 }
 
 /// Where nothing commits without the follower that waits, no later snapshot could ever be taken.

@@ -43,7 +43,7 @@ impl Replica {
         // snapshot is simply dropped. `discard_received_snapshot` would keep its tables for use in this node's map.
         if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
             tracing::warn!(from = %arrived.from, "ignored a snapshot whose limits differ from this node's");
-            return;
+            return effects.start_job(BackgroundJob::DropMap { map: arrived.map });
         }
 
         self.counters.count_received_snapshot(&arrived);
