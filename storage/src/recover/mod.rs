@@ -162,7 +162,7 @@ pub fn open_checking<F: Fs>(
     let fresh = create::create_if_absent(&fs, dir, identity, &options)?;
 
     // Take an inventory of the files, and make what is visible durable.
-    let survey = survey_data_dir(&fs, dir)?;
+    let mut survey = survey_data_dir(&fs, dir)?;
     survey.check_identity(identity)?;
     survey.remove_temp_files(&fs)?;
     survey.sync(&fs)?;
@@ -181,11 +181,14 @@ pub fn open_checking<F: Fs>(
     let kept = std::mem::take(&mut repaired.walked.replay.kept);
 
     // Catch up on an upgrade of the directory's format that an earlier run may have missed. Entries with several
-    // indexes (*spans*) and configurations each need a format that keeps older releases out.
+    // indexes (*spans*) and configurations each need a format that keeps older releases out. The survey must
+    // follow, because the writer restores a deleted NODE from it.
     if repaired.walked.replay.has_spans {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Spans)?;
+        survey.node = survey.node.with_format_at_least(DataDirFormat::Spans);
     } else if !kept.is_empty() || !roster.is_empty() {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Configurations)?;
+        survey.node = survey.node.with_format_at_least(DataDirFormat::Configurations);
     }
 
     let wal = resume_wal(fs, options, keep, &survey, repaired, lock)?;
