@@ -71,6 +71,8 @@ pub struct SnapshotFileHeader {
 // them by these texts.
 pub(crate) const OPEN_OPERATION_TEXT: &str = "open";
 pub(crate) const READ_OPERATION_TEXT: &str = "read";
+const MEASURE_OPERATION_TEXT: &str = "measure";
+const MAP_OPERATION_TEXT: &str = "map";
 pub(crate) const CREATE_TEMP_OPERATION_TEXT: &str = "make a temporary file for";
 
 /// The reason why a snapshot file or a table could not be written or read.
@@ -178,8 +180,13 @@ impl SnapshotError {
             // A failed open, read or create leaves nothing behind. If a lack of file descriptors prevented a directory
             // sync, that sync takes place when the same snapshot is published again.
             Self::Io { op, source, .. } => {
-                let harmless_operations =
-                    [OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, CREATE_TEMP_OPERATION_TEXT];
+                let harmless_operations = [
+                    OPEN_OPERATION_TEXT,
+                    READ_OPERATION_TEXT,
+                    MEASURE_OPERATION_TEXT,
+                    MAP_OPERATION_TEXT,
+                    CREATE_TEMP_OPERATION_TEXT,
+                ];
                 let can_retry = harmless_operations.contains(op) || is_out_of_file_descriptors(source);
                 !can_retry
             }

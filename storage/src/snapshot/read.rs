@@ -26,7 +26,10 @@ use super::format::{
     self, CHUNK_CRC_BYTES, CHUNK_WITH_CRC_BYTES, SNAPSHOT_HEADER_BYTES_MIN, SNAPSHOT_TRAILER_BYTES,
     SnapshotChunkLayout, SnapshotFormatError, decode_header, decode_trailer, verify_chunk,
 };
-use super::{OPEN_OPERATION_TEXT, SnapshotError, SnapshotFileHeader, file_name, parse_file_name};
+use super::{
+    MAP_OPERATION_TEXT, MEASURE_OPERATION_TEXT, OPEN_OPERATION_TEXT, SnapshotError, SnapshotFileHeader,
+    file_name, parse_file_name,
+};
 use crate::fs::{File, Fs, MappedFile};
 use crate::media;
 use crate::types::SnapshotId;
@@ -118,7 +121,7 @@ impl SnapshotFileReader {
 
     /// Maps a verified file, and checks that its length has not changed since the verification.
     fn map(path: PathBuf, file: impl File, checked: VerifiedSnapshotFile) -> Result<Self, SnapshotError> {
-        let map = file.mapped().map_err(|error| SnapshotError::io("map", &path, error))?;
+        let map = file.mapped().map_err(|error| SnapshotError::io(MAP_OPERATION_TEXT, &path, error))?;
         if map.len() as u64 != checked.id.length {
             return Err(SnapshotError::damaged(&path, map.len() as u64, "the file changed its length"));
         }
@@ -560,5 +563,5 @@ impl ArrivingSnapshotVerifier {
 }
 
 fn file_len(file: &impl File, path: &Path) -> Result<u64, SnapshotError> {
-    file.len().map_err(|error| SnapshotError::io("measure", path, error))
+    file.len().map_err(|error| SnapshotError::io(MEASURE_OPERATION_TEXT, path, error))
 }

@@ -12,7 +12,7 @@ use super::directory::TableDir;
 use super::name::TableName;
 use super::read::Table;
 use crate::fs::{File, Fs};
-use crate::snapshot::SnapshotError;
+use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, SnapshotError};
 
 /// The name of the marker file.
 pub(crate) const NAME: &str = "DROPPED";
@@ -54,9 +54,11 @@ impl<F: Fs> TableDir<F> {
         }
 
         let path = self.path.join(NAME);
-        let failed = |error| SnapshotError::io("create", &path, error);
-        let temp = self.fs.temp(&self.path).map_err(failed)?;
-        temp.sync_data().map_err(failed)?;
+        let temp = self
+            .fs
+            .temp(&self.path)
+            .map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &path, error))?;
+        temp.sync_data().map_err(|error| SnapshotError::io("create", &path, error))?;
         // Publish the marker as a table is published. The first table format asks for the least upgrade of the
         // directory.
         self.persist(temp, &path, super::TableFormat::First)?;

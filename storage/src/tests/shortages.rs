@@ -8,6 +8,7 @@ use rustix::io::Errno;
 use super::*;
 use crate::fs::LockError;
 use crate::model::{ModelFile, ModelLock, ModelTempFile};
+use crate::table::{BlockCache, TableDir};
 
 /// A model disk that refuses one call with an error of the operating system. The refused call has no effect.
 #[derive(Clone)]
@@ -182,4 +183,13 @@ fn a_log_on_volatile_storage_opens_and_accepts_writes() {
     let mut log = Log::open(&fs, Path::new(DIR), options()).unwrap();
     log.hard_state(1, None);
     assert_eq!(log.sync().unwrap().through, Some(1));
+}
+
+#[test]
+fn a_refused_temporary_file_for_the_marker_of_dropped_tables_is_retryable() {
+    let (fs, log) = new_log();
+    let tables = TableDir::new(fs.clone(), Path::new(DIR), log.wal.disk_id(), BlockCache::new(0));
+    fs.refuse("temp", Errno::NOMEM);
+    let error = tables.drop_tables(0).unwrap_err();
+    assert!(!error.is_final(), "{error}");
 }

@@ -31,6 +31,23 @@ fn a_snapshot_error_before_any_write_is_retryable_and_later_errors_are_fatal() {
 }
 
 #[test]
+fn a_failure_to_measure_or_map_a_snapshot_is_retryable() {
+    for op in [FsOperation::Len, FsOperation::Map] {
+        let fs = disk();
+        let id = write(&fs, b"content").unwrap();
+        fs.schedule_fault(ScheduledFsFault {
+            on: Some(op),
+            after: 0,
+            effect: FaultEffect::Eio,
+            lasting: false,
+        });
+        let error = read(&fs, &id).unwrap_err();
+        assert!(!error.is_final(), "{op:?}: {error}");
+        assert_eq!(read(&fs, &id).unwrap(), b"content");
+    }
+}
+
+#[test]
 fn a_snapshot_header_with_too_many_voters_is_refused() {
     let voters = (1..=MEMBERS_MAX as u64).map(NodeId).collect();
     let most = SnapshotFileHeader { membership: StaticMembership { voters }, ..header() };
