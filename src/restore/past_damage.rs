@@ -24,6 +24,7 @@
 //! have overwritten or deleted. `c=3` is certain, because it is newer than the damage.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_storage::snapshot::SnapshotError;
@@ -162,6 +163,7 @@ impl DamageTolerantReplay {
         let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
         let has_expired =
             self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
+        let ttl = ttl.map(|ttl| ttl.saturating_sub(Duration::from_millis(time_passed)));
         Ok((!has_expired).then_some(ExportedItem::Pair { key, value, version, ttl }))
     }
 }
@@ -310,7 +312,7 @@ mod tests {
             0 | 1 => Transaction::new().put(one, value),
             2 => Transaction::new().delete(one),
             3 => Transaction::new().when(Condition::present(other)).append(one, value),
-            _ => Transaction::new().put_for(one, value, std::time::Duration::from_millis(9)),
+            _ => Transaction::new().put_for(one, value, Duration::from_millis(9)),
         };
         let owner = SessionOwner::default();
         let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
@@ -321,6 +323,24 @@ mod tests {
         let mut body = Vec::new();
         Proposal { at: LogTime(index), request }.encode_into(&mut body, &Limits::default()).unwrap();
         Entry::new(Position::new(index, 1), entry::command_payload(&body))
+    }
+
+    #[test]
+    fn the_time_of_the_skipped_entries_counts_towards_an_exported_ttl() {
+        // Entry 4 puts a pair with a TTL.
+        let mut random = SplitMix64(1);
+        let mut map = StateMachine::new(Limits::default());
+        for index in 1..=4 {
+            source::apply_entry(&mut map, &entry(index, &mut random)).unwrap();
+        }
+        let pairs = map.scan(&Scan::prefix("")).unwrap().pairs;
+        let key = &pairs.iter().find(|pair| pair.version == 4).unwrap().key;
+        let before = map.remaining_ttl(key).unwrap().unwrap();
+
+        let past = DamageTolerantReplay { log_time: LogTime(map.log_time().0 + 4), ..Default::default() };
+        let ttl = Some(before - Duration::from_millis(4));
+        let exported = past.with_ttl(&map, key, b"value", 4).unwrap();
+        assert_eq!(exported, Some(ExportedItem::Pair { key, value: b"value", version: 4, ttl }));
     }
 
     #[test]
