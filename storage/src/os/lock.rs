@@ -442,8 +442,8 @@ pub fn is_dir_held_by_running_node_in_process(dir: &Path) -> bool {
 
 /// Returns the process id in the lock file at `path`, or `None` if the file is unreadable or holds no id.
 pub(super) fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
-    let file = base.open(path, false).ok()?;
-    match read_lock_content(&file.0) {
+    let opened = FileLock::open_existing(base, path).ok()?;
+    match read_lock_content(opened.file()) {
         LockFileContent::Padded(pid) | LockFileContent::Plain(pid) => Some(pid),
         LockFileContent::Blank | LockFileContent::Other => None,
     }
@@ -487,6 +487,16 @@ mod tests {
         drop(held);
         theirs().unwrap();
         assert!(matches!(OsFs.claim(temp.path(), DirectoryLockMode::Look), Err(LockError::Held { .. })));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_named_pipe_in_place_of_the_lock_file_names_no_holder() {
+        use rustix::fs::{CWD, FileType, mknodat};
+
+        let temp = tempfile::tempdir().unwrap();
+        mknodat(CWD, temp.path().join(LOCK), FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+        assert_eq!(lock_holder(temp.path()), None);
     }
 
     /// A killed process releases its locks after its memory.
