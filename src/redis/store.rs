@@ -75,8 +75,8 @@ impl RedisDatabaseStore {
     pub(super) async fn execute_one(&self, command: &RedisCommand, reply_by: Instant) -> CommandResult {
         let clerk = self.clerk.with_deadline(reply_by - Instant::now());
 
-        // The guards send a `SET` or an increment of the empty key, and a `SET` of the key that is reserved for
-        // `PUBLISH`, to a round. The round refuses the empty key, and in database 0 the reserved key.
+        // The guards send a `SET` or an increment of the empty key, or of the key that is reserved for `PUBLISH`, to a
+        // round. The round refuses the empty key, and in database 0 the reserved key.
         Ok(match (command.name, &command.args[..]) {
             ("GET", [key]) => RespReply::bulk_or_nil(clerk.get(key).await?.map(|found| found.value)),
             ("SET", [key, value]) if !key.is_empty() && key != channels::PUBSUB_MESSAGES_KEY => {
@@ -84,7 +84,9 @@ impl RedisDatabaseStore {
             }
             ("DEL" | "UNLINK", [key]) => RespReply::saturating_integer(clerk.delete(key).await?),
             ("DEL" | "UNLINK" | "EXISTS", _) => self.execute_in_chunks(command, reply_by).await?,
-            ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
+            ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..])
+                if !key.is_empty() && key != channels::PUBSUB_MESSAGES_KEY =>
+            {
                 RespReply::Integer(clerk.add(key, parse_increment(command)?).await?)
             }
             _ => self.execute_in_round(None, command, reply_by).await?,

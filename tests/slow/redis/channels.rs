@@ -121,8 +121,8 @@ fn the_work_of_matching_a_channel_pattern_is_bounded() {
 fn no_redis_command_can_write_the_key_that_carries_published_messages() {
     let (_alone, port) = start(&[]);
     let mut client = connect(&port);
-    for command in ["SET", "APPEND"] {
-        let reply = client.call(&[command, "__raftmap__:published", "x"]);
+    for command in ["SET", "APPEND", "INCRBY", "DECRBY"] {
+        let reply = client.call(&[command, "__raftmap__:published", "1"]);
         assert!(reply.starts_with("-ERR") && reply.contains("reserved"), "{reply}");
     }
 }
