@@ -48,7 +48,7 @@ The command gets a fencing token in RAFTMAP_TOKEN, higher than that of every ear
 exclusion, so any resource that the command writes to should reject tokens lower than the highest it has seen.
 
 The command keeps the terminal, pipes and job control, and signals are forwarded. The lock is held until the command and all its \
-descendants have exited. If no server is reachable for 80% of --ttl, they get SIGTERM, and SIGKILL 10% of --ttl later (5 s at \
+descendants have exited. If no server is reachable for 90% of --ttl, they get SIGKILL, and SIGTERM 10% of --ttl earlier (5 s at \
 most). If `raftmap lock` itself is killed, they are killed too.
 
 Exit codes: the command's own; 1 with --try or --wait, another client holds the lock; 3 the lock was lost while the command ran; \
