@@ -284,10 +284,10 @@ fn stderr_tail(mut stderr: ChildStderr, exit_pipe: &PipeReader) -> String {
         let length = if is_readable { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
         tail.extend_from_slice(&buffer[..length]);
 
-        // Drop the oldest bytes, and then the rest of the line that was cut.
+        // Drop the oldest bytes, and then the rest of the line that was cut, unless it is the last line.
         if tail.len() > COMMAND_STDERR_TAIL_BYTES_MAX {
             tail.drain(..tail.len() - COMMAND_STDERR_TAIL_BYTES_MAX);
-            let next_line = memchr(b'\n', &tail).map_or(0, |end| end + 1);
+            let next_line = memchr(b'\n', tail.trim_ascii_end()).map_or(0, |end| end + 1);
             tail.drain(..next_line);
         }
 
@@ -363,6 +363,18 @@ mod tests {
         let control = TaskAttemptControl::default();
         reduce_empty_input("echo 1 2 3 4 5", dir.path(), &control).unwrap();
         assert!(control.progress() >= 10, "{}", control.progress());
+    }
+
+    #[test]
+    fn a_failure_shows_the_end_of_a_last_line_that_is_longer_than_the_tail() {
+        let dir = tempfile::tempdir().unwrap();
+        let control = TaskAttemptControl::default();
+        let command = "printf '%03000d its last words\\n' 0 >&2; exit 3";
+        let Err(TaskAttemptFailure::Program(message)) = reduce_empty_input(command, dir.path(), &control)
+        else {
+            panic!("the command must fail")
+        };
+        assert!(message.contains("0 its last words\n"), "{message}");
     }
 
     #[test]
