@@ -184,6 +184,10 @@ impl<F: Fs> Fs for QuotaFs<F> {
         self.inner.fleeting(dir)
     }
 
+    fn hidden_quota(&self, dir: &Path) -> Option<String> {
+        self.inner.hidden_quota(dir)
+    }
+
     fn has_other_name(&self, path: &Path) -> bool {
         self.inner.has_other_name(path)
     }

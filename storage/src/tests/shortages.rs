@@ -74,6 +74,9 @@ impl Fs for RefusingFs {
     fn fleeting(&self, _dir: &Path) -> Option<String> {
         self.is_volatile.then(|| "it is in memory".to_owned())
     }
+    fn hidden_quota(&self, _dir: &Path) -> Option<String> {
+        Some("the user has a quota".to_owned())
+    }
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
         self.inner.available_space(dir)
     }
@@ -192,4 +195,10 @@ fn a_refused_temporary_file_for_the_marker_of_dropped_tables_is_retryable() {
     fs.refuse("temp", Errno::NOMEM);
     let error = tables.drop_tables(0).unwrap_err();
     assert!(!error.is_final(), "{error}");
+}
+
+#[test]
+fn a_directory_quota_passes_on_the_hidden_quota_of_its_file_system() {
+    let fs = crate::quota::QuotaFs::new(RefusingFs::new(), 100);
+    assert_eq!(fs.hidden_quota(Path::new(DIR)).as_deref(), Some("the user has a quota"));
 }
