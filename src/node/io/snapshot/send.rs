@@ -98,13 +98,14 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         stream: Option<Arc<OutgoingSnapshotStream>>,
     ) {
         let attempt = Arc::new(self);
-        let is_planned_as_file = stream.is_none();
-        let reporter = attempt.clone();
-        let on_report =
-            Box::new(move |report: SnapshotReport| reporter.on_transport_report(report, is_planned_as_file));
 
         // If the transfer does not begin, the transport reports nothing.
         let begun = attempt.open_body(tables, stream).and_then(|(offer, body)| {
+            let is_file = matches!(body, OutgoingSnapshotBody::File(..));
+            let reporter = attempt.clone();
+            let on_report =
+                Box::new(move |report: SnapshotReport| reporter.on_transport_report(report, is_file));
+
             let offer = offer.encode().map_err(|error| chain(&error))?;
             peers
                 .send_streamed_snapshot(attempt.peer.id.0, offer, Arc::new(body), on_report)
@@ -117,16 +118,13 @@ impl<F: Fs> SnapshotSendAttempt<F> {
 
     /// Passes the end of the transfer on to the replica.
     ///
-    /// `is_planned_as_file` is whether the attempt was started without a stream. It stays `false` if `open_body` has
-    /// fallen back from a stream to a file.
-    fn on_transport_report(self: &Arc<Self>, report: SnapshotReport, is_planned_as_file: bool) {
+    /// `is_file` is whether the body is a file, which it may be even if a stream was planned.
+    fn on_transport_report(self: &Arc<Self>, report: SnapshotReport, is_file: bool) {
         match report {
             SnapshotReport::Progress { .. } => {}
             // Only the receiver checks the digest of the whole file, so a refusal may mean that this node's file is
             // corrupt.
-            SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_)))
-                if is_planned_as_file =>
-            {
+            SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_))) if is_file => {
                 let attempt = self.clone();
                 spawn_blocking(move || {
                     let why = match verify(&attempt.fs, &attempt.dir, &attempt.announcement.snapshot) {
