@@ -17,6 +17,13 @@ async fn start_node_with_log_bound(bytes: u64, fs: &ModelFs) -> Result<Member, B
     Ok(Node::start_on(fs.clone(), config).await?.into())
 }
 
+/// Waits until the background job of a new node has written the spare segment, and given it its name.
+async fn wait_for_spare_segment(fs: &ModelFs) {
+    let segments =
+        || fs.files().iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).count();
+    eventually("the spare segment", async || segments() > 1).await;
+}
+
 /// Why the node has stopped by itself.
 async fn wait_for_fault(member: &Member) -> String {
     within_deadline(member.node.stopped()).await.expect("it stopped by itself").to_string()
@@ -113,6 +120,10 @@ async fn a_failed_log_write_stops_the_node() -> TestResult {
 async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -> TestResult {
     let fs = ModelFs::new(12);
     let node = start_single_node(&fs).await?;
+    // If the spare or a new cluster version met the full disk first, the node would refuse the put that is meant to wait.
+    wait_for_spare_segment(&fs).await;
+    let cluster_version = async || node.node.metrics().await.unwrap().counters["raft_cluster_version"];
+    eventually("the newest cluster version", async || cluster_version().await == 5).await;
     node.put("kept", "1").await?;
     fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::WriteAt),
@@ -145,9 +156,7 @@ async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> TestResul
     let node = start_node_with_log_bound(2_000, &fs).await?;
     node.put("kept", "1").await?;
     // Segments are far larger than this log. Once the spare is there, the next directory sync is the snapshot's.
-    let segments =
-        || fs.files().iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).count();
-    eventually("the spare segment", async || segments() > 1).await;
+    wait_for_spare_segment(&fs).await;
     fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::SyncDir),
         after: 0,
@@ -172,6 +181,7 @@ async fn a_node_starts_on_a_full_disk() -> TestResult {
     let fs = ModelFs::new(11);
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
+    wait_for_spare_segment(&fs).await;
     drop(node);
     let fs = fs.fork_after_process_kill();
     fs.set_quota(Some(fs.used()));
