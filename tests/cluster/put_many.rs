@@ -1,6 +1,7 @@
 //! `put_many`, through the node's own client and over the network.
 
 use std::error::Error;
+use std::ops::Range;
 
 use support::{Nodes, eventually};
 
@@ -30,24 +31,42 @@ async fn a_refused_pair_ends_put_many_and_every_outcome_is_reported() -> Result<
     Ok(())
 }
 
+/// Puts 4,000 pairs on a new node, and checks the bytes that each takes in the log. Returns the node and the pairs' versions.
+///
+/// A client sends its writes again if the node stalls, and the log then has them twice. Returns `None` if that has spoiled
+/// the measurement.
+async fn check_log_bytes_per_write(protocol: u32, expected: &Range<u64>) -> Option<(Nodes, Vec<u64>)> {
+    const WRITES: u64 = 4_000;
+    let mut nodes = Nodes::prepare(1);
+    nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
+    let node = &nodes[1];
+    node.add("needs cluster version 2", 1).await.unwrap();
+    assert_eq!(node.members().await.unwrap().level, 2, "released programs wait for exactly that");
+    eventually("the cluster version", async || {
+        node.node.metrics().await.unwrap().counters["raft_cluster_version"] == u64::from(protocol)
+    })
+    .await;
+
+    let last_before = node.node.node_status().await.unwrap().last.0;
+    let pairs = (0..WRITES).map(|number| (format!("key/{number:04}"), [7; 100]));
+    let versions = node.put_many(pairs).await.unwrap();
+    let written = node.node.metrics().await.unwrap().counters["log_bytes"] / WRITES;
+    let appended = node.node.node_status().await.unwrap().last.0 - last_before;
+    if appended > WRITES && written >= expected.end {
+        return None;
+    }
+
+    assert!(expected.contains(&written), "{written} bytes a write with protocol {protocol}");
+    Some((nodes, versions))
+}
+
 /// Without spans, each write has a frame header of 40 bytes, and the 16 of its session's owner.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_writes_share_entries_unless_a_member_is_limited_to_protocol_2()
 -> Result<(), Box<dyn Error>> {
     for (protocol, bytes_per_write) in [(2, 164..250), (3, 110..140)] {
-        let mut nodes = Nodes::prepare(1);
-        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
-        let node = &nodes[1];
-        let counter = async |name: &str| node.node.metrics().await.unwrap().counters[name];
-        node.add("needs cluster version 2", 1).await?;
-        assert_eq!(node.members().await?.level, 2, "released programs wait for exactly that");
-        eventually("the cluster version", async || {
-            counter("raft_cluster_version").await == u64::from(protocol)
-        })
-        .await;
-        let versions = node.put_many((0..4_000).map(|number| (format!("key/{number:04}"), [7; 100]))).await?;
-        let written = counter("log_bytes").await / 4_000;
-        assert!(bytes_per_write.contains(&written), "{written} bytes a write with protocol {protocol}");
+        let measure = async || check_log_bytes_per_write(protocol, &bytes_per_write).await;
+        let (mut nodes, versions) = eventually("a run whose writes are not sent again", measure).await;
         nodes.crash(1);
         nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
         let node = &nodes[1];
