@@ -144,5 +144,6 @@ async fn a_log_far_above_its_new_bound_is_compacted_and_writes_go_on() {
     let map = Member::start(NodeConfig { max_raft_state: Some(LOG_BOUND), ..config }).await;
     map.put("other", "value").await.unwrap();
     assert_eq!(map.get("key").await.unwrap().unwrap().value, vec![19; 400_000]);
-    assert!(map.node.node_status().await.unwrap().raft_state_bytes < LOG_BOUND);
+    let log_bytes = async || map.node.node_status().await.unwrap().raft_state_bytes;
+    eventually("a log within its bound", async || log_bytes().await < LOG_BOUND).await;
 }

@@ -50,11 +50,21 @@ async fn a_read_snapshot_is_tied_to_its_member_and_ends_when_that_member_stops()
     let mut cluster = Nodes::start(3).await;
     let map = cluster.clerk();
     map.put("key", "old").await.unwrap();
+    // Any member may be the survivor that counts this key in the end.
+    cluster.wait_all_applied().await;
     let snapshot = map.snapshot().await.unwrap();
-    let mut holder = 0;
-    for (id, node) in &cluster.running {
-        holder += id * open_read_snapshot_count(node).await;
-    }
+
+    // A request that was sent again has opened a second snapshot, which the client closes in the background.
+    let holder = eventually("a single open snapshot", async || {
+        let mut holders = Vec::new();
+        for (id, node) in &cluster.running {
+            for _ in 0..open_read_snapshot_count(node).await {
+                holders.push(*id);
+            }
+        }
+        if holders.len() == 1 { Ok(holders[0]) } else { Err(holders) }
+    })
+    .await;
     eventually("another leader", async || map.transfer_leadership(Some(holder % 3 + 1)).await).await;
     map.put("key", "new").await.unwrap();
     assert_eq!(snapshot.get("key").await.unwrap().unwrap().value, "old");
