@@ -64,6 +64,8 @@ fn a_line_feed_in_a_users_text_starts_no_line_of_a_message() {
 #[test]
 fn a_backup_for_standard_output_has_no_name_in_the_temporary_directory() {
     let node = SingleNode::start(&[]);
+    // The benchmark waits only ten seconds for a leader, which the node's start could use up.
+    node.call(&["scan", "none"]).expect_code(0);
     node.call(&["bench", "--order", "sequential", "--keys", "100", "--value-bytes", "100000"]).expect_code(0);
     let scratch = tempfile::tempdir().unwrap();
     let mut backup = raftmap_command(&[&["backup", "--out", "-"][..], &node.connection_args()].concat());

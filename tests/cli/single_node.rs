@@ -188,6 +188,8 @@ fn a_shell_completion_script_completes_a_partly_typed_command() {
 #[test]
 fn a_bench_that_stalls_through_its_measurement_reports_its_late_operations() {
     let node = SingleNode::start(&[]);
+    // The benchmark waits only ten seconds for a leader, which the node's start could use up.
+    node.call(&["scan", "none"]).expect_code(0);
     let mut command =
         raftmap_command(&["bench", "--clients", "2", "--warm-up", "2s", "--seconds", "1", "--json"]);
     let bench = RunningProcess::start(command.args(node.connection_args()));
