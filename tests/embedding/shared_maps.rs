@@ -15,6 +15,7 @@ use support::{DEADLINE, eventually_blocking, noise};
 
 use crate::child::{child_dir, rerun_test_command};
 use crate::handles::{HOUR, Handles};
+use crate::takeovers::relay::Relay;
 
 pub(crate) fn shared() -> OpenOptions {
     OpenOptions::new().shared().lock_timeout(DEADLINE)
@@ -53,7 +54,8 @@ fn a_guest_has_every_call_before_and_after_a_takeover() {
         assert!(guest.snapshot().unwrap().get("key").unwrap().is_some());
         assert_eq!(guest.backup(home.path().join("backup")).unwrap().pairs, heir.len().unwrap());
         guest.compact().unwrap();
-        assert!(guest.node().unwrap().readiness().unwrap().is_ready());
+        // A single check gives the host only a second.
+        eventually_blocking("readiness", || guest.node().unwrap().readiness().unwrap().is_ready());
         assert_eq!(heir.holder("job").unwrap().unwrap().version, handles.lock.token());
         if let Some(host) = ending {
             host.crash();
@@ -243,16 +245,24 @@ fn a_takeover_stays_in_a_directory_with_a_long_path_that_was_renamed_and_replace
 
 #[test]
 fn a_takeover_creates_no_map_where_the_files_are_gone() {
-    let dir = tempfile::tempdir().unwrap();
-    let host = open(dir.path());
-    let heir = open_at_once(dir.path(), shared()).unwrap();
-    for file in dir.path().read_dir().unwrap() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let host = open(&dir);
+    let relay = Relay::start(&dir, runtime.handle());
+    let heir = open_at_once(&dir, shared()).unwrap();
+
+    // A running host may create a file at any moment. So the files go after its end, which the relay hides from the heir.
+    relay.hold_responses();
+    host.crash();
+    for file in dir.read_dir().unwrap() {
         std::fs::remove_file(file.unwrap().path()).unwrap();
     }
-    host.crash();
+    relay.end(false);
+
     let error = heir.get("key").unwrap_err();
     assert!(error.to_string().contains("deleted or emptied"), "{error}");
-    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    assert_eq!(dir.read_dir().unwrap().count(), 0);
 }
 
 #[test]

@@ -15,7 +15,7 @@
 mod callers;
 mod calls;
 mod commands;
-mod relay;
+pub(crate) mod relay;
 mod surface;
 
 use std::collections::BTreeSet;

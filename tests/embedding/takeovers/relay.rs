@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-pub(super) struct Relay {
+pub(crate) struct Relay {
     runtime: Handle,
     /// Whether responses are held back. Each new value, also an equal one, lets those through that have arrived so far.
     is_holding: watch::Sender<bool>,
@@ -27,7 +27,7 @@ pub(super) struct Relay {
 
 impl Relay {
     /// Moves the socket of the host of `dir` away, and listens under its name.
-    pub(super) fn start(dir: &Path, runtime: &Handle) -> Self {
+    pub(crate) fn start(dir: &Path, runtime: &Handle) -> Self {
         let host = dir.with_extension("socket");
         std::fs::rename(dir.join(SOCKET), &host).unwrap();
         let listener = runtime.block_on(async { UnixListener::bind(dir.join(SOCKET)) }).unwrap();
@@ -54,7 +54,7 @@ impl Relay {
         self.connections.load(Ordering::SeqCst)
     }
 
-    pub(super) fn hold_responses(&self) {
+    pub(crate) fn hold_responses(&self) {
         self.is_holding.send_replace(true);
     }
 
@@ -64,7 +64,7 @@ impl Relay {
     }
 
     /// Tells the guests that the host has ended. They first get its last responses if `delivers_rest`.
-    pub(super) fn end(self, delivers_rest: bool) {
+    pub(crate) fn end(self, delivers_rest: bool) {
         self.stop_listening.send(()).unwrap();
         self.runtime.block_on(async {
             let mut tasks = self.listening.await.unwrap();
