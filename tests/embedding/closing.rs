@@ -101,6 +101,8 @@ fn the_keys_of_a_closed_client_expire() {
     let _held =
         (client.lease(ttl).unwrap().lock("job").unwrap(), client.register("web", "here", ttl).unwrap());
     client.close().unwrap();
+    // This write ends after any that the client has left in the log.
+    server.delete("absent").unwrap();
     eventually_blocking("the keys to expire", || server.is_empty().unwrap());
     // A registration that merely missed a renewal would come back.
     pause_blocking(2 * ttl);

@@ -6,7 +6,7 @@ use raftmap::blocking::Map;
 use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
 use raftmap::{Node, NodeConfig, OpenOptions};
-use support::{assert_stays_pending, free_address, within_deadline};
+use support::{DEADLINE, assert_stays_pending, free_address, within_deadline};
 
 fn options_with_lock_timeout(timeout: Duration) -> OpenOptions {
     OpenOptions::new().lock_timeout(timeout)
@@ -29,11 +29,12 @@ async fn a_second_open_in_the_same_process_fails_without_waiting() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_waits_for_the_directory_lock_of_a_dropped_node_or_a_cancelled_open() {
     let dir = tempfile::tempdir().unwrap();
+    let open = || Node::open_with(dir.path(), options_with_lock_timeout(DEADLINE));
     for _ in 0..3 {
-        drop(Node::open(dir.path()).await.unwrap());
+        drop(open().await.unwrap());
         tokio::select! {
             biased;
-            opened = Node::open(dir.path()) => drop(opened.unwrap()),
+            opened = open() => drop(opened.unwrap()),
             () = std::future::ready(()) => {}
         }
     }

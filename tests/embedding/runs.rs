@@ -153,7 +153,9 @@ async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
     let first = open(&disk).await;
     acquire_each_kind_of_lease(&first).await;
     disk.set_quota(Some(disk.used()));
-    for number in 0.. {
+    // This write must succeed, so it does not get the short deadline.
+    first.put("0", [0; 1_000]).await.unwrap();
+    for number in 1.. {
         if first.with_deadline(Duration::from_secs(2)).put(format!("{number}"), [0; 1_000]).await.is_err() {
             break;
         }

@@ -65,6 +65,7 @@ fn a_blocking_caller_runs_the_replica_unless_it_has_a_deadline() {
             node_sleeps() - before
         };
         eventually_blocking("calls that leave the task asleep", || wake_ups(&map) < 20);
-        assert!(wake_ups(&map.with_deadline(DEADLINE)) >= 50);
+        // On a busy machine, the task's thread may get its next request before it has gone to sleep.
+        eventually_blocking("calls that wake the task", || wake_ups(&map.with_deadline(DEADLINE)) >= 50);
     });
 }

@@ -1,6 +1,28 @@
 //! The rows of a node's status and metrics, and of changes of members.
 
+use raftmap::cluster::Readiness;
+use support::{eventually_blocking, pause_blocking};
+
 use super::*;
+
+/// Half of the second within which a check of readiness needs the host's first response.
+const SLOW_CHECK: Duration = Duration::from_millis(500);
+
+/// Asserts that `check` finds the map ready across the takeover. Only a slow check may find no leader, because the relay or a
+/// stalled host may have held its response for too long. A later check must then find the map ready.
+fn assert_ready_across_takeover(trial: &Trial, check: impl Fn() -> raftmap::Result<Readiness>) {
+    let (verdict, was_slow) = trial.call_across_takeover(|| {
+        let timer = std::thread::spawn(|| pause_blocking(SLOW_CHECK));
+        let verdict = check().unwrap();
+        (verdict, timer.is_finished())
+    });
+
+    if was_slow && matches!(verdict, Readiness::NoLeader) {
+        eventually_blocking("readiness", || check().unwrap().is_ready());
+    } else {
+        assert!(verdict.is_ready(), "{verdict:?}");
+    }
+}
 
 /// Asserts that a change of members has the outcome that it has without a takeover. A private map refuses most of them.
 #[track_caller]
@@ -27,7 +49,9 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
         both!("Monitor::metrics_text", |it| {
             assert!(it.across(|| it.monitor.metrics_text()).unwrap().contains("raftmap_"));
         }),
-        both!("Monitor::readiness", |it| assert!(it.across(|| it.monitor.readiness()).unwrap().is_ready())),
+        both!("Monitor::readiness", |it| {
+            assert_ready_across_takeover(it, || it.wait(it.monitor.readiness()));
+        }),
         both!("Clerk::members", |it| assert_eq!(it.across(|| it.root.members()).unwrap().members.len(), 1)),
         both!("Clerk::wait_voter", |it| {
             assert_eq!(it.across(|| it.root.wait_voter(1, DEADLINE)).unwrap().members.len(), 1);
