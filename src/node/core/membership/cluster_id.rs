@@ -14,19 +14,17 @@
 //!
 //! # How the id travels
 //!
-//! 1. This module finds the id, and stores it in `cluster_record`, the content of `CLUSTER`.
+//! 1. This module finds the id, and stores it in `cluster_file`, the content of `CLUSTER`.
 //! 2. [`Membership::refresh_from_raft`] sets `admission.log.cluster_id`, which handshakes use. It takes the id from the
-//!    committed configuration, or else from `cluster_record`.
+//!    committed configuration, or else from `cluster_file`.
 //! 3. [`Membership::cluster_id`] returns that field, so its result changes only with the refresh.
 //! 4. `Raft::set_cluster_id` passes the id to Raft, for the first configuration of version 2.
 
 use raftmap_storage::types::{Entry, NodeId};
 
-use super::files::{ClusterRecord, StateFileError, StateFileWrite};
 use super::{Membership, id_entry};
 use crate::kv::StateMachine;
 use crate::node::core::effects::MembershipEffects;
-use crate::node::core::stop::StopReason;
 use crate::raft::Raft;
 use crate::raft::entry::command_body;
 use crate::raft::membership::configuration::ClusterUuid;
@@ -114,47 +112,5 @@ impl Membership {
         self.refresh_from_raft(raft, effects);
         // Tell Raft which id a new configuration should get.
         raft.set_cluster_id(self.cluster_id().or(self.proposed_cluster_id));
-    }
-
-    /// Returns whether the data directory shows that a cluster exists: it has the file `CLUSTER`, or a `quarantine`,
-    /// the files of a corrupt or stale log that were set aside.
-    pub(super) fn has_heard_of_cluster(&self) -> bool {
-        self.cluster_record.is_some() || self.quarantine.is_some()
-    }
-
-    /// Creates `CLUSTER` if the file does not exist yet. A node with this file never bootstraps from its command line.
-    pub(super) fn record_that_cluster_exists(&mut self, effects: &mut impl MembershipEffects) {
-        self.update_cluster_record(effects, |_| {});
-    }
-
-    /// Applies `change` to the content of `CLUSTER`, and writes the file if it is new or has changed.
-    pub(super) fn update_cluster_record(
-        &mut self,
-        effects: &mut impl MembershipEffects,
-        change: impl FnOnce(&mut ClusterRecord),
-    ) {
-        let mut record = self.cluster_record.clone().unwrap_or_default();
-        change(&mut record);
-
-        if self.cluster_record.as_ref() != Some(&record) {
-            self.cluster_record = Some(record);
-            self.record_needs_storing = true;
-            self.store_cluster_record(effects);
-        }
-    }
-
-    /// Writes `CLUSTER` if the file is out of date. After a full disk, a later tick tries again.
-    pub(super) fn store_cluster_record(&mut self, effects: &mut impl MembershipEffects) {
-        let Some(record) = self.cluster_record.clone() else { return };
-        if !self.record_needs_storing {
-            return;
-        }
-
-        match effects.store_state_file(StateFileWrite::Cluster(record)) {
-            Ok(()) => self.record_needs_storing = false,
-            // A full disk is no reason to stop: the log has the same id.
-            Err(StateFileError::NoSpace) => {}
-            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
-        }
     }
 }

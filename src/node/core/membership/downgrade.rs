@@ -19,6 +19,22 @@ use super::peers::Peer;
 use crate::raft::membership::request::AdminError;
 use crate::raft::{Raft, Version};
 
+/// What this node has seen of the cluster version, so that each change is logged once.
+#[derive(Debug)]
+pub(super) struct VersionWatch {
+    /// The version holder at the latest tick, if there was one.
+    holder: Option<NodeId>,
+    /// The highest cluster version that the log has had since this node started.
+    highest: Version,
+}
+
+impl VersionWatch {
+    /// Begins with the version that the log has at startup.
+    pub(super) fn new(raft: &Raft) -> Self {
+        Self { holder: None, highest: raft.configuration().cluster_version }
+    }
+}
+
 impl Membership {
     /// Returns the newest protocol version that node `id` supports, or `None` if the node has not been met in this run.
     fn max_protocol_of(&self, id: NodeId) -> Option<Version> {
@@ -43,8 +59,8 @@ impl Membership {
     /// has that configuration, and every restart would see the commit anew.
     pub(super) fn log_version_rise(&mut self, raft: &Raft) {
         let version = raft.configuration().cluster_version;
-        if version > self.highest_version {
-            self.highest_version = version;
+        if version > self.versions.highest {
+            self.versions.highest = version;
             tracing::info!(
                 "the cluster version has risen to {version}, which cannot be undone: no member can go back to a release that lacks it"
             );
@@ -70,8 +86,8 @@ impl Membership {
 
     /// Warns when the member that held the cluster version down has been removed or replaced.
     pub(super) fn warn_of_unblocked_upgrade(&mut self, raft: &Raft) {
-        let previous_holder = self.version_holder;
-        self.version_holder = self.sole_member_blocking_upgrade(raft);
+        let previous_holder = self.versions.holder;
+        self.versions.holder = self.sole_member_blocking_upgrade(raft);
 
         if let Some(id) = previous_holder
             && raft.configuration().member(id).is_none()

@@ -44,7 +44,7 @@ impl Membership {
         // Store the request before the log exists, so that a restart can finish the job.
         let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
         match effects.store_state_file(StateFileWrite::Cluster(record.clone())) {
-            Ok(()) => self.cluster_record = Some(record),
+            Ok(()) => self.cluster_file.set_stored(record),
             Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
             Err(StateFileError::Failed(why)) => {
                 self.fault = Some(StopReason::Storage(why.clone()));
@@ -61,7 +61,7 @@ impl Membership {
 
     /// Returns the request of `init` that this node is carrying out. Returns `None` once all initial members vote.
     pub(super) fn pending_init(&self) -> Option<&ClusterInitRequest> {
-        self.cluster_record.as_ref()?.init.as_ref()
+        self.cluster_file.record()?.init.as_ref()
     }
 
     /// Returns whether this node has bootstrapped a cluster for `init`, and some initial member has no vote yet.

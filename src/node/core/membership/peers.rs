@@ -16,6 +16,7 @@ use raftmap_storage::types::NodeId;
 
 use super::admission::HandshakeRefusalCause;
 use super::files::{PeerStartRecord, PeerStartRecords};
+use super::peer_errors::RecentErrors;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, Configuration, MEMBERS_MAX};
 use crate::wire::cluster::CommittedEntryFingerprint;
@@ -69,13 +70,8 @@ pub(super) struct Peer {
     pub(super) connection: ConnectionState,
     /// The refusal of the peer's latest handshake. Cleared when the peer connects.
     pub(super) last_refusal: Option<RecordedRefusal>,
-    /// The socket address of the process whose handshake caused `last_refusal`. Several processes may run under one node id.
-    pub(super) last_refused_socket: Option<SocketAddr>,
-    /// The latest error that was logged about the peer, and at which tick.
-    pub(super) last_error: Option<(String, u64)>,
-    /// The error before `last_error`. Two processes that alternate under one node id cause two errors, and each error
-    /// needs its own rate limit.
-    pub(super) previous_error: Option<(String, u64)>,
+    /// The errors that were last logged about the peer.
+    pub(super) errors: RecentErrors,
     /// Whether the peer has confirmed, on this connection, that it has this node's [commit mark](super::commit_mark):
     /// an entry that this node knew to be committed before its restart.
     pub(super) has_confirmed_mark: bool,
@@ -87,6 +83,8 @@ pub(super) struct Peer {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecordedRefusal {
     pub(super) cause: HandshakeRefusalCause,
+    /// The socket address of the refused process. Several processes may run under one node id.
+    pub(super) socket: SocketAddr,
     pub(super) tick: u64,
 }
 

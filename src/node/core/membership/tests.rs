@@ -8,15 +8,20 @@ use raftmap_storage::types::{
     ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Position, SnapshotId, Term,
 };
 
-use super::files::PeerStartRecord;
-use super::files::StateFileError;
+use super::files::{ClusterRecord, PeerStartRecord, PeerStartRecords, StateFileError};
+use super::lineage::RestoreLineage;
 use super::*;
-use crate::kv::Limits;
+use crate::kv::{Limits, StateMachine};
+use crate::node::core::effects::MeasurementEffects;
 use crate::node::core::log::evicted::EvictedLogReader;
-use crate::raft::Version;
 use crate::raft::entry::no_op_payload;
-use crate::raft::membership::configuration::{Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, Member, Role};
+use crate::raft::membership::configuration::{
+    Address, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, Member, Role,
+};
+use crate::raft::membership::request::JoinerWantedRole;
 use crate::raft::{Greeting, Incarnation, Message, MessageBody, NodeRunId, PersistedRaftState, RaftConfig};
+use crate::raft::{Raft, Version};
+use crate::wire::cluster::CommittedEntryFingerprint;
 use crate::wire::handshake::{Handshake, NodeProcess, PeerNote};
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
@@ -263,7 +268,7 @@ impl NodeSetup {
 
     /// The admission with which this node starts.
     pub(in crate::node) fn admission(&self) -> Arc<PeerAdmission> {
-        self.start().membership.admission
+        self.start().membership.admission().clone()
     }
 
     /// Its first handshake to node 1.
@@ -431,7 +436,8 @@ impl TestNode {
 
     /// The latest error that was logged about a peer, and its tick.
     fn last_error_about(&self, peer: u64) -> Option<(String, u64)> {
-        self.admission().peers.get(NodeId(peer))?.last_error.clone()
+        let error = self.admission().peers.get(NodeId(peer))?.errors.latest()?;
+        Some((error.message.clone(), error.tick))
     }
 }
 

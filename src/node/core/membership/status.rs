@@ -1,0 +1,88 @@
+//! Reports how far this node is on its way into a cluster, and what it waits for. Nothing here changes any state.
+//!
+//! The replica asks [`Membership::why_not_serving`] before it answers a client. The other reports are for operators and
+//! their commands. Two waits appear in several of them:
+//!
+//! - The command `init` begins a cluster with one voter, and then adds the other initial members. The cluster serves
+//!   once they all vote.
+//! - A node that was *restored* from a backup waits while another node that was restored from the same cluster, a
+//!   *sibling*, may be serving.
+
+use raftmap_storage::types::NodeId;
+
+use super::{HandshakeRefusalCause, Membership};
+use crate::raft::Raft;
+use crate::raft::membership::request::JoinerWantedRole;
+use crate::wire::cluster::ClusterInfo;
+
+/// Why a leader serves no client yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotServing {
+    /// The cluster id is about to be committed.
+    NoClusterId,
+    /// `init` has bootstrapped the cluster, and this node is its only voter so far.
+    Initializing,
+    /// This node is the only voter of a restored cluster, and another restored node may be serving.
+    Restored,
+}
+
+impl Membership {
+    /// Returns why this node, if it leads, answers no write and no confirmed read yet. Returns `None` if it may serve.
+    pub fn why_not_serving(&self, raft: &Raft) -> Option<NotServing> {
+        if self.awaits_initial_promotions(raft) {
+            return Some(NotServing::Initializing);
+        }
+        if self.siblings.waits_for.is_some() {
+            return Some(NotServing::Restored);
+        }
+        self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
+    }
+
+    /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
+    pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
+        self.describe_second_process()
+            .or_else(|| self.siblings.waits_for.clone())
+            .or_else(|| self.describe_init_wait(raft))
+            .or_else(|| self.join.waits_for.clone())
+    }
+
+    /// Returns the logged error about a voter that is connected to another process of this data directory, if any.
+    fn describe_second_process(&self) -> Option<String> {
+        let mut peers = self.admission.peers.iter();
+        let (_, voter) = peers.find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))?;
+        Some(voter.errors.latest()?.message.clone())
+    }
+
+    /// Describes what a cluster that `init` has bootstrapped waits for before all initial members vote.
+    fn describe_init_wait(&self, raft: &Raft) -> Option<String> {
+        if !self.awaits_initial_promotions(raft) {
+            return None;
+        }
+        Some(format!("init waits for {}", raft.describe_membership_change_wait()?))
+    }
+
+    /// Returns how often a peer had been started when this process last met it, or 0 if it has not been met.
+    pub fn boot_count_of(&self, peer: NodeId) -> u64 {
+        let contact = self.admission.peers.get(peer).and_then(|peer| peer.contact.as_ref());
+        contact.map_or(0, |contact| contact.hello().boot)
+    }
+
+    /// Reports which cluster this node belongs to, and how far it is in bootstrapping or joining.
+    pub fn cluster_info(&self, raft: &Raft) -> ClusterInfo {
+        let incarnation = self.admission.incarnation();
+        let cluster_id = self.cluster_id();
+        let state = self.bootstrap_state(raft);
+        let advises_join = self.should_recommend_join_option();
+        // A learner holds a copy of the map, and does not vote.
+        let is_learner = self.join.configured_role == JoinerWantedRole::Copy;
+
+        ClusterInfo {
+            node: incarnation.id.0,
+            disk: incarnation.disk,
+            cluster_id,
+            state,
+            advises_join,
+            is_learner,
+        }
+    }
+}
