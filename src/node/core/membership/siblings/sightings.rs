@@ -1,0 +1,190 @@
+//! Remembers the nodes of other restored clusters that this node has found.
+//!
+//! If this node dials an address and a node of a separately restored cluster answers, that is a *sighting*. The other
+//! cluster may be a *sibling*, restored from the same original, and then only one of the two may serve. [`judge`] says
+//! what each sighting means for this node, and the most severe verdict applies.
+//!
+//! A cluster that dials this node is merely a *caller*, and is kept in `callers`. A caller can claim any address, so
+//! only a sighting can make this node stop.
+//!
+//! All times are ticks of 10 ms since this node started.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use raftmap_storage::types::NodeId;
+
+use super::callers::Callers;
+use super::rank::RestoredNode;
+use super::relation::Relation;
+use super::verdict::{DialsUs, Verdict, judge};
+use super::{SIBLING_CLUSTER_TTL_TICKS, TRACKED_SIBLING_CLUSTERS_MAX};
+use crate::node::core::membership::Membership;
+use crate::node::core::membership::peers::PeerHandshake;
+use crate::raft::membership::configuration::{Address, ClusterUuid};
+
+/// The recent sightings, by the address that was dialled and the id of the node that answered.
+#[derive(Debug, Default)]
+pub(super) struct Sightings(BTreeMap<(Address, NodeId), Sighting>);
+
+/// A node of another restored cluster, as it answered a dial.
+#[derive(Clone, Copy, Debug)]
+struct Sighting {
+    /// The id of the other cluster.
+    cluster: ClusterUuid,
+    /// Whether the other cluster is a sibling, and what the node has reported about it.
+    relation: Relation,
+    /// The socket address from which the node answered.
+    socket: SocketAddr,
+    /// The tick at which the node answered.
+    seen_tick: u64,
+    /// Whether the other cluster was a caller at `seen_tick`, or at any time since.
+    has_been_caller: bool,
+}
+
+/// A sighting that keeps this node from serving.
+#[derive(Debug)]
+pub(super) struct Conflict {
+    /// What this node must do. Never [`Verdict::Serve`].
+    pub(super) verdict: Verdict,
+    /// The other node, in words for the operator.
+    pub(super) description: String,
+}
+
+impl Sighting {
+    /// Returns what the sighting means for this node, `ours`, given the present callers.
+    fn verdict(&self, ours: RestoredNode, callers: &Callers) -> Verdict {
+        if callers.contains(self.cluster) {
+            judge(ours, self.relation, DialsUs::Now)
+        } else {
+            self.verdict_while_silent(ours)
+        }
+    }
+
+    /// Returns what the sighting means for this node, `ours`, while the other cluster does not call.
+    fn verdict_while_silent(&self, ours: RestoredNode) -> Verdict {
+        let dials_us = if self.has_been_caller { DialsUs::Formerly } else { DialsUs::Never };
+        judge(ours, self.relation, dials_us)
+    }
+}
+
+impl Sightings {
+    /// Returns whether there is a sighting of a node of `cluster`.
+    pub(super) fn contains(&self, cluster: ClusterUuid) -> bool {
+        self.0.values().any(|sighting| sighting.cluster == cluster)
+    }
+
+    /// Records in the sightings of `cluster` that the cluster has dialled this node.
+    pub(super) fn note_call_from(&mut self, cluster: ClusterUuid) {
+        for sighting in self.0.values_mut() {
+            if sighting.cluster == cluster {
+                sighting.has_been_caller = true;
+            }
+        }
+    }
+
+    /// Drops the sightings of the process that has sent `contact`, except those for which `keep` is true.
+    fn forget_process_unless(&mut self, contact: &PeerHandshake, keep: impl Fn(&Sighting) -> bool) {
+        self.0.retain(|(_, id), sighting| {
+            let is_other_process = *id != contact.id || sighting.socket != contact.socket;
+            is_other_process || keep(sighting)
+        });
+    }
+}
+
+impl Membership {
+    /// Records the sighting or the caller that a handshake shows, whether or not the handshake was admitted.
+    pub(in crate::node::core::membership) fn record_separately_restored_cluster(
+        &mut self,
+        contact: &PeerHandshake,
+    ) {
+        // An earlier sighting of the same process is obsolete if this handshake replaces it, or if the process has
+        // changed its cluster.
+        let is_sighting = self.may_be_sighting(contact);
+        let their_cluster = contact.handshake.cluster_id();
+        let is_current = |earlier: &Sighting| !is_sighting && their_cluster == Some(earlier.cluster);
+        self.siblings.sightings.forget_process_unless(contact, is_current);
+
+        let Some(cluster) = self.admission.separately_restored_cluster_id(contact) else { return };
+        match &contact.dialled_address {
+            Some(address) if is_sighting => self.record_sighting(address, cluster, contact),
+            Some(_) => {}
+            None => self.record_restored_caller(cluster),
+        }
+    }
+
+    /// Returns whether this node has dialled the peer at an address at which a sighting counts.
+    fn may_be_sighting(&self, contact: &PeerHandshake) -> bool {
+        let Some(address) = &contact.dialled_address else { return false };
+        if self.admission.local.lists(address) {
+            return true;
+        }
+
+        // The address is not on the command line, so it is a learner's. That machine may by now run a mere test of a
+        // backup, so only a sibling that dials this node too counts there.
+        let Some(cluster) = contact.handshake.cluster_id() else { return false };
+        self.siblings.callers.contains(cluster) && self.admission.has_same_parent(contact)
+    }
+
+    /// Records that a node of `cluster` has answered at `address`. Does nothing while the table of sightings is full.
+    fn record_sighting(&mut self, address: &Address, cluster: ClusterUuid, contact: &PeerHandshake) {
+        let Sightings(sightings) = &mut self.siblings.sightings;
+        if sightings.len() >= TRACKED_SIBLING_CLUSTERS_MAX {
+            return;
+        }
+
+        let sighting = Sighting {
+            cluster,
+            relation: self.admission.relation_to(contact),
+            socket: contact.socket,
+            seen_tick: self.now_tick,
+            has_been_caller: self.siblings.callers.contains(cluster),
+        };
+        sightings.insert((address.clone(), contact.id), sighting);
+    }
+
+    /// Forgets the nodes that have not answered recently.
+    pub(super) fn expire_sightings(&mut self) {
+        let ttl = SIBLING_CLUSTER_TTL_TICKS.max(self.siblings.startup_wait_ticks);
+        let ours = self.admission.as_restored_node();
+
+        let Sightings(sightings) = &mut self.siblings.sightings;
+        sightings.retain(|(address, _), sighting| {
+            if self.now_tick < sighting.seen_tick + ttl {
+                return true;
+            }
+
+            // A listed sibling that is down may hold acknowledged writes. If the choice between the two clusters is the
+            // operator's, this node must go on waiting until its own restart.
+            let Some(ours) = ours else { return false };
+            self.admission.local.lists(address)
+                && sighting.relation.is_sibling_that_may_have_acknowledged_writes()
+                && sighting.verdict_while_silent(ours) == Verdict::AwaitOperator
+        });
+    }
+
+    /// Returns the conflict with the most severe verdict, or `None` if all sightings let this node serve. Only the sole
+    /// voter of a restored cluster has conflicts.
+    pub(super) fn most_severe_conflict(&self) -> Option<Conflict> {
+        if !self.admission.is_restored_sole_voter() {
+            return None;
+        }
+        let ours = self.admission.as_restored_node()?;
+        let Sightings(sightings) = &self.siblings.sightings;
+        let callers = &self.siblings.callers;
+
+        // Among equal verdicts, name the node with the lowest id.
+        let ((address, id), sighting) = sightings
+            .iter()
+            .max_by_key(|((_, id), sighting)| (sighting.verdict(ours, callers), Reverse(*id)))?;
+        let verdict = sighting.verdict(ours, callers);
+        if verdict == Verdict::Serve {
+            return None;
+        }
+
+        let cluster = sighting.cluster;
+        let description = format!("node {id} at {address} was restored too, as cluster {cluster}");
+        Some(Conflict { verdict, description })
+    }
+}

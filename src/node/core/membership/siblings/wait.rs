@@ -1,0 +1,157 @@
+//! Keeps a restored node from serving while another cluster may go on in its place, and tells the operator why.
+//!
+//! The same backup may have been restored on several machines. Only one of the resulting clusters, the *siblings*, may
+//! serve. A restored node therefore waits in three situations, of which it reports the first that applies:
+//!
+//! 1. It has found another restored cluster, and the two have yet to settle which of them goes on.
+//! 2. It has found a *twin*, a node of another cluster that has this node's id.
+//! 3. An address on its command line has not answered, and its startup wait is not over.
+
+use raftmap_storage::types::NodeId;
+
+use super::callers::DIAL_BACK_TICKS;
+use super::sightings::Conflict;
+use super::verdict::Verdict;
+use crate::node::core::membership::Membership;
+use crate::node::core::membership::admission::PeerAdmission;
+
+/// What a restored node waits for before it serves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SiblingWait {
+    /// The node waits for nothing, and serves.
+    #[default]
+    Nothing,
+    /// The node waits for an answer from each address on its command line.
+    Answers,
+    /// The node has found another restored cluster, and waits until only one of the two is left.
+    Sibling,
+}
+
+/// Why this node does not serve.
+#[derive(Debug)]
+struct WaitReason {
+    /// What the node waits for. Never [`SiblingWait::Nothing`].
+    wait: SiblingWait,
+    /// The explanation for the operator.
+    message: String,
+}
+
+impl PeerAdmission {
+    /// Returns what this node waits for before it serves. Only a restored node waits.
+    pub fn sibling_wait(&self) -> SiblingWait {
+        self.restore_wait
+    }
+}
+
+impl Membership {
+    /// Decides whether this node serves, and logs each new reason why it does not.
+    pub(in crate::node::core::membership) fn update_restore_wait(&mut self) {
+        if self.is_startup_wait_over() {
+            self.siblings.seeds.give_up_on_unanswered();
+        }
+
+        let (wait, message) = match self.restore_wait_reason() {
+            Some(reason) => (reason.wait, Some(reason.message)),
+            None => (SiblingWait::Nothing, None),
+        };
+
+        let own = self.node_id();
+        let is_new_wait = wait != self.admission.restore_wait;
+        let is_new_message = message != self.siblings.waits_for;
+        match &message {
+            Some(message) if wait == SiblingWait::Sibling && is_new_message => tracing::warn!("{message}"),
+            Some(message) if is_new_wait => tracing::info!("{message}"),
+            None if is_new_wait => tracing::info!("node {own} was restored, and serves now"),
+            Some(_) | None => {}
+        }
+
+        self.siblings.waits_for = message;
+        if is_new_wait {
+            self.admission_mut().restore_wait = wait;
+        }
+    }
+
+    /// Returns whether a change of members must wait, because the change could make this node outrank a sibling that
+    /// should go on.
+    pub(in crate::node::core::membership) fn siblings_delay_change(&self) -> bool {
+        self.siblings.waits_for.is_some() || self.has_new_restored_caller()
+    }
+
+    /// Returns whether this node no longer waits for addresses that have not answered.
+    fn is_startup_wait_over(&self) -> bool {
+        let mut deadline = self.siblings.startup_wait_ticks;
+        if self.has_new_restored_caller() {
+            deadline += DIAL_BACK_TICKS;
+        }
+        self.now_tick >= deadline || !self.admission.is_restored_sole_voter()
+    }
+
+    /// Returns whether another restored cluster has just begun to dial this node, and this node has yet to dial it
+    /// back. That cluster may be a sibling with newer data, which matters as long as this node has no writes.
+    fn has_new_restored_caller(&self) -> bool {
+        if self.admission.may_have_writes_since_restore() {
+            return false;
+        }
+
+        let mut new_callers = self.siblings.callers.new_clusters(self.now_tick);
+        new_callers.any(|cluster| !self.siblings.sightings.contains(cluster))
+    }
+
+    /// Returns why this node has to wait, or `None` if it may serve.
+    fn restore_wait_reason(&self) -> Option<WaitReason> {
+        let own = self.node_id();
+        if let Some(conflict) = self.most_severe_conflict() {
+            return Some(WaitReason::conflict(own, &conflict));
+        }
+
+        let twins = self.siblings.seeds.twins();
+        if !twins.is_empty() {
+            return Some(WaitReason::twins(own, &twins));
+        }
+
+        let unanswered = self.siblings.seeds.unanswered();
+        if !unanswered.is_empty() {
+            return Some(WaitReason::unanswered(own, &unanswered));
+        }
+        None
+    }
+}
+
+impl WaitReason {
+    /// Explains that node `own` has found another restored cluster.
+    fn conflict(own: NodeId, conflict: &Conflict) -> Self {
+        let sibling = &conflict.description;
+        let message = if conflict.verdict == Verdict::AwaitOperator {
+            format!(
+                "node {own} was restored, and does not serve: {sibling}; if this lasts, stop the one that is not wanted, restart \
+                 the other, and start the first with a new data directory and `NodeOptions::join`; start a trial without the members' addresses"
+            )
+        } else {
+            format!(
+                "node {own} was restored, and does not serve yet: {sibling}; one of the two joins the other, if each has the \
+                 other's address in `NodeOptions::join`"
+            )
+        };
+        Self { wait: SiblingWait::Sibling, message }
+    }
+
+    /// Explains that node `own` has found twins at the addresses `twins`.
+    fn twins(own: NodeId, twins: &[&str]) -> Self {
+        let message = format!(
+            "node {own} was restored, and does not serve: a node of another cluster has the same id at {}; keep one of them, \
+             and start the others with their own ids, new data directories and `NodeOptions::join`",
+            twins.join(", ")
+        );
+        Self { wait: SiblingWait::Sibling, message }
+    }
+
+    /// Explains that node `own` has had no answer from the addresses `silent`.
+    fn unanswered(own: NodeId, silent: &[&str]) -> Self {
+        let message = format!(
+            "node {own} was restored, and looks for other restored nodes: it serves after an answer from {}, or once \
+             its startup wait is over",
+            silent.join(", ")
+        );
+        Self { wait: SiblingWait::Answers, message }
+    }
+}
