@@ -37,7 +37,7 @@ use raftmap_storage::types::{DiskId, Index, Position, Term};
 use super::state_files::StateFiles;
 use crate::kv::LogTime;
 use crate::node::core::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
-use crate::node::core::replica::wall_clock::{CLOCK_SETTINGS_MAX, ClockSetting};
+use crate::node::core::replica::wall_clock::{CLOCK_SETTINGS_MAX, ClockSetting, ClockSettings};
 use crate::node::core::replica::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 
 /// The magic and format version of the short record.
@@ -192,6 +192,7 @@ fn decode_short_record(bytes: &[u8]) -> Option<(DiskId, ShortRecord)> {
 /// Encodes the magic, the disk id, the boot id, four numbers, one slot of three numbers for each setting, and a hash.
 fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
     let WallClockAnchor { term, log_time, boot, uptime_ms, settings } = anchor;
+    let settings = settings.as_slice();
     let numbers = [term.0, log_time.0, *uptime_ms, settings.len() as u64].map(u64::to_le_bytes);
 
     // The record has a fixed length, so that it can be overwritten in place. It always has all slots, each with three
@@ -219,7 +220,7 @@ fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
 
     // Group the remaining numbers into slots of three. Only the first `count` slots hold a setting.
     let used_slots = slots.as_chunks::<3>().0.get(..usize::try_from(count).ok()?)?;
-    let settings = used_slots.iter().map(decode_setting).collect();
+    let settings = ClockSettings::new(used_slots.iter().map(decode_setting).collect());
 
     let boot = Some(BootId(*boot)).filter(|boot| *boot != NO_BOOT);
     Some((
@@ -247,10 +248,10 @@ mod tests {
     const WALL_MS: u64 = 1 << 41;
 
     fn sample_anchor() -> WallClockAnchor {
-        let settings = vec![
+        let settings = ClockSettings::new(vec![
             ClockSetting { offset_ms: WALL_MS as i64 - 9, lasted_ms: 5, gap_after: Some(Index(6)) },
             ClockSetting { offset_ms: -2, lasted_ms: 7, gap_after: None },
-        ];
+        ]);
         WallClockAnchor {
             term: Term(3),
             log_time: LogTime(9),
@@ -312,7 +313,7 @@ mod tests {
 
     #[test]
     fn an_older_release_ignores_the_anchor_of_a_clock_that_was_never_set() {
-        let anchor = WallClockAnchor { settings: Vec::new(), ..sample_anchor() };
+        let anchor = WallClockAnchor { settings: ClockSettings::default(), ..sample_anchor() };
         assert_eq!(ShortRecord::of(&anchor).term, Term(0));
         assert_eq!(
             decode_clock_file(&encode_clock_file(SAMPLE_DISK_ID, &anchor)),
