@@ -135,18 +135,17 @@ impl Replica {
         effects.start_job(BackgroundJob::DropMap { map: old });
 
         // The received snapshot becomes this node's latest, on which the limit of the log's size depends.
-        self.snapshot.latest = Some(snapshot);
+        self.snapshot.set_latest(snapshot);
         self.update_log_bound();
 
         // Forget the images of the old map that waited to be written as a snapshot, and the committed entries that
         // waited to be applied. The received snapshot covers them all.
-        self.snapshot.awaiting_durable_log = None;
-        self.snapshot.frozen_image = None;
+        self.snapshot.next.discard_images();
         self.backlog.clear();
 
         // Record the new tables. An earlier snapshot that found the disk full no longer needs a retry.
         self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
-        self.snapshot.no_space = false;
+        self.snapshot.set_lacked_space(false);
 
         // The snapshot may be the first that this node learns of the cluster's id.
         self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, effects);

@@ -1,0 +1,104 @@
+//! Decides whether a snapshot is due. Nothing here changes any state.
+//!
+//! A node takes a snapshot for one of three parties:
+//!
+//! - **Another member** lags or has damaged data, and needs a newer snapshot than this node has.
+//! - **The node itself** has a log that is near its *bound*, the size that the log should stay below. A map that is
+//!   larger than memory has a second reason. It keeps its pairs in *tables*, sorted files on disk, and each snapshot
+//!   *flushes* its recent changes from memory to a new table.
+//! - **A compaction** shortens the log ahead of its bound, for example at an operator's request.
+
+use crate::node::core::replica::{LogGrowthPolicy, Replica};
+
+impl Replica {
+    /// Returns whether a snapshot is due now, either for another member or for this node's own sake.
+    pub(super) fn is_snapshot_due(&self) -> bool {
+        if self.snapshot.next.has_running_job() || self.snapshot.has_retry_pending() {
+            return false;
+        }
+        self.lagging_member_needs_snapshot() || self.repair_needs_snapshot() || self.is_own_snapshot_due()
+    }
+
+    /// Returns whether a running compaction waits for a snapshot that can be taken now. A compaction does not wait for
+    /// the pause after a failed snapshot.
+    pub(super) fn compaction_needs_snapshot(&self) -> bool {
+        let Some(through) = self.compaction.awaited_snapshot_index() else { return false };
+        if self.snapshot.next.has_running_job() {
+            return false;
+        }
+        self.snapshot.latest_index() < through && through <= self.map.applied_index()
+    }
+
+    /// Returns whether a lagging member waits for a snapshot, and could start from one that is taken now.
+    #[inline]
+    fn lagging_member_needs_snapshot(&self) -> bool {
+        self.transfers.has_waiting() && self.snapshot_can_seed(self.map.applied().index)
+    }
+
+    /// Returns whether the repair of a damaged member needs a snapshot beyond some index, and only a new snapshot would
+    /// be beyond that index.
+    #[inline]
+    fn repair_needs_snapshot(&self) -> bool {
+        let Some(index) = self.transfers.repair_index() else { return false };
+        self.snapshot.latest_index() <= index && index < self.map.applied_index()
+    }
+
+    /// Returns whether a snapshot is due for the sake of this node's own log or memory.
+    #[inline]
+    fn is_own_snapshot_due(&self) -> bool {
+        // A new snapshot would cover no more entries than the latest.
+        let latest = self.snapshot.latest_index();
+        if self.map.applied().index <= latest {
+            return false;
+        }
+
+        // Until the latest snapshot is recorded in the log, the log still looks long. That is no reason for another.
+        if self.raft.snapshot_index() < latest {
+            return false;
+        }
+
+        if self.tables.snapshot_flushes(&self.map, self.view()) {
+            self.is_table_snapshot_due()
+        } else {
+            self.is_whole_map_snapshot_due()
+        }
+    }
+
+    /// Returns whether a snapshot is due for a map whose snapshots flush its recent changes to a table.
+    #[inline]
+    fn is_table_snapshot_due(&self) -> bool {
+        if let Some(bound) = self.log_bound()
+            && self.is_log_near_bound(bound, bound)
+        {
+            return true;
+        }
+
+        // A failed attempt has left a flush unfinished.
+        if self.snapshot.next.can_repeat() {
+            return true;
+        }
+
+        // `raft_state_bytes` is the size of the entries after the last durable snapshot.
+        let log_outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
+        self.tables.is_flush_due(&self.map, log_outweighs_snapshot)
+    }
+
+    /// Returns whether a snapshot is due for a map in memory, whose snapshots hold all pairs.
+    #[inline]
+    fn is_whole_map_snapshot_due(&self) -> bool {
+        // An unbounded log needs no snapshots.
+        let Some(configured) = self.config.max_raft_state else { return false };
+
+        // Under this policy the bound follows the map's size, which is known only once the log is replayed. A full disk
+        // cannot wait for that.
+        let is_bound_unknown = self.config.log_growth == LogGrowthPolicy::Long && !self.has_replayed_log();
+        if is_bound_unknown && !self.is_disk_full() {
+            return false;
+        }
+
+        // The bound may have grown with the map, or have been lowered for a small disk.
+        let bound = self.affordable_log_bound().unwrap_or(configured);
+        let bound_before_growth = configured.min(bound);
+        self.is_log_near_bound(bound, bound_before_growth)
+    }
+}

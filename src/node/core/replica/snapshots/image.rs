@@ -1,0 +1,90 @@
+//! Takes the *image* for a snapshot that is due: a cheap clone of the map at its applied index.
+//!
+//! A map in memory is simply cloned, and its snapshot holds all pairs.
+//!
+//! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk, and only its recent changes in a
+//! *tree* in memory. Before the image is taken, that tree is *frozen*: a new tree takes the writes from then on, and
+//! the snapshot's job writes the frozen tree as a new table. `self.tables` holds the rules for such a map, and decides
+//! from the facts in [`Replica::view`].
+
+use std::sync::Arc;
+
+use raftmap_storage::types::Index;
+
+use super::next::SnapshotContent;
+use crate::kv::SnapshotImage;
+use crate::node::core::replica::{Replica, ReplicaEnvironment};
+use crate::raft::Version;
+use crate::raft::membership::configuration::Configuration;
+
+impl Replica {
+    /// Chooses the image for the next snapshot, and lets it wait for its job. If a tree must be frozen first but cannot
+    /// be yet, no image is chosen, and a later call tries again.
+    pub(super) fn take_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
+        let can_freeze = self.can_freeze_tree();
+
+        // A failed attempt is repeated with its own image, unless freezing the tree would let writes go on.
+        let prefers_new_image = can_freeze && self.is_full_tree_next_to_freeze();
+        if self.snapshot.next.can_repeat() && !prefers_new_image {
+            self.snapshot.next.repeat();
+            return;
+        }
+
+        if self.snapshot_needs_new_table() {
+            if !can_freeze {
+                self.tables.on_flush_delayed();
+                return;
+            }
+            self.freeze_tree_for_snapshot(effects);
+        }
+
+        self.tables.on_snapshot_taken(&self.map);
+        let (image, configuration) = self.image_with_configuration();
+        self.snapshot.next.begin(SnapshotContent { image, configuration });
+    }
+
+    /// Returns whether the tree can be frozen now. It cannot while a job applies entries to a clone of it, or while a
+    /// new table must wait for older tables to be merged.
+    fn can_freeze_tree(&self) -> bool {
+        !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map, self.view())
+    }
+
+    /// Returns whether the tree is full, and every tree that was frozen earlier has been written as a table.
+    fn is_full_tree_next_to_freeze(&self) -> bool {
+        self.map.frozen().is_none() && self.tables.is_tree_full(&self.map)
+    }
+
+    /// Returns whether a snapshot that is taken now writes a new table.
+    fn snapshot_needs_new_table(&self) -> bool {
+        // If nothing was applied since the latest snapshot, the new snapshot only replaces a damaged file.
+        let has_new_entries = self.map.applied_index() > self.snapshot.latest_index();
+        self.tables.snapshot_flushes(&self.map, self.view()) && has_new_entries
+    }
+
+    /// Freezes the tree, so that the next image includes it as a future table.
+    fn freeze_tree_for_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
+        // The in-process client may hold a clone of the map, which must be taken back before the map changes.
+        self.withdraw_lent_map(effects);
+
+        // A sole member delays raising its cluster version, so that it can return to an older release. Its first table
+        // rules that out, so it may as well go to version 5, which has a newer format of tables.
+        if self.map.tables().is_empty() {
+            self.raft.skip_upgrade_wait(Version::V5);
+        }
+
+        self.tables.freeze(&mut self.map);
+    }
+
+    /// Returns an image of the map, and the configuration at its applied index. A later configuration may still be
+    /// truncated.
+    pub(in crate::node::core::replica) fn image_with_configuration(
+        &self,
+    ) -> (SnapshotImage, Arc<Configuration>) {
+        (self.map.snapshot_image(), self.configuration_at(self.map.applied().index))
+    }
+
+    /// Returns the configuration at `index`, or the newest one if the Raft core knows none for that index.
+    pub(in crate::node::core::replica) fn configuration_at(&self, index: Index) -> Arc<Configuration> {
+        self.raft.configuration_at(index).unwrap_or_else(|| self.raft.configuration()).clone()
+    }
+}

@@ -1,0 +1,135 @@
+//! Has a background job write a snapshot, and handles the job's result.
+//!
+//! The snapshot begins as an *image*, a cheap clone of the map that waits in `self.snapshot.next`. Then:
+//!
+//! 1. [`Replica::write_snapshot_if_durable`] starts the job, once the image's entries are durable on this node.
+//! 2. [`Replica::throttle_snapshot_writing`] slows the job down while nothing waits for it.
+//! 3. [`Replica::on_snapshot_written`] *publishes* the snapshot: it tells the Raft core, which compacts the log. After
+//!    a failure, it schedules another attempt instead.
+//!
+//! The *log bound* is the size that the log should stay below. A *compaction* is a request to shorten the log ahead of
+//! that bound, and may be the only reason for a snapshot.
+
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::types::{Index, SnapshotId};
+
+use super::next::SnapshotContent;
+use crate::node::core::replica::{BackgroundJob, Replica, ReplicaEnvironment};
+use crate::node::core::stop::chain;
+use crate::wire::client::Refusal;
+
+impl Replica {
+    /// Starts the job that writes the waiting image, once all of its entries are durable on this node.
+    #[inline]
+    pub(super) fn write_snapshot_if_durable(&mut self, effects: &mut impl ReplicaEnvironment) {
+        let Some(index) = self.snapshot.next.waiting_index() else { return };
+        if index > self.raft.durable_index() {
+            return;
+        }
+
+        // Membership may first have to store a fact that only the compacted entries show. That fails on a full disk.
+        let is_prepared = self.membership.prepare_for_snapshot(index, effects);
+        if !is_prepared {
+            return;
+        }
+
+        if let Some(SnapshotContent { image, configuration }) = self.snapshot.next.start_job() {
+            effects.start_job(BackgroundJob::WriteSnapshot { image, configuration });
+        }
+    }
+
+    /// Slows the snapshot that is being written in favour of client writes, as long as the log is below its bound and
+    /// no member waits for the snapshot.
+    pub(in crate::node::core::replica) fn throttle_snapshot_writing(
+        &self,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if !self.snapshot.next.has_running_job() || !self.tables.may_throttle_snapshot(&self.map) {
+            return;
+        }
+
+        let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
+        if is_awaited || self.is_disk_full() {
+            return;
+        }
+
+        let Some(bound) = self.affordable_log_bound().or(self.config.max_raft_state) else { return };
+        if self.raft.raft_state_bytes() < bound {
+            effects.request_background_pause();
+        }
+    }
+
+    /// Handles the result of the job that wrote a snapshot.
+    pub(in crate::node::core::replica) fn on_snapshot_written(
+        &mut self,
+        result: Result<SnapshotId, SnapshotError>,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        self.snapshot.next.on_job_ended();
+
+        // The disk counts as full only if the node cannot do without the snapshot that did not fit.
+        let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
+        let counts_as_full = no_space && self.is_snapshot_essential();
+        self.snapshot.set_lacked_space(counts_as_full);
+        if counts_as_full {
+            self.apply_log_bound();
+        }
+        self.maybe_drop_trailing_log();
+
+        match result {
+            Ok(snapshot) => self.adopt_written_snapshot(snapshot),
+            Err(error) => {
+                tracing::warn!(error = chain(&error), "no snapshot could be written; trying again");
+                self.snapshot.pause_before_retry();
+                self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, effects);
+            }
+        }
+    }
+
+    /// Returns whether the node itself needs the snapshot whose job has just ended. If only a compaction does, a
+    /// failure ends that compaction, and the node carries on.
+    fn is_snapshot_essential(&self) -> bool {
+        let was_disk_full = self.snapshot.lacked_space();
+        // Frozen pairs stay in memory until a snapshot has written them to disk.
+        let has_frozen_pairs = self.map.frozen().is_some();
+        let is_for_compaction = self.compaction.awaited_snapshot_index().is_some();
+        was_disk_full || has_frozen_pairs || !is_for_compaction
+    }
+
+    /// Makes a snapshot that was just written the latest, and lets the Raft core compact the log.
+    fn adopt_written_snapshot(&mut self, snapshot: SnapshotId) {
+        self.snapshot.next.on_written();
+
+        // If nothing was applied since a damaged snapshot, the job has written the same file again.
+        let damaged = self.snapshot.take_damaged_latest();
+        if damaged.is_some_and(|damaged| damaged.position == snapshot.position) {
+            self.snapshot.set_latest(snapshot);
+            return;
+        }
+
+        // A newer snapshot may have arrived from the leader meanwhile.
+        if snapshot.position.index <= self.snapshot.latest_index() {
+            sometimes!("a snapshot was overtaken by a newer one");
+            return;
+        }
+
+        self.snapshot.set_latest(snapshot);
+        self.snapshot.expect_freed_space();
+        self.tables.on_snapshot_written();
+        self.update_log_bound();
+
+        // An unbounded log is not compacted. Its snapshots only let other members catch up.
+        if self.log_bound().is_some() {
+            self.raft.snapshot_published(snapshot);
+        }
+    }
+
+    /// Compacts an unbounded log, which otherwise ignores snapshots, if the latest snapshot covers the index `through`.
+    pub(super) fn compact_unbounded_log(&mut self, through: Index) {
+        let Some(latest) = self.snapshot.latest() else { return };
+        let index = latest.position.index;
+        if self.log_bound().is_none() && through <= index && index <= self.raft.durable_index() {
+            self.raft.snapshot_published(latest);
+        }
+    }
+}
