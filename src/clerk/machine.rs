@@ -455,7 +455,7 @@ impl ClientMachine {
         // The leader may have refused this write, for example for lack of space, and the client has then begun to
         // cancel it. Try the write itself first, because the refusal may no longer apply.
         if let Some(cancellation) = &mut parked.cancellation {
-            cancellation.is_due = false;
+            cancellation.on_resumed();
         }
 
         self.calls.set_deadline(call, deadline);

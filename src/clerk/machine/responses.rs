@@ -41,6 +41,7 @@
 use std::time::Duration;
 
 use super::calls::{CallKind, CallState, ClientCall};
+use super::cancellations::AttemptKind;
 use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
@@ -249,11 +250,10 @@ impl ClientMachine {
 
         // `Lost` is the only refusal after which the attempt may still be executed. Any other refusal removes the
         // attempt from the call, which may end the doubt.
-        let was_cancellation = if refusal == Refusal::Lost {
+        let refused = if refusal == Refusal::Lost {
             call.is_in_doubt = true;
-            false
+            AttemptKind::Original
         } else {
-            // This also returns whether the removed attempt was a cancellation, and not the write itself.
             call.mark_attempt_never_executed(request)
         };
 
@@ -267,22 +267,21 @@ impl ClientMachine {
         // A server also sends these two refusals if a different request has taken the sequence number. If the write is
         // being cancelled, that request may be the write or its cancellation. So send the other of the two, to get its
         // cached reply.
-        if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. }) {
-            let is_retried = self.alternate_write_and_cancellation(server, id, was_cancellation);
-            if is_retried {
-                return;
-            }
+        if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
+            && self.may_other_attempt_hold_number(server, id, refused)
+        {
+            return self.retry_with_other_attempt(id, refused);
         }
 
-        self.retry_or_finish(server, id, was_cancellation, refusal);
+        self.retry_or_finish(server, id, refused, refusal);
     }
 
-    /// Decides from the kind of `refusal` whether the call `id` ends or is tried again. `was_cancellation` tells
-    /// whether the refused attempt was a cancellation of the call's write.
+    /// Decides from the kind of `refusal` whether the call `id` ends or is tried again. `refused` tells whether the
+    /// refused attempt was a cancellation of the call's write.
     ///
     /// The first arm that matches decides. The arms with a guard are special cases, and a refusal that fails their
     /// guards goes on to a general arm below.
-    fn retry_or_finish(&mut self, server: ServerId, id: CallId, was_cancellation: bool, refusal: Refusal) {
+    fn retry_or_finish(&mut self, server: ServerId, id: CallId, refused: AttemptKind, refusal: Refusal) {
         // This is true in the process that runs the node of a private map, where no other server can take over.
         let is_last_server = self.ends_with_its_server();
         let Some(call) = self.calls.get_mut(id) else { return };
@@ -311,8 +310,8 @@ impl ClientMachine {
             }
             // The leader is too old for transactions, and has refused the cancellation, which is a transaction. That
             // says nothing about the write itself, so the call must not end here. The write is sent again instead.
-            Refusal::AdminRequest(_) if was_cancellation => {
-                self.on_refusal_in_doubt(server, id, was_cancellation, refusal)
+            Refusal::AdminRequest(_) if refused == AttemptKind::Cancellation => {
+                self.on_refusal_in_doubt(server, id, refused, refusal)
             }
             // The cluster does not support the request yet. Wait if its upgrade is under way, and otherwise give up.
             Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.needs_release_0_2() => {
@@ -347,7 +346,7 @@ impl ClientMachine {
             | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => {
                 if is_write_in_doubt {
-                    self.on_refusal_in_doubt(server, id, was_cancellation, refusal);
+                    self.on_refusal_in_doubt(server, id, refused, refusal);
                 } else {
                     self.finish_call(id, CallOutcome::NotDone(refusal));
                 }

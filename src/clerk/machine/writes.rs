@@ -20,7 +20,8 @@ impl ClientMachine {
     /// Returns `None` if the call is not a write, or if it is now blocked until a sequence number is free.
     pub(super) fn request_for_write(&mut self, call_id: CallId) -> Option<RequestBody> {
         let call = self.calls.get_mut(call_id)?;
-        let is_cancellation_due = call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_due);
+        let is_cancellation_due =
+            call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_due());
         let server_has_cancellations = self.servers.supports_0_3(self.servers.current());
         let CallKind::Write { number, payload } = &mut call.kind else { return None };
 

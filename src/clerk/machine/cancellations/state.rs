@@ -1,0 +1,131 @@
+//! What the client remembers about a write that it is trying to cancel.
+//!
+//! A [cancellation](super) is a transaction that changes nothing, and has the sequence number of a write whose outcome
+//! is unknown. The cluster executes each number once, so at most one of the two *holds* the number. The client does not
+//! know which, so it sends them alternately: whenever one is refused, the other is next.
+//!
+//! For example:
+//!
+//! | event                                           | next attempt | can a cancellation hold the number? |
+//! |-------------------------------------------------|--------------|-------------------------------------|
+//! | the write is refused for the quota              | cancellation | no, none was sent                   |
+//! | the cancellation is sent, and gets no response  | cancellation | yes                                 |
+//! | it is sent again, and finds the number taken    | write        | no                                  |
+//!
+//! The write must then hold the number, unless the client's session is gone.
+
+use smallvec::SmallVec;
+
+use crate::clerk::machine::CallOutcome;
+use crate::wire::client::Refusal;
+
+/// What an *attempt*, one request that is sent for a call, asks the server to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::clerk::machine) enum AttemptKind {
+    /// Execute the call's own operation, such as a write.
+    Original,
+    /// Cancel the call's write.
+    Cancellation,
+}
+
+impl AttemptKind {
+    fn other(self) -> Self {
+        match self {
+            Self::Original => Self::Cancellation,
+            Self::Cancellation => Self::Original,
+        }
+    }
+}
+
+/// What the latest responses say about who holds the write's sequence number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NumberHolder {
+    Unknown,
+    /// No cancellation holds the number, as far as the client can learn.
+    NotCancellation,
+}
+
+/// The state of a write that the client is trying to cancel.
+#[derive(Debug)]
+pub(in crate::clerk::machine) struct Cancellation {
+    /// The refusal of the write, with which the call ends if the cancellation succeeds.
+    refusal: Refusal,
+    /// The request ids of the cancellations that were sent, and may have been or may yet be executed.
+    requests: SmallVec<[u64; 2]>,
+    /// What the client sends next.
+    next: AttemptKind,
+    holder: NumberHolder,
+}
+
+impl Cancellation {
+    /// Begins to cancel a write that has met `refusal`.
+    pub(super) fn new(refusal: Refusal) -> Self {
+        Self {
+            refusal,
+            requests: SmallVec::new(),
+            next: AttemptKind::Cancellation,
+            holder: NumberHolder::Unknown,
+        }
+    }
+
+    /// Returns whether the next attempt is a cancellation, instead of the write itself.
+    pub(in crate::clerk::machine) fn is_due(&self) -> bool {
+        self.next == AttemptKind::Cancellation
+    }
+
+    /// Returns whether `request` is a cancellation that may be executed.
+    pub(super) fn has_request(&self, request: u64) -> bool {
+        self.requests.contains(&request)
+    }
+
+    /// Returns whether any cancellation was sent that may be executed.
+    pub(super) fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Returns whether a cancellation may have taken the write's sequence number.
+    pub(super) fn may_hold_number(&self) -> bool {
+        self.holder == NumberHolder::Unknown && self.has_requests()
+    }
+
+    /// Returns the outcome of the call, once its write is known to have had no effect.
+    pub(super) fn outcome(&self) -> CallOutcome {
+        CallOutcome::NotDone(self.refusal.clone())
+    }
+
+    /// Records that a cancellation was sent with the id `request`.
+    pub(super) fn on_sent(&mut self, request: u64) {
+        self.requests.push(request);
+        self.holder = NumberHolder::Unknown;
+    }
+
+    /// Records that `request` will never be executed.
+    pub(super) fn forget_request(&mut self, request: u64) {
+        self.requests.retain(|sent| *sent != request);
+    }
+
+    /// Records that an attempt met a `refusal` that will not end soon, such as for the quota or a full disk.
+    pub(super) fn on_lasting_refusal(&mut self, refused: AttemptKind, refusal: &Refusal) {
+        self.next = refused.other();
+
+        // A leader that is too old for transactions responds with an admin error, and executes no cancellation.
+        let is_leader_too_old = matches!(refusal, Refusal::AdminRequest(_));
+        if refused == AttemptKind::Cancellation && is_leader_too_old {
+            self.holder = NumberHolder::NotCancellation;
+        }
+    }
+
+    /// Records that an attempt found its sequence number taken, or its session gone. A server reports both alike.
+    pub(super) fn on_number_refused(&mut self, refused: AttemptKind) {
+        self.next = refused.other();
+        self.holder = match refused {
+            AttemptKind::Cancellation => NumberHolder::NotCancellation,
+            AttemptKind::Original => NumberHolder::Unknown,
+        };
+    }
+
+    /// Records that the application has resumed the write after its deadline, and so wants the write to be tried again.
+    pub(in crate::clerk::machine) fn on_resumed(&mut self) {
+        self.next = AttemptKind::Original;
+    }
+}
