@@ -83,11 +83,12 @@ use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
 pub use self::wall_clock::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 use self::writes::bounds::BoundsState;
-use self::writes::quota::VoterLimits;
+use self::writes::quota::QuotaState;
 pub use self::writes::quota::automatic_quota;
 use self::writes::rounds::Rounds;
 use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
+use self::writes::voter_limits::VoterLimits;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 pub use crate::node::core::effects::{
     BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot,
@@ -189,6 +190,8 @@ pub struct Replica {
     member_requests: MemberListRequests,
     /// The limits that follow from the voters' memory and disks.
     voter_limits: VoterLimits,
+    /// The automatic quota, which follows the weakest voter.
+    quota_state: QuotaState,
     /// How much of the quota and the other bounds is reserved for unapplied writes.
     bounds: BoundsState,
     /// This map's share of the memory of the process.
@@ -292,6 +295,7 @@ impl Replica {
             read_stamp: None,
             member_requests: MemberListRequests::default(),
             voter_limits: VoterLimits::new(config.tables),
+            quota_state: QuotaState::default(),
             bounds: BoundsState::default(),
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),

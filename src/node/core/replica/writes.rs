@@ -34,12 +34,14 @@ pub(super) mod quota;
 pub(super) mod rounds;
 pub(super) mod spans;
 pub(super) mod stages;
+pub(super) mod voter_limits;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_storage::types::Position;
 
+use self::bounds::Verdict;
 use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaEnvironment};
@@ -257,12 +259,16 @@ impl Replica {
         self.check_resources_for_write()?;
         // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
         // returns through `propose_after_quota_check`.
-        let Some(reservation) = self.check_bounds(now, write, measured)? else {
-            return self.start_cold_quota_check(origin, write.into(), effects);
+        let reservation = match self.check_bounds(now, write, measured)? {
+            Verdict::Fits(reservation) => Some(reservation),
+            Verdict::ChangesNothing => None,
+            Verdict::NeedsMeasurement => return self.start_cold_quota_check(origin, write.into(), effects),
         };
 
         let position = self.append_write(at, write, effects)?;
-        self.bounds.reserve(position.index, reservation);
+        if let Some(reservation) = reservation {
+            self.bounds.reserve(position.index, reservation);
+        }
         self.pending.add_write(position, retry_id, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
@@ -302,7 +308,7 @@ impl Replica {
         if self.raft.configuration().cluster_version.has_wide_transactions() {
             return Ok(());
         }
-        if self.rises_to_version_5() {
+        if self.request_version_5() {
             return Err(Refusal::Busy);
         }
 
@@ -318,7 +324,7 @@ impl Replica {
     ///
     /// This changes state: a sole member normally delays upgrades so that it can return to an older release, and this
     /// call ends the delay.
-    pub(super) fn rises_to_version_5(&mut self) -> bool {
+    pub(super) fn request_version_5(&mut self) -> bool {
         self.raft.skip_upgrade_wait(Version::V5);
         self.raft.configuration().cluster_version >= Version::V5
             || (self.is_sole_member() && self.raft.max_protocol() >= Version::V5)

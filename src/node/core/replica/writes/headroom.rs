@@ -20,7 +20,7 @@
 //! For example, a quota of 16 MiB has a headroom of 1 MiB. Plain puts are refused from 16 MiB on, claims from 16.5 MiB,
 //! campaigns from 16.75 MiB, and locks from 17 MiB.
 
-use super::quota::QUOTA_OVERRUN_DIVISOR;
+use super::quota::doubling::QUOTA_OVERRUN_DIVISOR;
 use crate::kv::{Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
 
 /// The headroom is the bound divided by this number, but within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
