@@ -94,10 +94,13 @@ impl Raft {
         let from = incarnation.id;
 
         match body {
+            // Elections.
             MessageBody::PreVote { last } => self.on_pre_vote(from, term, last),
             MessageBody::PreVoteReply { granted } => self.on_pre_vote_reply(from, term, granted),
             MessageBody::Vote { last, transfer: _ } => self.on_vote(incarnation, term, last),
             MessageBody::VoteReply { granted } => self.on_vote_reply(incarnation, term, granted),
+
+            // From a leader to its followers.
             MessageBody::Append(append) => {
                 if let Some((follower, core)) = self.follow_leader(from) {
                     follower.on_append(core, from, append);
@@ -117,10 +120,14 @@ impl Raft {
                 }
                 RoleTransition::Stay
             }
+
+            // From a follower to its leader.
             MessageBody::AppendReply(outcome) => self.on_append_reply(incarnation, outcome),
             MessageBody::HeartbeatReply { round, stuck } => {
                 self.on_heartbeat_reply(incarnation, round, stuck)
             }
+
+            // Leadership transfer, and the startup check.
             MessageBody::TimeoutNow => match &self.role {
                 RaftRole::Follower(follower) => follower.on_timeout_now(&self.core, from),
                 RaftRole::PreCandidate(_) | RaftRole::Candidate(_) | RaftRole::Leader(_) => {

@@ -143,17 +143,7 @@ Example: raftmap cert revoke secrets/app --identity secrets/operator";
 /// Runs a `cert` subcommand.
 pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
-        CertSubcommand::NewCluster { name, for_dir, out } => {
-            // A data directory accepts only certificates with its cluster name, so a secret for an existing directory
-            // must reuse that name. Otherwise the name is new.
-            let authority = match for_dir {
-                Some(dir) => authority_for(dir)
-                    .map_err(|error| CliFailure::new(CliExitCode::Storage, chain(&error)))?,
-                None => name.map_or_else(Authority::new, Authority::named).map_err(to_failure)?,
-            };
-            authority.save(&out).map_err(to_failure)?;
-            print_new_secret(style, authority.cluster(), &out)
-        }
+        CertSubcommand::NewCluster { name, for_dir, out } => create_secret(name, for_dir, &out, style),
         CertSubcommand::Node { cluster, id, out } => {
             identity::issue_node(&cluster, id, &out).map_err(to_failure)?;
             print_issued_certificate(style, &format!("the identity of node {id}"), &out)
@@ -166,28 +156,54 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliComma
             issued.map_err(to_failure)?;
             print_issued_certificate(style, &format!("the identity of client {name}"), &out)
         }
-        CertSubcommand::NewAuthority { cluster: dir } => {
-            let cluster = identity::new_authority(&dir).map_err(ca_rotation_failure)?;
-            let next = format!(
-                "give every member and client a new identity, or this directory if that is theirs, then run: raftmap cert drop-authority --cluster {}",
-                dir.display()
-            );
-            print_ca_rotation_step(style, &format!("another authority of cluster {cluster}"), &dir, &next)
-        }
-        CertSubcommand::DropAuthority { cluster: dir } => {
-            let cluster = identity::drop_authority(&dir).map_err(ca_rotation_failure)?;
-            let next = format!(
-                "copy {} to every member and client, over the one that they have, and ca-key.pem with it wherever the secret is the identity",
-                dir.join("ca.pem").display()
-            );
-            print_ca_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
-        }
+        CertSubcommand::NewAuthority { cluster } => start_ca_rotation(&cluster, style),
+        CertSubcommand::DropAuthority { cluster } => finish_ca_rotation(&cluster, style),
         CertSubcommand::Revoke { key, cluster } => revoke(&key, &cluster, style).await,
         CertSubcommand::Show { path } => {
             let shown = identity::show(&path).map_err(to_failure)?;
             print_text_or_json(style, || identity_text(&shown), || identity_json(&shown))
         }
     }
+}
+
+/// Runs `cert new-cluster`, which writes a new secret to the directory `out`.
+fn create_secret(
+    name: Option<ClusterId>,
+    for_dir: Option<PathBuf>,
+    out: &Path,
+    style: OutputStyle,
+) -> CliCommandResult {
+    // A data directory accepts only certificates with its cluster name, so a secret for an existing directory
+    // must reuse that name. Otherwise the name is new.
+    let authority = match for_dir {
+        Some(dir) => {
+            authority_for(dir).map_err(|error| CliFailure::new(CliExitCode::Storage, chain(&error)))?
+        }
+        None => name.map_or_else(Authority::new, Authority::named).map_err(to_failure)?,
+    };
+
+    authority.save(out).map_err(to_failure)?;
+    print_new_secret(style, authority.cluster(), out)
+}
+
+/// Runs `cert new-authority`, which adds a new CA to the secret in `dir`.
+fn start_ca_rotation(dir: &Path, style: OutputStyle) -> CliCommandResult {
+    let cluster = identity::new_authority(dir).map_err(ca_rotation_failure)?;
+    let next = format!(
+        "give every member and client a new identity, or this directory if that is theirs, then run: raftmap cert drop-authority --cluster {}",
+        dir.display()
+    );
+    print_ca_rotation_step(style, &format!("another authority of cluster {cluster}"), dir, &next)
+}
+
+/// Runs `cert drop-authority`, which removes the previous CA from the secret in `dir`.
+fn finish_ca_rotation(dir: &Path, style: OutputStyle) -> CliCommandResult {
+    let cluster = identity::drop_authority(dir).map_err(ca_rotation_failure)?;
+    let next = format!(
+        "copy {} to every member and client, over the one that they have, and ca-key.pem with it wherever the secret is the identity",
+        dir.join("ca.pem").display()
+    );
+    print_ca_rotation_step(style, &format!("the only authority of cluster {cluster}"), dir, &next)
 }
 
 /// Returns the key prefixes to which `--read` and `--write` restrict the client `name`, or `None` if the client may

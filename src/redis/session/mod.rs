@@ -224,6 +224,7 @@ impl RedisSession {
     /// connection.
     async fn dispatch(&mut self, mut command: RedisCommand) -> Result<Option<RespReply>, ErrorReply> {
         let reply = match command.kind {
+            // Keys, scripts, and commands that need no state.
             RedisCommandKind::Read(_) | RedisCommandKind::Write(_) | RedisCommandKind::Eval => {
                 self.database_unless_refusing_pipeline()?.execute_one(&command, self.reply_by).await?
             }
@@ -242,11 +243,15 @@ impl RedisSession {
                 keyspace::scan(&store.clerk, &self.server.cursors, &command).await?
             }
             RedisCommandKind::Flush => self.flushdb_or_flushall(&command).await?,
+
+            // Transactions.
             RedisCommandKind::Watch => self.watch(command.args).await?,
             RedisCommandKind::Unwatch => self.unwatch(),
             RedisCommandKind::Multi => self.multi()?,
             RedisCommandKind::Exec => self.exec(&command).await?,
             RedisCommandKind::Discard => self.discard()?,
+
+            // Subscriptions.
             RedisCommandKind::Subscribe(topic) => {
                 return self.subscribe(topic, &command.args).await.map(|()| None);
             }
@@ -254,6 +259,8 @@ impl RedisSession {
                 self.unsubscribe(topic, command.args).await;
                 return Ok(None);
             }
+
+            // The server's health and role.
             RedisCommandKind::Ping if self.is_resp2_subscriber() => {
                 self.check_quorum().await?;
                 RespReply::Array(vec![
@@ -268,6 +275,8 @@ impl RedisSession {
                 let quorum = self.check_quorum().await;
                 sentinel(&command, &self.own_address, quorum)?
             }
+
+            // Settings, and the state of the connection.
             RedisCommandKind::Select => {
                 self.database = self.parse_database_number(&command)?;
                 OK_REPLY
