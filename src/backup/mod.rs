@@ -284,7 +284,8 @@ impl Clerk {
         Box::pin(async move {
             self.check_usable()?;
 
-            let (file, progress) = (&file, &progress);
+            let file = &file;
+            let progress = &progress;
             let attempt = || async move {
                 let output = PartialBackup::begin(file).await?;
                 let held = self.hold_backup_image().await?;

@@ -77,7 +77,8 @@ impl CounterSample {
     /// Returns the totals of the operations of one kind between the sample `before` and this sample.
     fn latencies_since(&self, before: &Self, kind: LatencyKind) -> LatencyTotals {
         let index = kind as usize;
-        let (now, then) = (self.latencies[index], before.latencies[index]);
+        let now = self.latencies[index];
+        let then = before.latencies[index];
         LatencyTotals {
             count: now.count.saturating_sub(then.count),
             seconds: (now.seconds - then.seconds).max(0.0),

@@ -67,7 +67,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         after: Option<u64>,
     ) -> impl Future<Output = Result<TypedWatch<K, V>>> + Send + use<K, V, R> {
         // The range is encoded before the future exists, so that the future is `Send` for any type of key.
-        let (map, keys) = (self.clone(), self.keys(range));
+        let map = self.clone();
+        let keys = self.keys(range);
         async move { Ok(TypedWatch { watch: map.clerk.watch(keys, after).await?, map }) }
     }
 

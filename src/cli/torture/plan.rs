@@ -309,7 +309,8 @@ impl FaultPlan {
         // All times are fractions of the cycle, so that a short cycle has about as many faults as a long one.
         let first_start_max = length / 40;
         let last_start = length - length / 20;
-        let (calm_min, calm_max) = (length / 100, length / 30);
+        let calm_min = length / 100;
+        let calm_max = length / 30;
 
         let mut planned_faults = Vec::new();
         let mut latest_end_by_kind = BTreeMap::new();

@@ -301,7 +301,9 @@ impl<T> ParentOnly<T> {
     /// `convert` has failed, or the calling process is a fork of the process that opened the descriptor.
     pub fn convert<U>(mut self, convert: impl FnOnce(T) -> io::Result<U>) -> io::Result<ParentOnly<U>> {
         self.origin.check_is_current()?;
-        let (value, descriptor, origin) = (self.value.take(), self.descriptor, self.origin);
+        let value = self.value.take();
+        let descriptor = self.descriptor;
+        let origin = self.origin;
 
         without_forks(|| {
             // Take the descriptor off the list first, so that it stays off if the conversion fails or panics.

@@ -38,7 +38,8 @@ pub fn peer_user(socket: &UnixStream) -> io::Result<u32> {
 /// The socket is not connected.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 pub fn peer_user(socket: &UnixStream) -> io::Result<u32> {
-    let (mut user, mut group) = (u32::MAX, u32::MAX);
+    let mut user = u32::MAX;
+    let mut group = u32::MAX;
     // SAFETY: the call writes only to the two numbers.
     let code = unsafe { libc::getpeereid(socket.as_raw_fd(), &mut user, &mut group) };
     if code == 0 { Ok(user) } else { Err(io::Error::last_os_error()) }

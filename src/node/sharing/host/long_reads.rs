@@ -119,7 +119,8 @@ impl LongReadObserver {
         let mut reads = lock(&self.reads.under_way);
         reads.retain(|read| !read.is_stalled());
 
-        let (connection, stage) = (self.connection, Stage::AwaitsPart(request.id));
+        let connection = self.connection;
+        let stage = Stage::AwaitsPart(request.id);
         match reads.iter_mut().find(|read| (read.connection, read.snapshot) == (connection, snapshot)) {
             Some(read) => read.stage = stage,
             None => reads.push(LongRead { connection, snapshot, stage, delays_close: false }),
