@@ -64,8 +64,8 @@ pub(crate) type CliCommandResult = Result<CliExitCode, CliFailure>;
 #[derive(Debug)]
 pub(crate) struct CliFailure {
     exit: CliExitCode,
-    /// The message for the user. Empty if nothing should be printed.
-    message: String,
+    /// The message for the user. `None` if nothing should be printed.
+    message: Option<String>,
     /// Extra fields for the `--json` error object.
     details: Map<String, Value>,
 }
@@ -92,11 +92,18 @@ fn with_error_hint(message: String) -> String {
 impl CliFailure {
     /// Creates a failure. Where `message` names options of the library, they are replaced by the command's flags.
     pub(crate) fn new(exit: CliExitCode, message: impl ToString) -> Self {
-        Self { exit, message: with_flag_names(&message.to_string()).into_owned(), details: Map::new() }
+        let message = with_flag_names(&message.to_string()).into_owned();
+        Self { exit, message: Some(message), details: Map::new() }
     }
 
+    /// Creates a failure that ends the command with `exit`, and prints nothing.
+    fn silent(exit: CliExitCode) -> Self {
+        Self { exit, message: None, details: Map::new() }
+    }
+
+    /// Returns the message, which is empty for a silent failure.
     pub(crate) fn message(&self) -> &str {
-        &self.message
+        self.message.as_deref().unwrap_or_default()
     }
 
     /// Sets the extra fields of the `--json` error object.
@@ -106,7 +113,8 @@ impl CliFailure {
 
     /// Appends text to the message, after a semicolon.
     pub(crate) fn append_message(self, more: &str) -> Self {
-        Self { message: format!("{}; {more}", self.message), ..self }
+        let message = format!("{}; {more}", self.message());
+        Self { message: Some(message), ..self }
     }
 
     /// Replaces the exit code.
@@ -126,11 +134,9 @@ impl CliFailure {
 
     /// Prints the message to stderr, and with `--json` also an error object to stdout. Returns the failure's exit code.
     pub(crate) fn print(self, style: OutputStyle) -> CliExitCode {
-        if self.message.is_empty() {
-            return self.exit;
-        }
+        let Some(message) = &self.message else { return self.exit };
 
-        let message = with_error_hint(hide_private_keys(&self.message).into_owned());
+        let message = with_error_hint(hide_private_keys(message).into_owned());
         super::terminal::stderr::queue_stderr_message(&format!("raftmap: {message}"), true);
 
         if style == OutputStyle::Json {
@@ -168,7 +174,7 @@ impl From<raftmap::Error> for CliFailure {
 impl From<io::Error> for CliFailure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            return Self::new(CliExitCode::Done, "");
+            return Self::silent(CliExitCode::Done);
         }
         Self::not_done(format!("cannot print the result: {error}"))
     }
