@@ -285,6 +285,42 @@ fn of_two_snapshots_received_together_the_newer_is_installed() {
     );
 }
 
+/// The job that writes a snapshot cannot be stopped. Its result may name an entry that the log no longer has.
+#[test]
+fn an_own_snapshot_that_is_written_after_a_newer_one_was_installed_is_ignored() {
+    const INSTALLED: Index = Index(1_000);
+    let mut cluster = TestCluster::new(3, Limits::default(), Some(8_000));
+    let leader = cluster.leader();
+    let follower = (leader + 1) % 3;
+    let term = cluster.nodes[leader].0.soft_state().term;
+    let session = cluster.open_session(leader);
+
+    // The follower's log grows until a job begins to write a snapshot.
+    let mut sequence = 0;
+    while cluster.nodes[follower].1.jobs.is_empty() {
+        sequence += 1;
+        cluster.call(leader, append_request(session, sequence, "0123456789")).expect("all have it");
+        cluster.run_ticks(1);
+    }
+    let jobs = std::mem::take(&mut cluster.nodes[follower].1.jobs);
+    let [BackgroundJob::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
+    let own = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
+    assert!(own.position.index < INSTALLED, "{own:?}");
+
+    // A newer snapshot replaces the follower's log. The leader lacks those entries, so it must not hear of them.
+    cluster.partitioned = vec![follower];
+    cluster.step(follower, received_snapshot_input(leader, term, INSTALLED.0, Limits::default()));
+    cluster.run_until_idle();
+    assert_eq!(cluster.nodes[follower].0.status().snapshot, INSTALLED);
+
+    // The job ends only now.
+    cluster.step(follower, ReplicaInput::SnapshotWritten(Ok(own)));
+    let (replica, effects) = &cluster.nodes[follower];
+    assert!(effects.submitted.is_empty(), "the older snapshot is not recorded in the log");
+    assert_eq!(replica.status().snapshot, INSTALLED);
+    assert_eq!(replica.map().applied().index, INSTALLED);
+}
+
 /// A snapshot holds only committed entries, which no election undoes. A large one is costly to send again.
 #[test]
 fn a_snapshot_from_the_previous_terms_leader_is_installed_after_an_election() {
