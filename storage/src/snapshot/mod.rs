@@ -177,8 +177,8 @@ impl SnapshotError {
     /// falsely report success. The directory must then be reopened before it is trusted.
     pub fn is_final(&self) -> bool {
         match self {
-            // A failed open, read or create leaves nothing behind. If a lack of file descriptors prevented a directory
-            // sync, that sync takes place when the same snapshot is published again.
+            // A failure to open, measure, map, read or create a file leaves nothing behind. If a lack of file descriptors
+            // prevented a directory sync, that sync takes place when the same snapshot is published again.
             Self::Io { op, source, .. } => {
                 let harmless_operations = [
                     OPEN_OPERATION_TEXT,

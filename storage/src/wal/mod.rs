@@ -133,7 +133,7 @@ pub struct Wal<F: Fs> {
     format: DataDirFormat,
     /// The id of the data directory.
     disk: DiskId,
-    /// The content of the directory's identity file, NODE, as recovery read it.
+    /// The content of the directory's identity file, NODE, as recovery read it, with the format that recovery asked for.
     node_at_open: NodeFile,
     /// The files that are kept readable, so that they can be written again if another program deletes them.
     held: HeldFiles,
