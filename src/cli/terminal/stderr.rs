@@ -14,14 +14,17 @@ use std::time::Duration;
 
 use raftmap::net::identity::hide_private_keys;
 use raftmap::printable;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::output::RetryingWriter;
 use super::wording::with_flag_names;
 
 /// The capacity of the queue in bytes.
 const STDERR_QUEUE_BYTES_MAX: usize = 1 << 20;
-/// How long to wait for the queue to drain before the process exits or prints its result.
-const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a flush waits before it checks whether anyone still reads stderr.
+const STDERR_FLUSH_INTERVAL: Duration = Duration::from_millis(200);
+/// The most intervals that a flush waits, which make ten seconds.
+const STDERR_FLUSH_INTERVALS_MAX: u32 = 50;
 
 /// The log target under which the command's own messages appear in a JSON log. `RAFTMAP_LOG` does not filter this
 /// target.
@@ -83,9 +86,16 @@ pub(crate) fn queue_stderr_lines(lines: &[u8]) {
     }
 }
 
-/// Waits until the queue is written, for at most [`STDERR_FLUSH_TIMEOUT`].
+/// Waits until the queue is written, as before the process exits or prints its result. Gives up soon if no one reads stderr.
 pub(crate) fn flush_stderr() {
-    QUEUE.flush(STDERR_FLUSH_TIMEOUT);
+    QUEUE.flush_while(STDERR_FLUSH_INTERVAL, stderr_takes_output);
+}
+
+/// Returns whether a write to stderr would go ahead without waiting for a reader.
+fn stderr_takes_output() -> bool {
+    let stderr = io::stderr();
+    let mut polled = [PollFd::new(&stderr, PollFlags::OUT)];
+    poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents() == PollFlags::OUT
 }
 
 /// Returns the number of lines that were dropped because the queue was full, since the process started.
@@ -178,10 +188,17 @@ impl StderrQueue {
         self.changed.notify_all();
     }
 
-    /// Waits until everything in the queue has been written, but no longer than `within`.
-    fn flush(&self, within: Duration) {
+    /// Waits until everything in the queue has been written. After each `interval`, gives up unless `takes_output`. A busy
+    /// machine may leave the writer thread waiting for longer than an interval, and a command's last line is its error.
+    fn flush_while(&self, interval: Duration, mut takes_output: impl FnMut() -> bool) {
         let busy = |state: &mut StderrQueueState| state.writing || !state.waiting.is_empty();
-        drop(self.changed.wait_timeout_while(self.lock(), within, busy));
+        for _ in 0..STDERR_FLUSH_INTERVALS_MAX {
+            let waited = self.changed.wait_timeout_while(self.lock(), interval, busy);
+            let is_written = !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
+            if is_written || !takes_output() {
+                return;
+            }
+        }
     }
 
     /// Runs the writer thread's loop, which writes the queued lines to `out`. Never returns.
@@ -286,7 +303,7 @@ mod tests {
         assert_eq!(STUCK.lock().waiting.len(), STDERR_QUEUE_BYTES_MAX);
         assert_eq!(STUCK.lock().lost, 7);
         assert_eq!(STUCK.lock().dropped, 7);
-        STUCK.flush(Duration::from_millis(1));
+        STUCK.flush_while(Duration::from_millis(1), || false);
 
         let all = 1 + STDERR_QUEUE_BYTES_MAX / line.len() + 1;
         for _ in 0..all {
@@ -295,7 +312,17 @@ mod tests {
         let output: Vec<String> = lines.iter().take(all).collect();
         assert_eq!(output[0], "first\n");
         assert!(output[all - 1].contains("7 lines were dropped"), "{}", output[all - 1]);
-        STUCK.flush(Duration::from_secs(60));
+        STUCK.flush_while(Duration::from_secs(60), || false);
         assert!(!STUCK.lock().writing);
+    }
+
+    #[test]
+    fn a_flush_waits_for_a_late_writer_as_long_as_stderr_takes_output() {
+        let queue = StderrQueue::new();
+        queue.queue_lines(b"the error\n");
+
+        let mut answers = vec![false, true, true];
+        queue.flush_while(Duration::from_millis(1), || answers.pop().expect("no wait after a refusal"));
+        assert!(answers.is_empty());
     }
 }
