@@ -13,7 +13,16 @@
 //! A refused handshake may show that something is wrong with this node. `refusals` acts on that, and `last_refusal`
 //! remembers it.
 //!
-//! A `contact` is a peer's handshake together with its connection.
+//! # Terms
+//!
+//! - A *handshake* has two parts. Every release sends the *hello*, with the node's ids and versions. Releases from
+//!   0.3.0 on add the *extension*.
+//! - A `contact` is a peer's handshake together with the connection on which it arrived.
+//! - A *commit mark* is a log entry that a node knew to be committed before its restart. The node follows a leader only
+//!   once that leader has confirmed that it has the entry.
+//! - A node *bootstraps* by writing the first entry of a new cluster's log.
+//! - A *restored* cluster was made from a backup. Clusters that were restored from the same original are *siblings*,
+//!   and only one of them may serve.
 
 mod last_refusal;
 mod message_filter;
@@ -52,7 +61,8 @@ pub enum PeerEvent {
 }
 
 impl Membership {
-    /// Handles an event from the network.
+    /// Handles an event from the network. `evicted` reads log entries that are no longer in memory, which is needed
+    /// when a peer asks whether this node has its commit mark.
     pub fn on_peer_event(
         &mut self,
         event: PeerEvent,
@@ -60,7 +70,7 @@ impl Membership {
         evicted: &mut dyn EvictedEntries,
         effects: &mut impl MembershipEffects,
     ) {
-        // Any handshake, admitted or not, may reveal that another cluster was restored beside this one.
+        // Any handshake, admitted or not, may come from a sibling or another restored cluster.
         if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
             &event
         {
@@ -74,14 +84,16 @@ impl Membership {
             PeerEvent::Connected(contact) => self.on_connected(contact, raft, effects),
             PeerEvent::Refused(contact, refusal) => {
                 self.on_handshake_refused(&contact, refusal, effects);
-                // A node without a log may take over the peer's cluster name, so that the next handshake succeeds.
+                // Peers admit each other only if they have the same *cluster name*, which normally comes from the
+                // certificate. A node without a log may take over the peer's name, so that the next handshake succeeds.
                 self.adopt_cluster_name(&contact, raft, effects);
             }
             PeerEvent::Disconnected(id) => self.on_disconnected(id),
             PeerEvent::Note(id, note) => self.on_note(id, note, raft, evicted, effects),
         }
 
-        // The event may have settled whether this node bootstraps, or whether a restored node serves.
+        // The event may have settled whether this node bootstraps, or whether it serves, waits or stops for a sibling.
+        // Act on that, and then bring this node's own handshake up to date.
         self.apply_bootstrap_decision(raft, effects);
         self.resolve_restored_sibling_conflicts(raft, effects);
         self.refresh_from_raft(raft, effects);
@@ -98,7 +110,8 @@ impl Membership {
         let hello = contact.hello();
         let max_protocol = hello.protocol_max;
 
-        // Nothing carries over from the peer's previous connection.
+        // Nothing carries over from the peer's previous connection: neither its confirmation of this node's commit
+        // mark, nor its open question about its own mark.
         let peer = self.peer_mut(id);
         peer.connection = ConnectionState::Down;
         peer.has_confirmed_mark = false;
@@ -113,7 +126,7 @@ impl Membership {
         raft.set_peer_declines_leadership(id, hello.declines_leadership());
 
         // Only a peer whose handshake has an extension can read notes. Send a new handshake, because the network's may
-        // be out of date. After a restart, also ask whether the peer has the entry that this node knew to be committed.
+        // be out of date. After a restart, also ask whether the peer has this node's commit mark.
         if contact.extension().is_some() {
             self.resend_handshake(&contact, effects);
             self.request_commit_mark_confirmation(id, effects);
@@ -127,8 +140,8 @@ impl Membership {
         }
     }
 
-    /// Checks the handshake of an established connection against the current state. Records the handshake and returns
-    /// `true` if it is admitted, and otherwise closes the connection.
+    /// Decides with the current state whether a connection that the network has admitted may stay. If so, records the
+    /// peer as connected and returns `true`. Otherwise closes the connection, acts on the refusal, and returns `false`.
     fn admit_connection(&mut self, contact: &PeerHandshake, effects: &mut impl MembershipEffects) -> bool {
         if let Err(refusal) = self.admission.recheck_peer(contact) {
             self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
@@ -137,8 +150,9 @@ impl Membership {
             return false;
         }
 
+        // Remember the peer's data directory, so that a change of directory is noticed.
         self.record_peer_start(contact, effects);
-        // In a restored cluster, a member that joined later learns from its peers how new the backup was.
+        // A member that has joined a restored cluster learns from its peers how new the backup was, the *restore base*.
         self.learn_restore_base(contact, effects);
 
         let peer = self.peer_mut(contact.id);
@@ -151,6 +165,7 @@ impl Membership {
     /// Checks every established connection again, after a change that may make this node refuse a peer.
     pub(super) fn recheck_connections(&mut self, effects: &mut impl MembershipEffects) {
         for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
+            // The result is not needed: a refused connection is already closed, and Raft knows of an admitted one.
             self.admit_connection(&contact, effects);
         }
     }

@@ -1,14 +1,25 @@
-//! Remembers why each peer was last refused.
+//! Remembers why each peer's handshake was last refused.
 //!
-//! Other decisions rest on this record. Above all, this node is *suspended*, and takes no part in Raft, while a peer's
-//! last refusal is `SecondProcess`: that peer is connected to a copy of this node.
+//! Each node id has at most one record, a [`RecordedRefusal`]. A refused peer keeps dialling, which renews its record.
+//! A record that is not renewed expires. The record holds the refusal's *cause*, which says what the handshake has
+//! shown:
 //!
-//! There is one record for each node id, but by mistake several processes may run under one id. Refusing a stray
-//! process must not erase what the real member has shown. For example, if node 2 has reported a copy of this node, and
-//! a node 2 of another cluster then connects, this node must stay suspended. So a new refusal does not always replace
-//! the record: see `Refusal::yields_to`.
+//! | cause               | what the handshake has shown                                     |
+//! |---------------------|------------------------------------------------------------------|
+//! | `SecondProcess`     | the peer is connected to a copy of this node                     |
+//! | `Suspended`         | nothing, but another peer has reported such a copy               |
+//! | `Successor`         | the peer's cluster was restored from this node's cluster         |
+//! | `Incompatible`      | the peer has other versions or settings                          |
+//! | `OtherCluster`      | the peer belongs to another cluster                              |
+//! | `Uninvited`         | this node has no log, and was dialled by a cluster that omits it |
+//! | `Indistinguishable` | a second cluster exists, whose members look like this cluster's  |
+//! | `Fenced`            | this node's own log is wrong                                     |
 //!
-//! A refused peer keeps dialling, which renews its record. A record that is not renewed expires.
+//! Decisions rest on the records. While any record is `SecondProcess`, this node is *suspended*, and takes no part in
+//! Raft. A record of `OtherCluster` says that a node of another cluster has taken that member's place.
+//!
+//! By mistake, several processes may run under one node id. Refusing a stray process must not erase what the real
+//! member has shown, so a new refusal does not always replace the record: see `Refusal::yields_to`.
 
 use std::net::SocketAddr;
 
@@ -19,7 +30,7 @@ use crate::node::core::membership::{HandshakeRefusalCause, Membership, PeerHands
 /// between two dials, which is 16 s.
 const HANDSHAKE_REFUSAL_TTL_TICKS: u64 = 2_000;
 
-/// A refusal that has just happened, and may replace a peer's record.
+/// A refusal that has just happened. It becomes the peer's [`RecordedRefusal`] unless it yields to what is known.
 struct Refusal {
     cause: HandshakeRefusalCause,
     /// The socket address of the refused process, which tells it from other processes with its node id.
@@ -37,7 +48,15 @@ impl Refusal {
         Self { cause, socket: contact.socket, is_foreign_caller: is_foreign && is_caller }
     }
 
-    /// Returns whether this refusal goes unrecorded, because what is known of `peer` matters more.
+    /// Returns whether this refusal goes unrecorded, because what is known of `peer` matters more. The more important
+    /// the earlier record, the more refusals yield to it:
+    ///
+    /// | earlier record    | new refusals that yield to it                                            |
+    /// |-------------------|--------------------------------------------------------------------------|
+    /// | none, `Uninvited` | none                                                                     |
+    /// | causes not listed | those of foreign callers                                                 |
+    /// | `Successor`       | those of any incompatible or foreign process, whichever side has dialled |
+    /// | `SecondProcess`   | as for `Successor`, and also `Suspended` if it concerns another process  |
     fn yields_to(&self, peer: &Peer) -> bool {
         // If the peer is connected, the refused process is a stray one.
         if peer.handshake_if_connected().is_some() {
@@ -46,8 +65,10 @@ impl Refusal {
         let Some(earlier) = peer.last_refusal else { return false };
 
         match earlier.cause {
-            // The peer has reported a copy of this node. A process at another socket, which is refused only because of
-            // the resulting suspension, cannot withdraw that report.
+            // Suppose that node 2 has reported a copy of this node, so that this node is suspended. If a second process
+            // of node 2 connects and is refused as `Suspended`, the report stands, because that process may never have
+            // met the copy. If the process that made the report is refused as merely `Suspended`, it has withdrawn the
+            // report, and the record is replaced.
             HandshakeRefusalCause::SecondProcess => {
                 let is_other_process = self.socket != earlier.socket;
                 let is_due_to_suspension = self.cause == HandshakeRefusalCause::Suspended;
@@ -65,7 +86,8 @@ impl Refusal {
         }
     }
 
-    /// Returns whether the refused process is incompatible or of another cluster, whichever side has dialled.
+    /// Returns whether the refused process is incompatible or of another cluster. This includes every foreign caller,
+    /// and also the processes that this node has dialled.
     fn is_of_unrelated_process(&self) -> bool {
         matches!(
             self.cause,
@@ -77,8 +99,9 @@ impl Refusal {
 
     /// Returns the record of this refusal, made at `tick`.
     fn to_record(&self, tick: u64) -> RecordedRefusal {
-        // A record of `OtherCluster` would say that the real member is gone from its address. A foreign caller does not
-        // show that, so it gets the weakest record.
+        // A record of `OtherCluster` would say that another cluster's node has taken the real member's place. A foreign
+        // caller does not show that. It is recorded as `Uninvited` even if this node has a log, because no decision
+        // rests on that cause, and any later refusal replaces it.
         let cause = if self.is_foreign_caller { HandshakeRefusalCause::Uninvited } else { self.cause };
         RecordedRefusal { cause, socket: self.socket, tick }
     }

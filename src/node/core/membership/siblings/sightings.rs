@@ -1,13 +1,20 @@
-//! Remembers the nodes of other restored clusters that this node has found.
+//! Remembers the nodes of other restored clusters that this node has found by dialling.
 //!
-//! If this node dials an address and a node of a separately restored cluster answers, that is a *sighting*. The other
-//! cluster may be a *sibling*, restored from the same original, and then only one of the two may serve. [`judge`] says
-//! what each sighting means for this node, and the most severe verdict applies.
+//! A *restore* makes a new cluster from the backup of an original cluster. Clusters that were restored from the same
+//! original, their *parent*, are *siblings*. Only one of them may serve, or their data would diverge.
 //!
-//! A cluster that dials this node is merely a *caller*, and is kept in `callers`. A caller can claim any address, so
-//! only a sighting can make this node stop.
+//! A node learns of another restored cluster in two ways:
 //!
-//! All times are ticks of 10 ms since this node started.
+//! - This node dials an address, and a node of that cluster answers. That is a *sighting*.
+//! - That cluster dials this node. For the next few seconds it is a *caller*, and is kept in `callers`. A caller can
+//!   claim any address, so a call without a sighting never makes this node stop.
+//!
+//! For each sighting, [`judge`] compares the two clusters and returns a [`Verdict`]. From the mildest to the most
+//! severe, this node may serve, waits for the other cluster to stop, waits for an operator to choose, or stops. The
+//! most severe verdict of all sightings applies.
+//!
+//! A `contact` is a peer's handshake together with its connection. All times are ticks of 10 ms since this node
+//! started.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -33,7 +40,8 @@ pub(super) struct Sightings(BTreeMap<(Address, NodeId), Sighting>);
 struct Sighting {
     /// The id of the other cluster.
     cluster: ClusterUuid,
-    /// Whether the other cluster is a sibling, and what the node has reported about it.
+    /// Whether the other cluster is a sibling. If so, this also holds what its node has reported, such as how new its
+    /// backup was and whether it has writes.
     relation: Relation,
     /// The socket address from which the node answered.
     socket: SocketAddr,
@@ -53,7 +61,7 @@ pub(super) struct Conflict {
 }
 
 impl Sighting {
-    /// Returns what the sighting means for this node, `ours`, given the present callers.
+    /// Returns what this node, `ours`, must do about the sighted cluster, given the present callers.
     fn verdict(&self, ours: RestoredNode, callers: &Callers) -> Verdict {
         if callers.contains(self.cluster) {
             judge(ours, self.relation, DialsUs::Now)
@@ -62,7 +70,7 @@ impl Sighting {
         }
     }
 
-    /// Returns what the sighting means for this node, `ours`, while the other cluster does not call.
+    /// Returns what this node, `ours`, must do about the sighted cluster if that cluster is not a caller now.
     fn verdict_while_silent(&self, ours: RestoredNode) -> Verdict {
         let dials_us = if self.has_been_caller { DialsUs::Formerly } else { DialsUs::Never };
         judge(ours, self.relation, dials_us)
@@ -99,30 +107,33 @@ impl Membership {
         &mut self,
         contact: &PeerHandshake,
     ) {
-        // An earlier sighting of the same process is obsolete if this handshake replaces it, or if the process has
-        // changed its cluster.
+        // Forget what this handshake makes obsolete. A new sighting replaces the earlier ones of the same process. Any
+        // other handshake does so only if the process has changed its cluster.
         let is_sighting = self.may_be_sighting(contact);
         let their_cluster = contact.handshake.cluster_id();
         let is_current = |earlier: &Sighting| !is_sighting && their_cluster == Some(earlier.cluster);
         self.siblings.sightings.forget_process_unless(contact, is_current);
 
+        // Only a cluster that was restored independently of this one is recorded.
         let Some(cluster) = self.admission.separately_restored_cluster_id(contact) else { return };
         match &contact.dialled_address {
             Some(address) if is_sighting => self.record_sighting(address, cluster, contact),
+            // This node has dialled, so the peer is no caller. But an answer at this address does not count.
             Some(_) => {}
             None => self.record_restored_caller(cluster),
         }
     }
 
-    /// Returns whether this node has dialled the peer at an address at which a sighting counts.
+    /// Returns whether this node has dialled the peer at an address at which an answer counts as a sighting.
     fn may_be_sighting(&self, contact: &PeerHandshake) -> bool {
         let Some(address) = &contact.dialled_address else { return false };
         if self.admission.local.lists(address) {
             return true;
         }
 
-        // The address is not on the command line, so it is a learner's. That machine may by now run a mere test of a
-        // backup, so only a sibling that dials this node too counts there.
+        // Besides the addresses on its command line, a sole voter dials only those of its learners. The learner may be
+        // gone, and its machine may now run a restore that merely tests a backup. Such a test must not disturb this
+        // node. So an answer counts here only if it comes from a sibling that dials this node too.
         let Some(cluster) = contact.handshake.cluster_id() else { return false };
         self.siblings.callers.contains(cluster) && self.admission.has_same_parent(contact)
     }
@@ -144,7 +155,7 @@ impl Membership {
         sightings.insert((address.clone(), contact.id), sighting);
     }
 
-    /// Forgets the nodes that have not answered recently.
+    /// Forgets the sightings of nodes that have not answered recently, except those on which an operator must decide.
     pub(super) fn expire_sightings(&mut self) {
         let ttl = SIBLING_CLUSTER_TTL_TICKS.max(self.siblings.startup_wait_ticks);
         let ours = self.admission.as_restored_node();
@@ -155,8 +166,10 @@ impl Membership {
                 return true;
             }
 
-            // A listed sibling that is down may hold acknowledged writes. If the choice between the two clusters is the
-            // operator's, this node must go on waiting until its own restart.
+            // Suppose that a sibling at an address on the command line has served clients, and then goes down. It may
+            // hold acknowledged writes that this node lacks. If its sighting expired, this node would begin to serve
+            // without those writes. So if only an operator can choose between the two clusters, the sighting stays
+            // until a handshake makes it obsolete or this node restarts.
             let Some(ours) = ours else { return false };
             self.admission.local.lists(address)
                 && sighting.relation.is_sibling_that_may_have_acknowledged_writes()

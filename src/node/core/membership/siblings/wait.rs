@@ -1,11 +1,21 @@
 //! Keeps a restored node from serving while another cluster may go on in its place, and tells the operator why.
 //!
 //! The same backup may have been restored on several machines. Only one of the resulting clusters, the *siblings*, may
-//! serve. A restored node therefore waits in three situations, of which it reports the first that applies:
+//! serve. They find each other by dialling their *seeds*, the addresses on their command lines. The sibling with the
+//! highest *rank* goes on. A cluster ranks higher if it has gained members or writes, and otherwise if its backup was
+//! newer.
 //!
-//! 1. It has found another restored cluster, and the two have yet to settle which of them goes on.
-//! 2. It has found a *twin*, a node of another cluster that has this node's id.
-//! 3. An address on its command line has not answered, and its startup wait is not over.
+//! On every tick and after every event about a peer, a restored node takes the first state that applies:
+//!
+//! 1. [`SiblingWait::Sibling`], if it has found another restored cluster, and the two have yet to settle which goes on.
+//! 2. [`SiblingWait::Sibling`] too, if it has found a *twin*, a node of another cluster that has this node's id. Here
+//!    as well, one of two clusters must go, so only the message differs.
+//! 3. [`SiblingWait::Answers`], if a seed has not answered, and the *startup wait*, a time limit from the node's start,
+//!    is not over.
+//! 4. [`SiblingWait::Nothing`] otherwise. The node serves.
+//!
+//! The outcome is stored twice: as the state `admission.restore_wait`, which the network reads, and as the text
+//! `siblings.waits_for`, which the node's status shows. The text is `Some` exactly while the node waits.
 
 use raftmap_storage::types::NodeId;
 
@@ -23,7 +33,8 @@ pub enum SiblingWait {
     Nothing,
     /// The node waits for an answer from each address on its command line.
     Answers,
-    /// The node has found another restored cluster, and waits until only one of the two is left.
+    /// The node has found another restored cluster, or another cluster's node with its own id. It waits until only one
+    /// of the two is left.
     Sibling,
 }
 
@@ -58,6 +69,9 @@ impl Membership {
         let own = self.node_id();
         let is_new_wait = wait != self.admission.restore_wait;
         let is_new_message = message != self.siblings.waits_for;
+
+        // Log each change of state. A wait for a sibling may need an operator, so it is a warning, and is logged again
+        // whenever its text changes. A wait for answers is routine, and is logged only when it begins.
         match &message {
             Some(message) if wait == SiblingWait::Sibling && is_new_message => tracing::warn!("{message}"),
             Some(message) if is_new_wait => tracing::info!("{message}"),
@@ -71,24 +85,28 @@ impl Membership {
         }
     }
 
-    /// Returns whether a change of members must wait, because the change could make this node outrank a sibling that
-    /// should go on.
+    /// Returns whether a change of members must wait. A new member raises this cluster's rank, so this cluster could
+    /// displace a sibling with newer data before the two have been compared.
     pub(in crate::node::core::membership) fn siblings_delay_change(&self) -> bool {
         self.siblings.waits_for.is_some() || self.has_new_restored_caller()
     }
 
-    /// Returns whether this node no longer waits for addresses that have not answered.
+    /// Returns whether this node no longer waits for seeds that have not answered.
     fn is_startup_wait_over(&self) -> bool {
+        // A cluster that has just dialled this node is running, and may be at a seed. Allow the time to dial it back.
         let mut deadline = self.siblings.startup_wait_ticks;
         if self.has_new_restored_caller() {
             deadline += DIAL_BACK_TICKS;
         }
+
+        // Only the sole voter of a restored cluster waits for its seeds. For any other node, the wait is over at once.
         self.now_tick >= deadline || !self.admission.is_restored_sole_voter()
     }
 
-    /// Returns whether another restored cluster has just begun to dial this node, and this node has yet to dial it
-    /// back. That cluster may be a sibling with newer data, which matters as long as this node has no writes.
+    /// Returns whether there is a new *caller* to wait for: another restored cluster has just begun to dial this node,
+    /// and has not yet answered a dial from this node. The two are compared only after such an answer, a *sighting*.
     fn has_new_restored_caller(&self) -> bool {
+        // The caller may be a sibling with newer data. That is worth a wait only while this node has no writes.
         if self.admission.may_have_writes_since_restore() {
             return false;
         }
@@ -118,7 +136,8 @@ impl Membership {
 }
 
 impl WaitReason {
-    /// Explains that node `own` has found another restored cluster.
+    /// Explains that node `own` has found another restored cluster. Either an operator must stop one of the two, or
+    /// they settle the matter themselves. A *trial* is a restore that only tests a backup.
     fn conflict(own: NodeId, conflict: &Conflict) -> Self {
         let sibling = &conflict.description;
         let message = if conflict.verdict == Verdict::AwaitOperator {

@@ -1,18 +1,23 @@
 //! Recognizes a peer of another cluster by its data directory, when the random *cluster ids* cannot be compared.
 //!
-//! Each data directory has a random *disk id*. A node remembers the disk id with which each peer last connected. Its
-//! *hello*, the first part of its handshake, has its own disk id and the disk id by which it knows the receiver.
+//! Each data directory has a random *disk id*, and a node remembers the disk id with which each peer last connected. A
+//! *hello*, the first part of a handshake, carries two disk ids: the sender's own (`disk`), and the one that the sender
+//! remembers for the receiver (`receiver_disk`).
 //!
-//! Suppose that node 1 on disk A has met node 2 on disk B, and node 2 returns with a log on disk C:
+//! Suppose that this node, on disk A, has met a peer on disk B. The peer returns on disk C, and has a log. Its hello
+//! shows where that log came from:
 //!
-//! | node 2 knows node 1 | explanation                                           | outcome  |
-//! |---------------------|-------------------------------------------------------|----------|
-//! | by disk A           | node 2's directory was merely replaced                | admitted |
-//! | not at all          | node 2 was wiped, and has started a second cluster    | refused  |
-//! | by disk D           | disks A and C were never in one cluster               | refused  |
+//! - *Replaced directory*: the peer remembers this node on disk A. It got its log from this cluster, and is admitted.
+//! - *Second cluster*: the peer does not remember this node. It was wiped and has started a new cluster, and is
+//!   refused.
+//! - *Two histories*: the peer remembers this node on a disk D. Disks A and B formed one cluster, and disks D and C
+//!   another. The peer is refused.
 //!
-//! That memory is all there is in the oldest log format, *version 1*. In later formats, the configuration also has the
-//! cluster id and the members' disk ids, and a hello has a few bits of that id, its *fingerprint*.
+//! In the oldest log format, *version 1*, these memories are the only evidence. In later formats, the configuration in
+//! the log also has the cluster id and the members' disk ids, and a hello has a few bits of the cluster id, its
+//! *fingerprint*.
+//!
+//! Throughout this file, "our" means this node's, and "their" means the peer's.
 
 use raftmap_storage::types::DiskId;
 
@@ -30,10 +35,11 @@ pub(super) fn check_disks(
 ) -> Result<(), HandshakeRefusal> {
     let earlier_disk = earlier_disk_of(admission, theirs);
 
-    // The second row of the table, at version 1.
+    // A second cluster, at version 1: the peer has a log on a new disk, and has never met this node.
     if earlier_disk.is_some() && has_second_version_1_log(ours, theirs) {
-        // Without a cluster id, refusing this peer is not enough. The peer may have started its cluster together with a
-        // node that this node has never met, and that node would be admitted as a late member. So this node stops.
+        // Without a cluster id, refusing the peer is not enough. The peer may have started its cluster together with a
+        // third node, which this node has never met. This node remembers no disk id for the third node, and would admit
+        // it as a member that starts late. The cause `Indistinguishable` prevents that: it makes this node stop.
         let cause = match admission.log.cluster_id {
             None => HandshakeRefusalCause::Indistinguishable,
             Some(_) => HandshakeRefusalCause::OtherCluster,
@@ -41,13 +47,13 @@ pub(super) fn check_disks(
         return Err(cause.with_message(second_cluster_message(theirs)));
     }
 
-    // The second row in later formats. The newest configuration counts, because after a restart a node does not know
+    // A second cluster, in later formats. The newest configuration counts, because after a restart a node does not know
     // which configuration is committed.
     if has_unlisted_foreign_log(&admission.log.newest, theirs) {
         return Err(HandshakeRefusalCause::OtherCluster.with_message(second_cluster_message(theirs)));
     }
 
-    // The third row.
+    // A peer on a new disk has either a replaced directory or another history.
     match earlier_disk {
         Some(disk) => check_peer_knows_our_disk(ours, theirs, disk),
         None => Ok(()),
@@ -58,7 +64,7 @@ pub(super) fn check_disks(
 fn earlier_disk_of(admission: &PeerAdmission, theirs: &MemberHello) -> Option<DiskId> {
     let disk = admission.peers.get(theirs.node)?.last_start?.disk;
 
-    // The placeholder stands for a peer whose disk id was never learnt.
+    // The placeholder stands for a member that was lost before its disk id was recorded, so it shows no change.
     let has_changed = disk != theirs.disk && disk != LOST_MEMBER_PLACEHOLDER_DISK_ID;
     has_changed.then_some(disk)
 }
@@ -70,6 +76,10 @@ fn has_second_version_1_log(ours: &MemberHello, theirs: &MemberHello) -> bool {
 }
 
 /// Returns whether the sender of `hello` supports later formats, but has a log that is still at version 1.
+///
+/// A hello does not name the log's version. But a sender that supports *dynamic membership*, which came with version 2,
+/// sends a fingerprint as soon as its log has settled on a later format. A log without a fingerprint is therefore taken
+/// for version 1.
 fn has_version_1_log(hello: &MemberHello) -> bool {
     let supports_later_formats = hello.protocol_max.has_dynamic_membership();
     supports_later_formats && hello.has_log() && hello.cluster_id_fingerprint().is_none()
@@ -94,8 +104,9 @@ fn second_cluster_message(theirs: &MemberHello) -> String {
     )
 }
 
-/// Refuses a peer that has come back with another disk id than `their_earlier_disk`, if it knows this node by another
-/// disk id too.
+/// Refuses the peer in the case of two histories: each of the two nodes remembers the other on another disk than the
+/// present one. The caller has found that the peer is no longer on `their_earlier_disk`. This function checks the other
+/// direction.
 fn check_peer_knows_our_disk(
     ours: &MemberHello,
     theirs: &MemberHello,
@@ -106,12 +117,16 @@ fn check_peer_knows_our_disk(
         return Ok(());
     }
 
+    // The peer passes unless it remembers this node on a real disk other than the present one. A hello carries only a
+    // prefix of that disk id.
     let Some(our_earlier_disk) = theirs.receiver_disk() else { return Ok(()) };
     let our_disk = DiskIdPrefix::of(ours.disk);
     if our_earlier_disk == our_disk || our_earlier_disk == DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID) {
         return Ok(());
     }
 
+    // The message gives both directions: our disk and the one that the peer remembers for us, and then their disk and
+    // the one that we remember for them.
     let their_disk = DiskIdPrefix::of(theirs.disk);
     Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
         "node {} on disk {our_disk} is known to node {} by disk {our_earlier_disk}, and that node on disk \
