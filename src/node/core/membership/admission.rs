@@ -62,7 +62,7 @@ pub struct LocalHandshake {
 
 impl LocalHandshake {
     /// Returns whether the command line lists this address, with `--join` or `--peers`.
-    pub(super) fn lists(&self, address: &Address) -> bool {
+    pub(super) fn is_on_command_line(&self, address: &Address) -> bool {
         self.join.contains(address) || self.peers.values().any(|listed| listed == address)
     }
 
@@ -99,7 +99,7 @@ pub struct PeerAdmission {
     pub(super) lineage: Option<RestoreLineage>,
     /// What a restored node waits for before it serves. The same backup may have been restored on other machines too,
     /// and only one of the resulting clusters may serve.
-    pub(super) restore_wait: SiblingWait,
+    pub(super) sibling_wait: SiblingWait,
     /// Whether this cluster was restored, and another restored cluster has dialled this node recently.
     pub(super) has_restored_caller: bool,
     /// Whether this node has had no leader for longer than elections take, so that its configuration may be out of
@@ -128,7 +128,7 @@ impl PeerAdmission {
             seed_addresses: seed_addresses.into(),
             dialled_clusters: DialledClusters::new(),
             lineage,
-            restore_wait: SiblingWait::Nothing,
+            sibling_wait: SiblingWait::Nothing,
             has_restored_caller: false,
             is_stranded: false,
         }

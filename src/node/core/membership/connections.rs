@@ -117,7 +117,7 @@ impl Membership {
         peer.has_confirmed_mark = false;
         peer.mark_to_compare = None;
 
-        let is_admitted = self.admit_connection(&contact, effects);
+        let is_admitted = self.admit_or_close(&contact, effects);
         if !is_admitted {
             return;
         }
@@ -142,7 +142,7 @@ impl Membership {
 
     /// Decides with the current state whether a connection that the network has admitted may stay. If so, records the
     /// peer as connected and returns `true`. Otherwise closes the connection, acts on the refusal, and returns `false`.
-    fn admit_connection(&mut self, contact: &PeerHandshake, effects: &mut impl MembershipEffects) -> bool {
+    fn admit_or_close(&mut self, contact: &PeerHandshake, effects: &mut impl MembershipEffects) -> bool {
         if let Err(refusal) = self.admission.recheck_peer(contact) {
             self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
             effects.disconnect(contact.id, &refusal.message);
@@ -166,7 +166,7 @@ impl Membership {
     pub(super) fn recheck_connections(&mut self, effects: &mut impl MembershipEffects) {
         for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
             // The result is not needed: a refused connection is already closed, and Raft knows of an admitted one.
-            self.admit_connection(&contact, effects);
+            self.admit_or_close(&contact, effects);
         }
     }
 }

@@ -56,7 +56,7 @@ pub(super) struct Siblings {
     /// The other restored clusters that have dialled this node recently.
     callers: Callers,
     /// The reason why this node does not serve, or `None` if it serves.
-    pub(super) waits_for: Option<String>,
+    pub(super) wait_message: Option<String>,
     /// The tick before which [`writes`] does not try to store its file again, because the disk was full.
     next_store_tick: u64,
 }
@@ -69,7 +69,7 @@ impl Siblings {
             seeds: Seeds::new(admission),
             sightings: Sightings::default(),
             callers: Callers::default(),
-            waits_for: None,
+            wait_message: None,
             next_store_tick: 0,
         }
     }
@@ -97,7 +97,7 @@ impl Membership {
         self.expire_callers();
 
         // Decide.
-        self.update_restore_wait();
+        self.update_sibling_wait();
         self.stop_if_outranked(raft, effects);
         self.record_if_serving(effects);
 

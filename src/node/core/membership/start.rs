@@ -76,7 +76,7 @@ impl Membership {
         };
 
         // A node that was restored from a backup may have to wait for its peers before it serves.
-        membership.update_restore_wait();
+        membership.update_sibling_wait();
 
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
 

@@ -32,7 +32,7 @@ impl Membership {
         if self.awaits_initial_promotions(raft) {
             return Some(NotServing::Initializing);
         }
-        if self.siblings.waits_for.is_some() {
+        if self.siblings.wait_message.is_some() {
             return Some(NotServing::Restored);
         }
         self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
@@ -41,7 +41,7 @@ impl Membership {
     /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
     pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
         self.describe_second_process()
-            .or_else(|| self.siblings.waits_for.clone())
+            .or_else(|| self.siblings.wait_message.clone())
             .or_else(|| self.describe_init_wait(raft))
             .or_else(|| self.join.waits_for.clone())
     }

@@ -60,7 +60,7 @@ impl Membership {
     pub fn needs_next_tick(&self) -> bool {
         let may_bootstrap = self.bootstrap_deadline_tick.is_some();
         let is_adding_first_members = self.pending_init().is_some();
-        let waits_after_restore = self.siblings.waits_for.is_some();
+        let waits_after_restore = self.siblings.wait_message.is_some();
         may_bootstrap || is_adding_first_members || waits_after_restore
     }
 

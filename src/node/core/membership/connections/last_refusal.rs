@@ -19,7 +19,7 @@
 //! Raft. A record of `OtherCluster` says that a node of another cluster has taken that member's place.
 //!
 //! By mistake, several processes may run under one node id. Refusing a stray process must not erase what the real
-//! member has shown, so a new refusal does not always replace the record: see `Refusal::yields_to`.
+//! member has shown, so a new refusal does not always replace the record: see `NewRefusal::yields_to`.
 
 use std::net::SocketAddr;
 
@@ -31,7 +31,7 @@ use crate::node::core::membership::{HandshakeRefusalCause, Membership, PeerHands
 const HANDSHAKE_REFUSAL_TTL_TICKS: u64 = 2_000;
 
 /// A refusal that has just happened. It becomes the peer's [`RecordedRefusal`] unless it yields to what is known.
-struct Refusal {
+struct NewRefusal {
     cause: HandshakeRefusalCause,
     /// The socket address of the refused process, which tells it from other processes with its node id.
     socket: SocketAddr,
@@ -40,7 +40,7 @@ struct Refusal {
     is_foreign_caller: bool,
 }
 
-impl Refusal {
+impl NewRefusal {
     fn new(contact: &PeerHandshake, cause: HandshakeRefusalCause) -> Self {
         let is_foreign =
             matches!(cause, HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::Uninvited);
@@ -72,10 +72,10 @@ impl Refusal {
             HandshakeRefusalCause::SecondProcess => {
                 let is_other_process = self.socket != earlier.socket;
                 let is_due_to_suspension = self.cause == HandshakeRefusalCause::Suspended;
-                self.is_of_unrelated_process() || (is_other_process && is_due_to_suspension)
+                self.is_incompatible_or_foreign() || (is_other_process && is_due_to_suspension)
             }
             // The peer has shown that a cluster was restored from this node's cluster.
-            HandshakeRefusalCause::Successor => self.is_of_unrelated_process(),
+            HandshakeRefusalCause::Successor => self.is_incompatible_or_foreign(),
             // The weakest record, which any refusal replaces.
             HandshakeRefusalCause::Uninvited => false,
             HandshakeRefusalCause::Incompatible
@@ -88,7 +88,7 @@ impl Refusal {
 
     /// Returns whether the refused process is incompatible or of another cluster. This includes every foreign caller,
     /// and also the processes that this node has dialled.
-    fn is_of_unrelated_process(&self) -> bool {
+    fn is_incompatible_or_foreign(&self) -> bool {
         matches!(
             self.cause,
             HandshakeRefusalCause::Incompatible
@@ -110,7 +110,7 @@ impl Refusal {
 impl Membership {
     /// Records that the handshake `contact` was refused, unless what is known about its node id matters more.
     pub(super) fn record_refusal(&mut self, contact: &PeerHandshake, cause: HandshakeRefusalCause) {
-        let refusal = Refusal::new(contact, cause);
+        let refusal = NewRefusal::new(contact, cause);
         if let Some(peer) = self.admission.peers.get(contact.id)
             && refusal.yields_to(peer)
         {

@@ -49,7 +49,7 @@ impl Membership {
                 // A process cannot change its data directory while it is connected, so such a claim is ignored.
                 if handshake.hello.disk == contact.hello().disk {
                     let updated = PeerHandshake { handshake: Arc::from(handshake), ..contact.clone() };
-                    self.admit_connection(&updated, effects);
+                    self.admit_or_close(&updated, effects);
                 }
             }
             // The peer has restarted, and asks whether this node's log has the entry of its mark.

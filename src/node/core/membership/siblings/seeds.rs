@@ -98,7 +98,7 @@ impl Membership {
         let is_original_cluster = *cluster_id == ours.restored_from_cluster_id();
         let is_twin = cluster_id.is_some() && !is_own_cluster && !is_original_cluster;
 
-        let is_waiting = self.admission.restore_wait != SiblingWait::Nothing;
+        let is_waiting = self.admission.sibling_wait != SiblingWait::Nothing;
         if is_twin && is_waiting {
             self.siblings.seeds.twins.insert(address.clone());
         }

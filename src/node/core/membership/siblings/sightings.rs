@@ -66,12 +66,12 @@ impl Sighting {
         if callers.contains(self.cluster) {
             judge(ours, self.relation, DialsUs::Now)
         } else {
-            self.verdict_while_silent(ours)
+            self.verdict_without_calls(ours)
         }
     }
 
     /// Returns what this node, `ours`, must do about the sighted cluster if that cluster is not a caller now.
-    fn verdict_while_silent(&self, ours: RestoredNode) -> Verdict {
+    fn verdict_without_calls(&self, ours: RestoredNode) -> Verdict {
         let dials_us = if self.has_been_caller { DialsUs::Formerly } else { DialsUs::Never };
         judge(ours, self.relation, dials_us)
     }
@@ -92,11 +92,12 @@ impl Sightings {
         }
     }
 
-    /// Drops the sightings of the process that has sent `contact`, except those for which `keep` is true.
-    fn forget_process_unless(&mut self, contact: &PeerHandshake, keep: impl Fn(&Sighting) -> bool) {
+    /// Drops the sightings of the process that has sent `contact`, if `is_obsolete` is true for them.
+    fn forget_process_if(&mut self, contact: &PeerHandshake, is_obsolete: impl Fn(&Sighting) -> bool) {
         self.0.retain(|(_, id), sighting| {
-            let is_other_process = *id != contact.id || sighting.socket != contact.socket;
-            is_other_process || keep(sighting)
+            let is_same_process = *id == contact.id && sighting.socket == contact.socket;
+            let is_dropped = is_same_process && is_obsolete(sighting);
+            !is_dropped
         });
     }
 }
@@ -111,8 +112,8 @@ impl Membership {
         // other handshake does so only if the process has changed its cluster.
         let is_sighting = self.may_be_sighting(contact);
         let their_cluster = contact.handshake.cluster_id();
-        let is_current = |earlier: &Sighting| !is_sighting && their_cluster == Some(earlier.cluster);
-        self.siblings.sightings.forget_process_unless(contact, is_current);
+        let is_obsolete = |earlier: &Sighting| is_sighting || their_cluster != Some(earlier.cluster);
+        self.siblings.sightings.forget_process_if(contact, is_obsolete);
 
         // Only a cluster that was restored independently of this one is recorded.
         let Some(cluster) = self.admission.separately_restored_cluster_id(contact) else { return };
@@ -127,7 +128,7 @@ impl Membership {
     /// Returns whether this node has dialled the peer at an address at which an answer counts as a sighting.
     fn may_be_sighting(&self, contact: &PeerHandshake) -> bool {
         let Some(address) = &contact.dialled_address else { return false };
-        if self.admission.local.lists(address) {
+        if self.admission.local.is_on_command_line(address) {
             return true;
         }
 
@@ -171,9 +172,9 @@ impl Membership {
             // without those writes. So if only an operator can choose between the two clusters, the sighting stays
             // until a handshake makes it obsolete or this node restarts.
             let Some(ours) = ours else { return false };
-            self.admission.local.lists(address)
+            self.admission.local.is_on_command_line(address)
                 && sighting.relation.is_sibling_that_may_have_acknowledged_writes()
-                && sighting.verdict_while_silent(ours) == Verdict::AwaitOperator
+                && sighting.verdict_without_calls(ours) == Verdict::AwaitOperator
         });
     }
 

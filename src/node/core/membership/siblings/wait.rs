@@ -14,8 +14,8 @@
 //!    is not over.
 //! 4. [`SiblingWait::Nothing`] otherwise. The node serves.
 //!
-//! The outcome is stored twice: as the state `admission.restore_wait`, which the network reads, and as the text
-//! `siblings.waits_for`, which the node's status shows. The text is `Some` exactly while the node waits.
+//! The outcome is stored twice: as the state `admission.sibling_wait`, which the network reads, and as the text
+//! `siblings.wait_message`, which the node's status shows. The text is `Some` exactly while the node waits.
 
 use raftmap_storage::types::NodeId;
 
@@ -50,25 +50,25 @@ struct WaitReason {
 impl PeerAdmission {
     /// Returns what this node waits for before it serves. Only a restored node waits.
     pub fn sibling_wait(&self) -> SiblingWait {
-        self.restore_wait
+        self.sibling_wait
     }
 }
 
 impl Membership {
     /// Decides whether this node serves, and logs each new reason why it does not.
-    pub(in crate::node::core::membership) fn update_restore_wait(&mut self) {
+    pub(in crate::node::core::membership) fn update_sibling_wait(&mut self) {
         if self.is_startup_wait_over() {
             self.siblings.seeds.give_up_on_unanswered();
         }
 
-        let (wait, message) = match self.restore_wait_reason() {
+        let (wait, message) = match self.sibling_wait_reason() {
             Some(reason) => (reason.wait, Some(reason.message)),
             None => (SiblingWait::Nothing, None),
         };
 
         let own = self.node_id();
-        let is_new_wait = wait != self.admission.restore_wait;
-        let is_new_message = message != self.siblings.waits_for;
+        let is_new_wait = wait != self.admission.sibling_wait;
+        let is_new_message = message != self.siblings.wait_message;
 
         // Log each change of state. A wait for a sibling may need an operator, so it is a warning, and is logged again
         // whenever its text changes. A wait for answers is routine, and is logged only when it begins.
@@ -79,16 +79,16 @@ impl Membership {
             Some(_) | None => {}
         }
 
-        self.siblings.waits_for = message;
+        self.siblings.wait_message = message;
         if is_new_wait {
-            self.admission_mut().restore_wait = wait;
+            self.admission_mut().sibling_wait = wait;
         }
     }
 
     /// Returns whether a change of members must wait. A new member raises this cluster's rank, so this cluster could
     /// displace a sibling with newer data before the two have been compared.
     pub(in crate::node::core::membership) fn siblings_delay_change(&self) -> bool {
-        self.siblings.waits_for.is_some() || self.has_new_restored_caller()
+        self.siblings.wait_message.is_some() || self.has_new_restored_caller()
     }
 
     /// Returns whether this node no longer waits for seeds that have not answered.
@@ -116,7 +116,7 @@ impl Membership {
     }
 
     /// Returns why this node has to wait, or `None` if it may serve.
-    fn restore_wait_reason(&self) -> Option<WaitReason> {
+    fn sibling_wait_reason(&self) -> Option<WaitReason> {
         let own = self.node_id();
         if let Some(conflict) = self.most_severe_conflict() {
             return Some(WaitReason::conflict(own, &conflict));
@@ -164,12 +164,12 @@ impl WaitReason {
         Self { wait: SiblingWait::Sibling, message }
     }
 
-    /// Explains that node `own` has had no answer from the addresses `silent`.
-    fn unanswered(own: NodeId, silent: &[&str]) -> Self {
+    /// Explains that node `own` has had no answer from the seeds `addresses`.
+    fn unanswered(own: NodeId, addresses: &[&str]) -> Self {
         let message = format!(
             "node {own} was restored, and looks for other restored nodes: it serves after an answer from {}, or once \
              its startup wait is over",
-            silent.join(", ")
+            addresses.join(", ")
         );
         Self { wait: SiblingWait::Answers, message }
     }

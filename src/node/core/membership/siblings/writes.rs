@@ -71,7 +71,7 @@ impl Membership {
 
     /// Records that this node has served, once it has nothing left to wait for.
     pub(super) fn record_if_serving(&mut self, effects: &mut impl MembershipEffects) {
-        let serves = self.admission.restore_wait == SiblingWait::Nothing && self.fault.is_none();
+        let serves = self.admission.sibling_wait == SiblingWait::Nothing && self.fault.is_none();
         if serves
             && let Some(mut lineage) = self.admission.lineage_without_writes()
             && !lineage.has_served

@@ -36,7 +36,7 @@ pub(super) fn check_disks(
     let earlier_disk = earlier_disk_of(admission, theirs);
 
     // A second cluster, at version 1: the peer has a log on a new disk, and has never met this node.
-    if earlier_disk.is_some() && has_second_version_1_log(ours, theirs) {
+    if earlier_disk.is_some() && is_stranger_at_version_1(ours, theirs) {
         // Without a cluster id, refusing the peer is not enough. The peer may have started its cluster together with a
         // third node, which this node has never met. This node remembers no disk id for the third node, and would admit
         // it as a member that starts late. The cause `Indistinguishable` prevents that: it makes this node stop.
@@ -55,7 +55,7 @@ pub(super) fn check_disks(
 
     // A peer on a new disk has either a replaced directory or another history.
     match earlier_disk {
-        Some(disk) => check_peer_knows_our_disk(ours, theirs, disk),
+        Some(disk) => check_same_history(ours, theirs, disk),
         None => Ok(()),
     }
 }
@@ -71,7 +71,7 @@ fn earlier_disk_of(admission: &PeerAdmission, theirs: &MemberHello) -> Option<Di
 
 /// Returns whether both logs are at version 1, and the peer has never met this node. The peer then cannot have received
 /// its log from this cluster.
-fn has_second_version_1_log(ours: &MemberHello, theirs: &MemberHello) -> bool {
+fn is_stranger_at_version_1(ours: &MemberHello, theirs: &MemberHello) -> bool {
     theirs.receiver_disk().is_none() && has_version_1_log(ours) && has_version_1_log(theirs)
 }
 
@@ -107,7 +107,7 @@ fn second_cluster_message(theirs: &MemberHello) -> String {
 /// Refuses the peer in the case of two histories: each of the two nodes remembers the other on another disk than the
 /// present one. The caller has found that the peer is no longer on `their_earlier_disk`. This function checks the other
 /// direction.
-fn check_peer_knows_our_disk(
+fn check_same_history(
     ours: &MemberHello,
     theirs: &MemberHello,
     their_earlier_disk: DiskId,
@@ -127,13 +127,12 @@ fn check_peer_knows_our_disk(
 
     // The message gives both directions: our disk and the one that the peer remembers for us, and then their disk and
     // the one that we remember for them.
+    let (us, peer) = (ours.node, theirs.node);
     let their_disk = DiskIdPrefix::of(theirs.disk);
+    let their_earlier_disk = DiskIdPrefix::of(their_earlier_disk);
     Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
-        "node {} on disk {our_disk} is known to node {} by disk {our_earlier_disk}, and that node on disk \
-         {their_disk} is known to the first by disk {}: two histories; one of the two was started with another \
-         cluster's directory: give it its own, this one is unchanged",
-        ours.node,
-        theirs.node,
-        DiskIdPrefix::of(their_earlier_disk)
+        "node {us} on disk {our_disk} is known to node {peer} by disk {our_earlier_disk}, and that node on disk \
+         {their_disk} is known to the first by disk {their_earlier_disk}: two histories; \
+         one of the two was started with another cluster's directory: give it its own, this one is unchanged"
     )))
 }
