@@ -89,6 +89,13 @@ fn check_outcomes(ours: &NodeSetup, theirs: &NodeSetup, expected: [SiblingOutcom
     assert_eq!([(true, false), (false, true), (true, true)].map(after), expected);
 }
 
+/// The startup code reads the wait before the first tick, to decide whether to dial the seeds without delay.
+#[test]
+fn a_restored_sole_voter_waits_for_answers_before_its_first_tick() {
+    let node = restored_node(1, 5).start();
+    assert_eq!(node.admission().sibling_wait(), SiblingWait::Answers);
+}
+
 #[test]
 fn a_restored_node_serves_once_all_its_addresses_have_answered_or_its_wait_is_over() {
     let mut node = start_as_leader(&with_own_writes(restored_node(1, 5)));
