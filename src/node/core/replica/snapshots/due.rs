@@ -7,6 +7,12 @@
 //!   larger than memory has a second reason. It keeps its pairs in *tables*, sorted files on disk, and each snapshot
 //!   *flushes* its recent changes from memory to a new table.
 //! - **A compaction** shortens the log ahead of its bound, for example at an operator's request.
+//!
+//! The rules compare three log indexes:
+//!
+//! - The map's applied index is the last index that a snapshot would cover if it were taken now.
+//! - `snapshot.latest_index()` is the last index that the newest snapshot on disk covers.
+//! - `raft.snapshot_index()` is that of the snapshot which the log has recorded. It follows the former with a delay.
 
 use crate::node::core::replica::{LogGrowthPolicy, Replica};
 
@@ -26,10 +32,13 @@ impl Replica {
         if self.snapshot.next.has_running_job() {
             return false;
         }
+
+        // The snapshot must cover `through`. The latest does not, but a new one would.
         self.snapshot.latest_index() < through && through <= self.map.applied_index()
     }
 
-    /// Returns whether a lagging member waits for a snapshot, and could start from one that is taken now.
+    /// Returns whether a lagging member waits for a snapshot, and could start from one that is taken now. A snapshot
+    /// cannot *seed* (start) a member if it predates an upgrade of the cluster that the member depends on.
     #[inline]
     fn lagging_member_needs_snapshot(&self) -> bool {
         self.transfers.has_waiting() && self.snapshot_can_seed(self.map.applied().index)
@@ -57,6 +66,8 @@ impl Replica {
             return false;
         }
 
+        // A snapshot flushes if the map has tables or is about to get its first. `view` supplies the facts about this
+        // replica that the rules for tables need.
         if self.tables.snapshot_flushes(&self.map, self.view()) {
             self.is_table_snapshot_due()
         } else {
@@ -67,6 +78,7 @@ impl Replica {
     /// Returns whether a snapshot is due for a map whose snapshots flush its recent changes to a table.
     #[inline]
     fn is_table_snapshot_due(&self) -> bool {
+        // The second argument is the bound before any growth with the map. With tables, the bound has no such growth.
         if let Some(bound) = self.log_bound()
             && self.is_log_near_bound(bound, bound)
         {
@@ -89,14 +101,16 @@ impl Replica {
         // An unbounded log needs no snapshots.
         let Some(configured) = self.config.max_raft_state else { return false };
 
-        // Under this policy the bound follows the map's size, which is known only once the log is replayed. A full disk
-        // cannot wait for that.
+        // Under the policy `Long`, the bound follows the map's present size, which is known only once the log is
+        // replayed after a start. A full disk cannot wait for that.
         let is_bound_unknown = self.config.log_growth == LogGrowthPolicy::Long && !self.has_replayed_log();
         if is_bound_unknown && !self.is_disk_full() {
             return false;
         }
 
-        // The bound may have grown with the map, or have been lowered for a small disk.
+        // The bound in force may differ from the configured one. For example, 64 MiB may have grown to 150 MiB for a
+        // large map, or have been lowered for a small disk. A snapshot is normally due at three quarters of `bound`. If
+        // the log has found the disk full, it is due at a quarter of `bound_before_growth`.
         let bound = self.affordable_log_bound().unwrap_or(configured);
         let bound_before_growth = configured.min(bound);
         self.is_log_near_bound(bound, bound_before_growth)

@@ -3,9 +3,13 @@
 //! A map in memory is simply cloned, and its snapshot holds all pairs.
 //!
 //! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk, and only its recent changes in a
-//! *tree* in memory. Before the image is taken, that tree is *frozen*: a new tree takes the writes from then on, and
-//! the snapshot's job writes the frozen tree as a new table. `self.tables` holds the rules for such a map, and decides
-//! from the facts in [`Replica::view`].
+//! *tree* in memory. Its snapshot moves those changes to disk in two steps:
+//!
+//! 1. *Freeze*, in this module: the tree stops taking writes, and a new, empty tree takes over.
+//! 2. *Flush*, in the snapshot's background job: the frozen tree is written as a new table.
+//!
+//! Writes stall once the changes fill the memory, so a full tree must be frozen soon. `self.tables` holds the rules for
+//! such a map, and [`Replica::view`] gives it the facts about this replica, such as whether the disk is full.
 
 use std::sync::Arc;
 
@@ -18,12 +22,16 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
 impl Replica {
-    /// Chooses the image for the next snapshot, and lets it wait for its job. If a tree must be frozen first but cannot
-    /// be yet, no image is chosen, and a later call tries again.
+    /// Chooses the image for the next snapshot, and lets it wait for its job. There are three outcomes:
+    ///
+    /// - The image of a failed attempt is used again.
+    /// - No image is chosen, because the tree must be frozen first but cannot be yet. A later call tries again.
+    /// - A new image is taken, after the tree is frozen if the snapshot needs a new table.
     pub(super) fn take_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
         let can_freeze = self.can_freeze_tree();
 
-        // A failed attempt is repeated with its own image, unless freezing the tree would let writes go on.
+        // A failed attempt is normally repeated with its own image, because each new image leaves one more table. But
+        // if the tree has filled up meanwhile, writes need it frozen, and that takes a new image.
         let prefers_new_image = can_freeze && self.is_full_tree_next_to_freeze();
         if self.snapshot.next.can_repeat() && !prefers_new_image {
             self.snapshot.next.repeat();
@@ -32,6 +40,7 @@ impl Replica {
 
         if self.snapshot_needs_new_table() {
             if !can_freeze {
+                // Have the tables checked again for a merge that would end the wait.
                 self.tables.on_flush_delayed();
                 return;
             }
@@ -43,8 +52,10 @@ impl Replica {
         self.snapshot.next.begin(SnapshotContent { image, configuration });
     }
 
-    /// Returns whether the tree can be frozen now. It cannot while a job applies entries to a clone of it, or while a
-    /// new table must wait for older tables to be merged.
+    /// Returns whether the tree can be frozen now. There are two obstacles:
+    ///
+    /// - A background job applies the *backlog*, committed entries that are not applied yet, to a clone of the tree.
+    /// - The flush would have to wait for older tables to be merged, because they are too many or take too much space.
     fn can_freeze_tree(&self) -> bool {
         !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map, self.view())
     }
@@ -63,11 +74,13 @@ impl Replica {
 
     /// Freezes the tree, so that the next image includes it as a future table.
     fn freeze_tree_for_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
-        // The in-process client may hold a clone of the map, which must be taken back before the map changes.
+        // A client in this process may have been *lent* a clone of the map to read from. Take the clone back before the
+        // map changes.
         self.withdraw_lent_map(effects);
 
-        // A sole member delays raising its cluster version, so that it can return to an older release. Its first table
-        // rules that out, so it may as well go to version 5, which has a newer format of tables.
+        // The *cluster version* says which formats and features may be used. A sole member delays raising it, so that
+        // it can return to an older release. The first table rules that return out anyway. So end the delay here, which
+        // allows the newer table format of version 5.
         if self.map.tables().is_empty() {
             self.raft.skip_upgrade_wait(Version::V5);
         }

@@ -1,16 +1,24 @@
 //! Computes the *log bound*, the size in bytes that the log should stay below.
 //!
-//! A snapshot is due shortly before the log reaches its bound, and the Raft core refuses new entries well above it.
+//! A map that is larger than memory keeps its pairs in *tables* on disk, and `self.tables` computes its bound. (That
+//! field also tracks the disk's capacity, for every kind of map.) For a map in memory, [`Replica::log_bound`] takes
+//! three steps. The figures are for a map of 300 MiB:
 //!
-//! A map that is larger than memory keeps its pairs in *tables* on disk, and `self.tables` computes its bound. For a
-//! map in memory, the bound is derived in three steps:
+//! 1. It starts with the *configured* bound, `config.max_raft_state`, say 64 MiB. `None` means an unbounded log.
+//! 2. It lets the bound grow with the map, as [`LogGrowthPolicy`] says, because each snapshot writes the whole map. A
+//!    policy of half the map's size gives 150 MiB.
+//! 3. It caps the bound so that the log's files and two snapshots fit into the disk's *capacity*. On a large disk, the
+//!    bound stays at 150 MiB.
 //!
-//! 1. It starts as the *configured* bound, `config.max_raft_state`. If that is `None`, the log is unbounded.
-//! 2. It grows with the map, as [`LogGrowthPolicy`] says, because each snapshot writes the whole map.
-//! 3. On a small disk, it is lowered to what fits beside the snapshots.
+//! Two more sizes are derived from the log bound:
 //!
-//! For example, a configured bound of 64 MiB may grow to 150 MiB for a map of 300 MiB. That map needs more than 600 MiB
-//! free for its next snapshot. With less, [`Replica::affordable_log_bound`] is 64 MiB, and the snapshot comes early.
+//! - The *hard limit* is the size at which the Raft core refuses new entries. It is twice the bound, here 300 MiB.
+//! - The *affordable* bound decides when a snapshot is due. It equals the log bound while the disk's *free* space is
+//!   ample for the next snapshot, here more than 600 MiB. With less, it falls back to the configured 64 MiB, so that
+//!   the snapshot comes early.
+//!
+//! The map's size in all of this is `peak_map_bytes`: the size of the latest snapshot, or a larger size that
+//! [`Replica::grow_log_bound`] has recorded since.
 
 use crate::node::core::replica::{LogGrowthPolicy, Replica};
 use crate::node::core::tables::budget::LOG_PEAK_RATIO;
@@ -26,7 +34,7 @@ impl Replica {
         let map_bytes = self.snapshot.peak_map_bytes();
         let grown = self.config.log_growth.log_bound(configured, map_bytes);
 
-        // While no snapshot fits, ignore the disk's limit: the log must take the deletes that shrink the map.
+        // If the last snapshot found the disk full, skip the cap: the log must take the deletes that shrink the map.
         if self.snapshot.lacked_space() {
             return Some(grown);
         }
@@ -36,8 +44,10 @@ impl Replica {
         }
     }
 
-    /// Returns the log bound, but at most the configured bound if the disk may be too small for the next snapshot.
-    /// Returns `None` if a bound that is needed for the answer does not exist.
+    /// Returns the log bound, but at most the configured bound if the free space may be too small for the next
+    /// snapshot.
+    ///
+    /// Returns `None` if the log is unbounded, or if free space is short and no bound is configured.
     pub(super) fn affordable_log_bound(&self) -> Option<u64> {
         let bound = self.log_bound()?;
         if self.next_snapshot_fits_disk(bound) {
@@ -60,8 +70,10 @@ impl Replica {
         self.disk.free_bytes > map_bytes.saturating_add(growth)
     }
 
-    /// Under [`LogGrowthPolicy::Long`], lets the log bound grow with the map between two snapshots. A snapshot in the
-    /// middle of a bulk load would only copy what the log already holds.
+    /// Records the size of a growing map in memory, so that the log bound rises between two snapshots. A snapshot in
+    /// the middle of a bulk load would only copy what the log already holds.
+    ///
+    /// This applies only under [`LogGrowthPolicy::Long`]. The other policies go by the size of the latest snapshot.
     pub(super) fn grow_log_bound(&mut self) {
         if self.config.log_growth != LogGrowthPolicy::Long || self.tables.log_bound(&self.map).is_some() {
             return;
@@ -74,8 +86,10 @@ impl Replica {
         }
     }
 
-    /// Recomputes the log bound, and how many compacted entries are kept for slow followers. The replica calls this
-    /// method after the latest snapshot or the sizes behind the bound have changed.
+    /// Recomputes how much log is kept, after the latest snapshot or the sizes behind the bound have changed.
+    ///
+    /// The map's size is taken from the latest snapshot again. The Raft core is told how many entries before that
+    /// snapshot to keep for slow followers, and gets a new hard limit.
     pub(in crate::node::core::replica) fn update_log_bound(&mut self) {
         self.snapshot.reset_peak_map_bytes();
         self.update_trailing_log();
@@ -84,6 +98,7 @@ impl Replica {
 
     /// Gives the Raft core its hard limit on the log, which is [`LOG_PEAK_RATIO`] times the log bound.
     pub(in crate::node::core::replica) fn apply_log_bound(&mut self) {
+        // What the Raft core calls its log bound is the hard limit.
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(LOG_PEAK_RATIO)));
     }
 }

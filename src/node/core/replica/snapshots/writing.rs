@@ -4,11 +4,12 @@
 //!
 //! 1. [`Replica::write_snapshot_if_durable`] starts the job, once the image's entries are durable on this node.
 //! 2. [`Replica::throttle_snapshot_writing`] slows the job down while nothing waits for it.
-//! 3. [`Replica::on_snapshot_written`] *publishes* the snapshot: it tells the Raft core, which compacts the log. After
-//!    a failure, it schedules another attempt instead.
+//! 3. [`Replica::on_snapshot_written`] *publishes* the snapshot: it tells the Raft core, which trims the entries that
+//!    the snapshot covers from the log. After a failure, it schedules another attempt instead.
 //!
-//! The *log bound* is the size that the log should stay below. A *compaction* is a request to shorten the log ahead of
-//! that bound, and may be the only reason for a snapshot.
+//! The *log bound* is the size that the log should stay below. At twice that size, the *hard limit*, the Raft core
+//! refuses new entries. A *compaction* here always means a request, such as an operator's, to trim the log ahead of its
+//! bound. It may be the only reason for a snapshot.
 
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Index, SnapshotId};
@@ -27,7 +28,8 @@ impl Replica {
             return;
         }
 
-        // Membership may first have to store a fact that only the compacted entries show. That fails on a full disk.
+        // Membership may first have to store a fact that only the entries to be trimmed show. That fails on a full
+        // disk.
         let is_prepared = self.membership.prepare_for_snapshot(index, effects);
         if !is_prepared {
             return;
@@ -53,6 +55,7 @@ impl Replica {
             return;
         }
 
+        // The affordable bound is the log bound, lowered if the disk has little free space for the next snapshot.
         let Some(bound) = self.affordable_log_bound().or(self.config.max_raft_state) else { return };
         if self.raft.raft_state_bytes() < bound {
             effects.request_background_pause();
@@ -67,13 +70,18 @@ impl Replica {
     ) {
         self.snapshot.next.on_job_ended();
 
-        // The disk counts as full only if the node cannot do without the snapshot that did not fit.
+        // Record first whether the disk is full, because the next two steps depend on that. It counts as full only if
+        // the node cannot do without the snapshot that did not fit.
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
         let counts_as_full = no_space && self.is_snapshot_essential();
         self.snapshot.set_lacked_space(counts_as_full);
+
+        // On a full disk, the hard limit may rise, so that the log can take the deletes that shrink the map.
         if counts_as_full {
             self.apply_log_bound();
         }
+
+        // On a full disk, also give up the old entries that are kept only for slow followers.
         self.maybe_drop_trailing_log();
 
         match result {
@@ -90,17 +98,19 @@ impl Replica {
     /// failure ends that compaction, and the node carries on.
     fn is_snapshot_essential(&self) -> bool {
         let was_disk_full = self.snapshot.lacked_space();
-        // Frozen pairs stay in memory until a snapshot has written them to disk.
+        // A map that is larger than memory *freezes* its recent changes for a snapshot. They take up memory until a
+        // snapshot has written them to disk.
         let has_frozen_pairs = self.map.frozen().is_some();
         let is_for_compaction = self.compaction.awaited_snapshot_index().is_some();
         was_disk_full || has_frozen_pairs || !is_for_compaction
     }
 
-    /// Makes a snapshot that was just written the latest, and lets the Raft core compact the log.
+    /// Makes a snapshot that was just written the latest, and lets the Raft core trim the log.
     fn adopt_written_snapshot(&mut self, snapshot: SnapshotId) {
         self.snapshot.next.on_written();
 
-        // If nothing was applied since a damaged snapshot, the job has written the same file again.
+        // The latest snapshot's file may have been found damaged. If nothing was applied since, the job has only
+        // written that file again, and the log has nothing new to trim.
         let damaged = self.snapshot.take_damaged_latest();
         if damaged.is_some_and(|damaged| damaged.position == snapshot.position) {
             self.snapshot.set_latest(snapshot);
@@ -114,17 +124,19 @@ impl Replica {
         }
 
         self.snapshot.set_latest(snapshot);
+        // The previous snapshot and a part of the log will be deleted, so a write that lacks space is worth a retry.
         self.snapshot.expect_freed_space();
         self.tables.on_snapshot_written();
         self.update_log_bound();
 
-        // An unbounded log is not compacted. Its snapshots only let other members catch up.
+        // An unbounded log is not trimmed. Its snapshots only let other members catch up.
         if self.log_bound().is_some() {
             self.raft.snapshot_published(snapshot);
         }
     }
 
-    /// Compacts an unbounded log, which otherwise ignores snapshots, if the latest snapshot covers the index `through`.
+    /// Trims an unbounded log for a compaction, if the latest snapshot covers the index `through` and its entries are
+    /// durable.
     pub(super) fn compact_unbounded_log(&mut self, through: Index) {
         let Some(latest) = self.snapshot.latest() else { return };
         let index = latest.position.index;

@@ -1,13 +1,26 @@
-//! Ties *log time*, the clock by which keys expire, to the machine's two clocks.
+//! Ties *log time*, the clock by which keys expire, to the machine's uptime and its wall clock.
 //!
 //! The *anchor* says that log time had a certain value at a certain uptime of a certain boot. Within that boot, log
 //! time follows from the uptime alone: an anchor of 10 s at uptime 500 s gives log time 70 s at uptime 560 s.
 //!
-//! A reboot leaves a *gap*, a time that only the wall clock can measure. So the anchor also holds the wall clock's
-//! *settings*: the offsets from log time at which that clock has been seen. If the offset has grown by 300 s over a
-//! reboot, the gap is *counted*, which adds 300 s to log time.
+//! Over a reboot, log time misses a stretch of time, the *gap*, which only the wall clock can measure. So the anchor
+//! remembers the wall clock's *offset* (wall clock minus log time). A remembered offset is a *setting*. For example:
 //!
-//! `WallClockMapping` drives the anchor while the map is open.
+//! 1. At log time 70 s, the wall clock shows 1,070 s. The setting is 1,000 s.
+//! 2. The machine reboots, which *opens* a gap. Log time is still 70 s.
+//! 3. The wall clock shows 1,370 s. Its offset of 1,300 s is 300 s above the setting.
+//! 4. The gap is *counted*: log time becomes 370 s, and the offset is 1,000 s again.
+//!
+//! Each time somebody sets the wall clock, its offset changes. The anchor cannot know which offset is right, or to
+//! which the clock will return after a reboot, so it keeps several settings.
+//!
+//! Three checks are easily confused:
+//!
+//! - A wall clock is *implausible* if it shows a date before 2025. Its readings are ignored.
+//! - A wall clock is *late* if it shows too early a time. It cannot measure a gap.
+//! - The anchor is *behind the log* if the log holds a later log time. The wall clock plays no part in that.
+//!
+//! `WallClockMapping` drives the anchor during a *run*, from opening the map to closing it.
 
 use raftmap_storage::types::{Index, Term};
 
@@ -20,7 +33,8 @@ use crate::kv::LogTime;
 /// The *anchor*: how log time relates to the machine's clocks. The file `CLOCK` carries it from one run to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WallClockAnchor {
-    /// The latest term whose log time follows this anchor. If the log has a later term, some run did not follow it.
+    /// The Raft term of the latest run that used this anchor. If the log has a later term, another run did not update
+    /// the anchor, which is then out of date.
     pub(in crate::node) term: Term,
     /// The log time at `uptime_ms`.
     pub(in crate::node) log_time: LogTime,
@@ -38,8 +52,10 @@ impl WallClockAnchor {
         Self { term, log_time: LogTime(0), boot, uptime_ms, settings: ClockSettings::default() }
     }
 
-    /// Returns what the wall clock showed at the anchor's log time, according to the highest setting. That setting
-    /// measures the shortest gap, so no other setting ends TTLs later.
+    /// Returns the latest time that the wall clock can have shown at the anchor's log time: log time plus the highest
+    /// setting. Returns `None` if there is no setting.
+    ///
+    /// A gap that is measured from this time is the shortest possible, and so the least likely to end a TTL early.
     pub(in crate::node) fn latest_wall_ms(&self) -> Option<u64> {
         let highest = self.settings.highest()?;
         Some(self.log_time.0.saturating_add_signed(highest.offset_ms))
@@ -50,14 +66,17 @@ impl WallClockAnchor {
         boot.is_some() && boot == self.boot && uptime_ms >= self.uptime_ms
     }
 
-    /// Returns whether the wall clock has advanced since the anchor by less than the uptime of a new boot, in which
-    /// `reading` was taken. A correct clock has advanced by at least that much.
+    /// Returns whether `reading`, which was taken after a reboot, shows a late wall clock.
+    ///
+    /// For example, the anchor was stored at 12:00, and the new boot has run for 5 minutes. A correct clock then shows
+    /// 12:05 or later.
     pub(super) fn is_clock_late_after_reboot(&self, reading: ClockReading) -> bool {
         let Some(before_ms) = self.latest_wall_ms() else { return false };
         reading.wall_ms < before_ms.saturating_add(reading.uptime_ms)
     }
 
-    /// Returns whether the clock, which shows `wall_ms`, is known to be late. It could then not measure another gap.
+    /// Returns whether the wall clock, which shows `wall_ms`, needs to be set before it can measure a gap. Either it is
+    /// implausible, or it seems late: it has run for longer at a higher setting, and a gap is still open.
     pub(super) fn awaits_correction(&self, wall_ms: u64) -> bool {
         !is_plausible(wall_ms) || self.settings.awaits_higher_setting()
     }
@@ -77,7 +96,8 @@ impl WallClockAnchor {
         self.settings.open_gap(last_index);
     }
 
-    /// Returns whether the log has a later time than the anchor, from an earlier boot or an older release.
+    /// Returns whether the log holds a later log time than the anchor, beyond the tolerance. That time was written in
+    /// an earlier boot, or by an older release.
     pub(super) fn is_behind(&self, log: LogProgress) -> bool {
         self.log_time.0.saturating_add(CLOCK_TOLERANCE_MS) < log.latest.0
     }
@@ -88,18 +108,28 @@ impl WallClockAnchor {
         self.settings.open_gap(log.last_index);
     }
 
-    /// Counts the gap in the usual case, which needs no applied log: the clock has only one setting and has not fallen
-    /// below it, and the gap follows `last_index`, the end of the log.
+    /// Counts the gap in the usual case, which can be decided before any entry of the log is applied:
+    ///
+    /// - There is only one setting, so there is no doubt from which to measure.
+    /// - The gap follows `last_index`, the end of the log. So no entry has set a TTL since, which would end early.
+    /// - The wall clock is plausible, and its offset has not fallen below the setting.
     pub(super) fn count_gap_at_end_of_log(&mut self, wall_ms: u64, last_index: Index) {
         let &[only] = self.settings.as_slice() else { return };
         let offset_ms = offset_between(wall_ms, self.log_time);
         if only.gap_after == Some(last_index) && is_plausible(wall_ms) && offset_ms >= only.offset_ms {
+            // The only setting is at position 0.
             self.count_gap(0, offset_ms);
         }
     }
 
-    /// Takes a reading of the wall clock, which may close a gap. Returns whether the anchor has changed and must be
-    /// stored.
+    /// Takes a reading of the wall clock. Returns whether the anchor has changed and must be stored.
+    ///
+    /// `judge` matches the clock's offset with a setting, and names that setting by its `position` in the list:
+    ///
+    /// - If none matches, somebody has set the clock, and the offset becomes a new setting.
+    /// - If the match has no open gap, it is the current setting from now on.
+    /// - If the match has an open gap, the gap is counted. It is *skipped* (closed without being counted) if counting
+    ///   could end a TTL early. The verdict is undecided while unapplied entries may still set such a TTL.
     pub(super) fn observe_wall_clock(&mut self, wall_ms: u64, log: LogProgress) -> bool {
         // A clock that was never set says nothing.
         if !is_plausible(wall_ms) {
@@ -123,7 +153,8 @@ impl WallClockAnchor {
         self.advance_by(gap_ms);
     }
 
-    /// Advances log time, and credits the time to the wall clock's current setting.
+    /// Advances log time, and records that the current setting has lasted that much longer. The longer a setting has
+    /// lasted, the more it is trusted.
     fn advance_by(&mut self, elapsed_ms: u64) {
         self.log_time = LogTime(self.log_time.0.saturating_add(elapsed_ms));
         self.settings.extend_current(elapsed_ms);

@@ -1,17 +1,29 @@
-//! Tracks *gaps*: the times around a reboot that log time, the map's own clock, has missed.
+//! Tracks *gaps*: the times around a reboot that log time, the clock by which keys expire, has missed.
 //!
-//! A *setting* is an offset of the wall clock from log time that the map has seen. During a gap only the wall clock
-//! advances, so afterwards its offset exceeds its old setting by the length of the gap.
+//! The wall clock's *offset* is the wall clock minus log time. A *setting* is an offset that the map has seen and
+//! remembers. There are several if somebody has set the clock, and the last in `self.list` is the *current* one. A
+//! *higher* setting has a larger offset. `lasted_ms` says for how long the clock has run at a setting. A setting is
+//! *trusted* unless a higher one has lasted longer.
 //!
-//! A reboot *opens* a gap in every setting, because the clock may come back under any of them. The length is not yet
-//! known, so a gap is identified by its place in the log, `gap_after`. The gap stays open, even over further reboots,
-//! until the clock is seen under that setting again. It then ends in one of two ways:
+//! During a gap only the wall clock advances, so afterwards its offset exceeds its old setting by the length of the
+//! gap. A reboot *opens* a gap in every setting, because the clock may come back at any of them. The length is not yet
+//! known, so a gap is identified by `gap_after`, the last log index before it.
 //!
-//! - It is *counted*: its length is added to log time, which brings the clock's offset back to the setting's.
-//! - It is *skipped*: log time stays, and the setting takes the clock's new offset.
+//! When the clock is next seen at or above a setting, `verdict::judge` chooses how that setting's gap ends:
 //!
-//! For example, a setting has the offset 1,000 s, and after a reboot the clock has the offset 1,300 s. Counting the gap
-//! adds 300 s to log time. Skipping it changes the setting to 1,300 s.
+//! - It is *counted*: its length is added to log time, which brings the clock's offset back to the setting.
+//! - It is *skipped*: log time stays, and the setting takes the clock's new offset. This happens if counting could end
+//!   a TTL early, because the setting is not trusted or because a TTL was set after the gap.
+//!
+//! For example, setting A is 1,000 s and has lasted for an hour. B is 5,000 s and has lasted for a minute. A reboot
+//! opens a gap in both, and one of four things follows:
+//!
+//! | clock's offset | the gap is | log time | A afterwards        | B afterwards        |
+//! |----------------|------------|----------|---------------------|---------------------|
+//! | 1,300 s        | counted    | + 300 s  | 1,000 s, current    | 5,000 s, gap closed |
+//! | 1,300 s        | skipped    | stays    | 1,300 s, current    | 5,000 s, gap open   |
+//! | 5,300 s        | counted    | + 300 s  | 1,000 s, gap closed | 5,000 s, current    |
+//! | 5,300 s        | skipped    | stays    | forgotten           | 5,300 s, current    |
 
 use raftmap_storage::types::Index;
 
@@ -61,18 +73,22 @@ impl ClockSettings {
         u64::try_from(clock_offset_ms.saturating_sub(setting.offset_ms)).unwrap_or(0)
     }
 
-    /// Forgets the settings that have an open gap and are no higher than `current`.
+    /// Forgets the settings that have an open gap and are no higher than `current`, whose gap has just ended.
     ///
-    /// The clock has passed those settings. Measured from one of them, a gap would wrongly include the distance to
-    /// `current`.
+    /// For example, with settings of 1,000 s and 5,000 s, an offset of 5,300 s means a gap of 300 s. Measured from the
+    /// lower setting, that gap would wrongly be 4,300 s long.
     fn forget_open_gaps_up_to(&mut self, current: ClockSetting) {
+        // Keep the higher settings, and those without an open gap.
         self.list.retain(|other| other.offset_ms > current.offset_ms || other.gap_after.is_none());
     }
 
-    /// Forgets the settings that are lower than `current` and have lasted no longer.
+    /// Forgets the settings that are lower than `current` and have lasted no longer, as likely readings of a late
+    /// clock.
     ///
-    /// A lower setting that has lasted longer stays, as evidence that `current` is ahead of the true time.
+    /// Only `count_gap` does this. There `current` is always trusted, while in `skip_gap` it may itself be a late
+    /// clock.
     fn forget_outlasted_below(&mut self, current: ClockSetting) {
+        // A lower setting that has lasted longer is kept, as evidence that `current` is ahead of the true time.
         self.list.retain(|other| other.offset_ms >= current.offset_ms || other.lasted_ms > current.lasted_ms);
     }
 }

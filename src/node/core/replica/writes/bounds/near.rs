@@ -1,4 +1,8 @@
-//! Measures a write that is *near* a bound on the map's growth, such as the quota.
+//! Measures a write that is *near* a bound on the map's growth. There are three bounds, each in bytes:
+//!
+//! - `quota` limits the size of the map.
+//! - `ttls` limits the memory that TTLs take.
+//! - `merge` keeps enough of the disk free to merge the map's files, which drops overwritten and deleted values.
 //!
 //! The leader first [checks](super) each write by an *estimate*: the most that the write could add, whatever the map
 //! holds. A write is near a bound if that estimate does not fit. The estimate is often too high. For example, a put of
@@ -9,6 +13,9 @@
 //!
 //! - The *gross* growth is what the write adds under the keys that it stores.
 //! - The *net* growth subtracts what the write frees under other keys, and is never below zero.
+//!
+//! A full map must still let a program take a lock in order to clean up. So a few kinds of write may use a *share* of
+//! the *headroom*, a small allowance beyond each bound.
 
 use std::time::Duration;
 
@@ -37,6 +44,7 @@ pub(super) struct NearWrite {
 impl NearWrite {
     /// Converts the write's `growth` of the map into bytes for each bound.
     fn with_growth(&self, growth: FootprintGrowth) -> MeasuredWrite {
+        // The measurement has only a net figure for TTLs, so the estimate stands in for their gross growth.
         let gross =
             PerBound { quota: growth.gross, ttls: self.estimate.ttls, merge: self.disk_bytes(growth.gross) };
         let net = PerBound { quota: growth.net, ttls: growth.ttl_net, merge: self.disk_bytes(growth.net) };
@@ -66,8 +74,9 @@ impl Replica {
         write: &NearWrite,
         measured: Option<FootprintGrowth>,
     ) -> Result<Verdict, Refusal> {
-        // The merge bound limits disk space. Even an overwrite takes disk space until the next merge, so measuring it
-        // could not help. Only a write that may exceed a bound because of its shape, such as a lock, goes on.
+        // A stored value takes its full disk space until the next merge, even if it overwrites another. Measuring could
+        // not lower its cost to the merge bound, so refuse it at once. The exception is a write that may use the
+        // headroom. `of_shape` recognizes such a write, for example a lock, from the request alone.
         if let Some(merge) = write.near.merge
             && write.stores_values
             && HeadroomShare::of_shape(&write.request).is_none()
@@ -89,6 +98,9 @@ impl Replica {
         }
 
         let exemption = self.check_measured_write(now, &write.with_growth(growth), write.near)?;
+
+        // Reserve the estimate until the write is applied, because earlier writes may yet change its real growth. If
+        // one of them deletes the old value of 90 bytes, a put of 100 bytes adds all 100.
         Ok(Verdict::Fits(Reservation { bytes: write.estimate, exemption }))
     }
 

@@ -12,6 +12,9 @@
 //!
 //! *Tables* are the sorted files in which a large map is kept. A *merge* rewrites them without the overwritten and
 //! deleted pairs, and the *merge bound* keeps the disk space for it free.
+//!
+//! A bound's `set_by`, a [`QuotaSource`], says where its limit comes from. `sometimes!` only marks a rare branch, so
+//! that tests can check that they reach it.
 
 use std::time::Duration;
 
@@ -65,6 +68,8 @@ impl Replica {
             return Refusal::Busy;
         }
 
+        // The merge bound is reported in terms of the disk: `used` is the space that is needed with this write, and
+        // `quota` is the capacity of the disk.
         if let QuotaSource::Merge { id, space, needed } = bound.set_by {
             sometimes!("a write was refused to keep room for a merge");
             let needed = self.disk_need_to_report(needed + bytes, space);
@@ -81,33 +86,38 @@ impl Replica {
 
     /// Returns the bytes that a refusal says are needed on a disk of `capacity` bytes. `needed` is what the tables,
     /// their merge and the refused write need.
+    ///
+    /// The result is `needed`, unless that is within the capacity. This happens if a follower's disk is large enough,
+    /// but the follower has yet to merge. A refusal that says "900 MB needed, 1,000 MB available" would make no sense.
+    /// So the result is then a full disk plus the output of that merge: 1,300 MB for an output of 300 MB.
     fn disk_need_to_report(&self, needed: u64, capacity: u64) -> u64 {
         if needed > capacity {
             return needed;
         }
 
-        // The disk belongs to a follower that has yet to merge. A need below the capacity would make no sense to the
-        // reader of the refusal, so report a full disk plus the output of that merge.
         capacity + self.map.bytes_after_full_merge()
     }
 
-    /// Begins whatever may relieve the bound that is `set_by`, and returns whether a write should wait for that.
+    /// Begins whatever may relieve the bound that is `set_by`. Returns `true` if relief may come soon, so that the
+    /// write should be retried, and `false` if the write should fail.
     fn try_to_relieve_bound(&mut self, now: Duration, set_by: QuotaSource) -> bool {
         let view = self.view();
 
         match set_by {
             // This node's disk sets the quota.
             QuotaSource::Disk { id, .. } if self.is_own_disk(id) => {
-                // The next snapshot frees a file that duplicates the tables.
+                // The pairs are on disk twice, in the tables and in a snapshot's file. The next snapshot frees that
+                // file.
                 if self.tables.has_pairs_twice() && !view.is_disk_full {
                     return true;
                 }
-                // A measurement of the disk that is too old is repeated first.
+                // An old measurement of the disk justifies no refusal. `confirm_measurement` then requests a new one.
                 let is_measurement_fresh = self.tables.confirm_measurement(now);
                 !is_measurement_fresh
             }
 
-            // This node's disk sets the merge bound. The write waits if the tables can free space for it.
+            // This node's disk sets the merge bound. The call may request a merge or a new measurement, and returns
+            // whether space may soon be free.
             QuotaSource::Merge { id, .. } if self.is_own_disk(id) => {
                 self.tables.make_space_for_write(now, &self.map, view)
             }
@@ -118,10 +128,12 @@ impl Replica {
                 now < deadline
             }
 
-            // From cluster version 5 on, TTLs go into tables too, and this bound ends. The write waits if that upgrade
-            // is about to happen.
+            // From cluster version 5 on, TTLs go into tables too, and this bound ends. The call lets a sole member
+            // upgrade at once, and returns whether that version is reached or about to be.
             QuotaSource::Ttls => self.request_version_5(),
 
+            // Waiting does not help against another member's disk that is too small, an operator's quota (`Setting`),
+            // or the memory of a voter (`Member`) or of this process (`Process`).
             QuotaSource::Disk { .. }
             | QuotaSource::Merge { .. }
             | QuotaSource::Setting
