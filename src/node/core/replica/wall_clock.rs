@@ -32,16 +32,16 @@
 //!
 //! # The parts
 //!
-//! - [`settings`] remembers the offsets at which the clock was seen, and the gaps that are still to be counted.
+//! - [`baselines`] remembers the offsets at which the clock was seen, and the gaps that are still to be counted.
 //! - [`verdict`] decides what a reading of the clock means.
 //! - [`anchor`] ties log time to the uptime and the settings, and is stored on disk. [`old_anchor`] converts what older
 //!   releases stored.
 //! - [`mapping`] drives the anchor while the map is open, and [`store_schedule`] says when to store it.
 
 mod anchor;
+mod baselines;
 mod mapping;
 mod old_anchor;
-mod settings;
 mod store_schedule;
 mod verdict;
 
@@ -50,8 +50,8 @@ use std::time::Duration;
 use raftmap_storage::types::{Index, Term};
 
 pub use self::anchor::WallClockAnchor;
+pub(in crate::node) use self::baselines::{CLOCK_SETTINGS_MAX, ClockSetting, ClockSettings};
 pub use self::mapping::WallClockMapping;
-pub(in crate::node) use self::settings::{CLOCK_SETTINGS_MAX, ClockSetting, ClockSettings};
 use crate::kv::LogTime;
 
 /// The start of 2025, in milliseconds since 1970. This code is younger, so a clock that shows an earlier time is wrong.

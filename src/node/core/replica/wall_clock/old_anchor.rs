@@ -15,7 +15,7 @@
 
 use raftmap_storage::types::{Index, Term};
 
-use super::settings::SETTING_TRUSTED_AFTER_MS;
+use super::baselines::SETTING_TRUSTED_AFTER_MS;
 use super::{ClockSetting, ClockSettings, WallClockAnchor, is_plausible, offset_between};
 use crate::kv::LogTime;
 
