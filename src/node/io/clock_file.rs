@@ -11,7 +11,7 @@
 //!
 //! - *Log time* is the map's own clock, which log entries carry and in which TTLs are measured.
 //! - The *anchor* is the file's content: a log time, and what the machine's clocks showed at that moment.
-//! - A *setting* is an offset between the wall clock and log time. Each jump of the wall clock adds a setting.
+//! - A *baseline* is an offset between the wall clock and log time. Each jump of the wall clock adds a baseline.
 //! - A *run* lasts from an open to its close. Each run has a higher Raft term than the run before.
 //!
 //! # Layout
@@ -21,8 +21,8 @@
 //! ```text
 //! short := magic (12), disk id (16), term (8), log time (8), wall clock (8), hash (32)    84 bytes
 //! full  := magic (12), disk id (16), boot id (16), term (8), log time (8), uptime (8),
-//!          number of settings (8), 4 slots (24 each), hash (32)                          204 bytes
-//! slot  := offset_ms (8), lasted_ms (8), gap_after (8)                                   one setting, or zeros
+//!          number of baselines (8), 4 slots (24 each), hash (32)                          204 bytes
+//! slot  := offset_ms (8), lasted_ms (8), gap_after (8)                                   one baseline, or zeros
 //! ```
 //!
 //! The *full* record has the whole anchor. The *short* record exists for releases before 0.6.0, which read and
@@ -37,7 +37,7 @@ use raftmap_storage::types::{DiskId, Index, Position, Term};
 use super::state_files::StateFiles;
 use crate::kv::LogTime;
 use crate::node::core::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
-use crate::node::core::replica::wall_clock::{CLOCK_SETTINGS_MAX, ClockSetting, ClockSettings};
+use crate::node::core::replica::wall_clock::{CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines};
 use crate::node::core::replica::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 
 /// The magic and format version of the short record.
@@ -55,8 +55,8 @@ const CLOCK_FILE_BYTES: usize = 288;
 /// The encoding of an unknown boot id.
 const NO_BOOT: BootId = BootId([0; 16]);
 
-/// The encoding of `None` in `ClockSetting::gap_after`. That field is the last log index before a *gap*, a time between
-/// two boots of the machine that log time has not counted.
+/// The encoding of `None` in `ClockBaseline::gap_after`. That field is the last log index before a *gap*, a time
+/// between two boots of the machine that log time has not counted.
 const NO_GAP: Index = Index(u64::MAX);
 
 /// The anchor as releases before 0.6.0 know it: a log time and a wall-clock time that were the same moment.
@@ -167,7 +167,7 @@ fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
             WallClockAnchor { term: anchor.term.max(short.term), ..anchor }
         }
         // The full record is missing or out of date, so build an anchor from the short record.
-        full => WallClockAnchor::from_one_setting(short.term, short.log_time, short.wall_ms, full.as_ref()),
+        full => WallClockAnchor::from_one_baseline(short.term, short.log_time, short.wall_ms, full.as_ref()),
     };
     Some((disk, anchor))
 }
@@ -189,16 +189,16 @@ fn decode_short_record(bytes: &[u8]) -> Option<(DiskId, ShortRecord)> {
     Some((DiskId(*disk), ShortRecord { term: Term(term), log_time: LogTime(log_time), wall_ms }))
 }
 
-/// Encodes the magic, the disk id, the boot id, four numbers, one slot of three numbers for each setting, and a hash.
+/// Encodes the magic, the disk id, the boot id, four numbers, one slot of three numbers for each baseline, and a hash.
 fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
-    let WallClockAnchor { term, log_time, boot, uptime_ms, settings } = anchor;
-    let settings = settings.as_slice();
-    let numbers = [term.0, log_time.0, *uptime_ms, settings.len() as u64].map(u64::to_le_bytes);
+    let WallClockAnchor { term, log_time, boot, uptime_ms, baselines } = anchor;
+    let baselines = baselines.as_slice();
+    let numbers = [term.0, log_time.0, *uptime_ms, baselines.len() as u64].map(u64::to_le_bytes);
 
     // The record has a fixed length, so that it can be overwritten in place. It always has all slots, each with three
     // numbers of eight bytes.
-    let mut slots = [[[0; 8]; 3]; CLOCK_SETTINGS_MAX];
-    for (slot, ClockSetting { offset_ms, lasted_ms, gap_after }) in slots.iter_mut().zip(settings) {
+    let mut slots = [[[0; 8]; 3]; CLOCK_BASELINES_MAX];
+    for (slot, ClockBaseline { offset_ms, lasted_ms, gap_after }) in slots.iter_mut().zip(baselines) {
         *slot =
             [offset_ms.to_le_bytes(), lasted_ms.to_le_bytes(), gap_after.unwrap_or(NO_GAP).0.to_le_bytes()];
     }
@@ -218,22 +218,22 @@ fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     let (numbers, slots) = rest.as_chunks::<8>().0.split_first_chunk::<4>()?;
     let [term, log_time, uptime_ms, count] = numbers.map(u64::from_le_bytes);
 
-    // Group the remaining numbers into slots of three. Only the first `count` slots hold a setting.
+    // Group the remaining numbers into slots of three. Only the first `count` slots hold a baseline.
     let used_slots = slots.as_chunks::<3>().0.get(..usize::try_from(count).ok()?)?;
-    let settings = ClockSettings::new(used_slots.iter().map(decode_setting).collect());
+    let baselines = ClockBaselines::new(used_slots.iter().map(decode_baseline).collect());
 
     let boot = Some(BootId(*boot)).filter(|boot| *boot != NO_BOOT);
     Some((
         DiskId(*disk),
-        WallClockAnchor { term: Term(term), log_time: LogTime(log_time), boot, uptime_ms, settings },
+        WallClockAnchor { term: Term(term), log_time: LogTime(log_time), boot, uptime_ms, baselines },
     ))
 }
 
 /// Decodes one slot of the full record.
-fn decode_setting(slot: &[[u8; 8]; 3]) -> ClockSetting {
+fn decode_baseline(slot: &[[u8; 8]; 3]) -> ClockBaseline {
     let [offset_ms, lasted_ms, gap_after] = *slot;
     let gap_after = Index(u64::from_le_bytes(gap_after));
-    ClockSetting {
+    ClockBaseline {
         offset_ms: i64::from_le_bytes(offset_ms),
         lasted_ms: u64::from_le_bytes(lasted_ms),
         gap_after: if gap_after == NO_GAP { None } else { Some(gap_after) },
@@ -248,16 +248,16 @@ mod tests {
     const WALL_MS: u64 = 1 << 41;
 
     fn sample_anchor() -> WallClockAnchor {
-        let settings = ClockSettings::new(vec![
-            ClockSetting { offset_ms: WALL_MS as i64 - 9, lasted_ms: 5, gap_after: Some(Index(6)) },
-            ClockSetting { offset_ms: -2, lasted_ms: 7, gap_after: None },
+        let baselines = ClockBaselines::new(vec![
+            ClockBaseline { offset_ms: WALL_MS as i64 - 9, lasted_ms: 5, gap_after: Some(Index(6)) },
+            ClockBaseline { offset_ms: -2, lasted_ms: 7, gap_after: None },
         ]);
         WallClockAnchor {
             term: Term(3),
             log_time: LogTime(9),
             boot: Some(BootId([0xb0; 16])),
             uptime_ms: 4,
-            settings,
+            baselines,
         }
     }
 
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn an_older_release_ignores_the_anchor_of_a_clock_that_was_never_set() {
-        let anchor = WallClockAnchor { settings: ClockSettings::default(), ..sample_anchor() };
+        let anchor = WallClockAnchor { baselines: ClockBaselines::default(), ..sample_anchor() };
         assert_eq!(ShortRecord::of(&anchor).term, Term(0));
         assert_eq!(
             decode_clock_file(&encode_clock_file(SAMPLE_DISK_ID, &anchor)),

@@ -13,7 +13,7 @@
 //! things change the offset:
 //!
 //! - **Somebody sets the clock.** No time has passed, so no TTL may move. The map only remembers the new offset, as a
-//!   *setting* of the clock.
+//!   *baseline* of the clock.
 //! - **The machine reboots.** Log time misses the *gap* between the last moment that the map has recorded in the old
 //!   boot, and the map's first open in the new boot. The offset has grown by that gap, which log time must catch up.
 //!
@@ -34,8 +34,8 @@
 //!
 //! - [`baselines`] remembers the offsets at which the clock was seen, and the gaps that are still to be counted.
 //! - [`verdict`] decides what a reading of the clock means.
-//! - [`anchor`] ties log time to the uptime and the settings, and is stored on disk. [`old_anchor`] converts what older
-//!   releases stored.
+//! - [`anchor`] ties log time to the uptime and the baselines, and is stored on disk. [`old_anchor`] converts what
+//!   older releases stored.
 //! - [`mapping`] drives the anchor while the map is open, and [`store_schedule`] says when to store it.
 
 mod anchor;
@@ -50,7 +50,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Index, Term};
 
 pub use self::anchor::WallClockAnchor;
-pub(in crate::node) use self::baselines::{CLOCK_SETTINGS_MAX, ClockSetting, ClockSettings};
+pub(in crate::node) use self::baselines::{CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines};
 pub use self::mapping::WallClockMapping;
 use crate::kv::LogTime;
 

@@ -4,15 +4,15 @@
 //! time follows from the uptime alone: an anchor of 10 s at uptime 500 s gives log time 70 s at uptime 560 s.
 //!
 //! Over a reboot, log time misses a stretch of time, the *gap*, which only the wall clock can measure. So the anchor
-//! remembers the wall clock's *offset* (wall clock minus log time). A remembered offset is a *setting*. For example:
+//! remembers the wall clock's *offset* (wall clock minus log time). A remembered offset is a *baseline*. For example:
 //!
-//! 1. At log time 70 s, the wall clock shows 1,070 s. The setting is 1,000 s.
+//! 1. At log time 70 s, the wall clock shows 1,070 s. The baseline is 1,000 s.
 //! 2. The machine reboots, which *opens* a gap. Log time is still 70 s.
-//! 3. The wall clock shows 1,370 s. Its offset of 1,300 s is 300 s above the setting.
+//! 3. The wall clock shows 1,370 s. Its offset of 1,300 s is 300 s above the baseline.
 //! 4. The gap is *counted*: log time becomes 370 s, and the offset is 1,000 s again.
 //!
 //! Each time somebody sets the wall clock, its offset changes. The anchor cannot know which offset is right, or to
-//! which the clock will return after a reboot, so it keeps several settings.
+//! which the clock will return after a reboot, so it keeps several baselines.
 //!
 //! Three checks are easily confused:
 //!
@@ -26,7 +26,7 @@ use raftmap_storage::types::{Index, Term};
 
 use super::verdict::{Verdict, judge};
 use super::{
-    BootId, CLOCK_TOLERANCE_MS, ClockReading, ClockSettings, LogProgress, is_plausible, offset_between,
+    BootId, CLOCK_TOLERANCE_MS, ClockBaselines, ClockReading, LogProgress, is_plausible, offset_between,
 };
 use crate::kv::LogTime;
 
@@ -43,21 +43,21 @@ pub struct WallClockAnchor {
     /// The machine's uptime when the anchor was last advanced.
     pub(in crate::node) uptime_ms: u64,
     /// The offsets from log time at which the wall clock has been seen.
-    pub(in crate::node) settings: ClockSettings,
+    pub(in crate::node) baselines: ClockBaselines,
 }
 
 impl WallClockAnchor {
     /// Returns an anchor at log time 0 that has not seen the wall clock yet.
     pub(super) fn new(term: Term, boot: Option<BootId>, uptime_ms: u64) -> Self {
-        Self { term, log_time: LogTime(0), boot, uptime_ms, settings: ClockSettings::default() }
+        Self { term, log_time: LogTime(0), boot, uptime_ms, baselines: ClockBaselines::default() }
     }
 
     /// Returns the latest time that the wall clock can have shown at the anchor's log time: log time plus the highest
-    /// setting. Returns `None` if there is no setting.
+    /// baseline. Returns `None` if there is no baseline.
     ///
     /// A gap that is measured from this time is the shortest possible, and so the least likely to end a TTL early.
     pub(in crate::node) fn latest_wall_ms(&self) -> Option<u64> {
-        let highest = self.settings.highest()?;
+        let highest = self.baselines.highest()?;
         Some(self.log_time.0.saturating_add_signed(highest.offset_ms))
     }
 
@@ -76,9 +76,9 @@ impl WallClockAnchor {
     }
 
     /// Returns whether the wall clock, which shows `wall_ms`, needs to be set before it can measure a gap. Either it is
-    /// implausible, or it seems late: it has run for longer at a higher setting, and a gap is still open.
+    /// implausible, or it seems late: it has run for longer at a higher baseline, and a gap is still open.
     pub(super) fn awaits_correction(&self, wall_ms: u64) -> bool {
-        !is_plausible(wall_ms) || self.settings.awaits_higher_setting()
+        !is_plausible(wall_ms) || self.baselines.awaits_higher_baseline()
     }
 
     /// Advances log time to another uptime of the same boot.
@@ -93,7 +93,7 @@ impl WallClockAnchor {
     pub(super) fn move_to_boot(&mut self, boot: Option<BootId>, uptime_ms: u64, last_index: Index) {
         self.boot = boot;
         self.uptime_ms = uptime_ms;
-        self.settings.open_gap(last_index);
+        self.baselines.open_gap(last_index);
     }
 
     /// Returns whether the log holds a later log time than the anchor, beyond the tolerance. That time was written in
@@ -105,29 +105,29 @@ impl WallClockAnchor {
     /// Advances an anchor that is behind the log to the log's time. More time may have passed since, so a gap opens.
     pub(super) fn catch_up_with(&mut self, log: LogProgress) {
         self.advance_by(log.latest.0 - self.log_time.0);
-        self.settings.open_gap(log.last_index);
+        self.baselines.open_gap(log.last_index);
     }
 
     /// Counts the gap in the usual case, which can be decided before any entry of the log is applied:
     ///
-    /// - There is only one setting, so there is no doubt from which to measure.
+    /// - There is only one baseline, so there is no doubt from which to measure.
     /// - The gap follows `last_index`, the end of the log. So no entry has set a TTL since, which would end early.
-    /// - The wall clock is plausible, and its offset has not fallen below the setting.
+    /// - The wall clock is plausible, and its offset has not fallen below the baseline.
     pub(super) fn count_gap_at_end_of_log(&mut self, wall_ms: u64, last_index: Index) {
-        let &[only] = self.settings.as_slice() else { return };
+        let &[only] = self.baselines.as_slice() else { return };
         let offset_ms = offset_between(wall_ms, self.log_time);
         if only.gap_after == Some(last_index) && is_plausible(wall_ms) && offset_ms >= only.offset_ms {
-            // The only setting is at position 0.
+            // The only baseline is at position 0.
             self.count_gap(0, offset_ms);
         }
     }
 
     /// Takes a reading of the wall clock. Returns whether the anchor has changed and must be stored.
     ///
-    /// `judge` matches the clock's offset with a setting, and names that setting by its `position` in the list:
+    /// `judge` matches the clock's offset with a baseline, and names that baseline by its `position` in the list:
     ///
-    /// - If none matches, somebody has set the clock, and the offset becomes a new setting.
-    /// - If the match has no open gap, it is the current setting from now on.
+    /// - If none matches, somebody has set the clock, and the offset becomes a new baseline.
+    /// - If the match has no open gap, it is the current baseline from now on.
     /// - If the match has an open gap, the gap is counted. It is *skipped* (closed without being counted) if counting
     ///   could end a TTL early. The verdict is undecided while unapplied entries may still set such a TTL.
     pub(super) fn observe_wall_clock(&mut self, wall_ms: u64, log: LogProgress) -> bool {
@@ -137,26 +137,26 @@ impl WallClockAnchor {
         }
 
         let offset_ms = offset_between(wall_ms, self.log_time);
-        match judge(&self.settings, offset_ms, log) {
+        match judge(&self.baselines, offset_ms, log) {
             Verdict::Unchanged | Verdict::Undecided => return false,
-            Verdict::NewSetting => self.settings.add(offset_ms),
-            Verdict::EarlierSetting { position } => self.settings.return_to(position),
-            Verdict::SkipGap { position } => self.settings.skip_gap(position, offset_ms),
+            Verdict::NewBaseline => self.baselines.add(offset_ms),
+            Verdict::EarlierBaseline { position } => self.baselines.return_to(position),
+            Verdict::SkipGap { position } => self.baselines.skip_gap(position, offset_ms),
             Verdict::CountGap { position } => self.count_gap(position, offset_ms),
         }
         true
     }
 
-    /// Adds the gap of the setting at `position` to log time. `offset_ms` is the wall clock's present offset.
+    /// Adds the gap of the baseline at `position` to log time. `offset_ms` is the wall clock's present offset.
     fn count_gap(&mut self, position: usize, offset_ms: i64) {
-        let gap_ms = self.settings.count_gap(position, offset_ms);
+        let gap_ms = self.baselines.count_gap(position, offset_ms);
         self.advance_by(gap_ms);
     }
 
-    /// Advances log time, and records that the current setting has lasted that much longer. The longer a setting has
+    /// Advances log time, and records that the current baseline has lasted that much longer. The longer a baseline has
     /// lasted, the more it is trusted.
     fn advance_by(&mut self, elapsed_ms: u64) {
         self.log_time = LogTime(self.log_time.0.saturating_add(elapsed_ms));
-        self.settings.extend_current(elapsed_ms);
+        self.baselines.extend_current(elapsed_ms);
     }
 }

@@ -24,7 +24,8 @@ enum Event {
     Reboot(i64, i64),
     /// An entry sets a TTL.
     WriteTtl,
-    /// The power is cut, and the machine is off for some time. The log has no entry since the last one that has set a TTL.
+    /// The power is cut, and the machine is off for some time. The log has no entry since the last one that has set a
+    /// TTL.
     PowerCut(i64, i64),
 }
 use Event::*;
@@ -232,7 +233,8 @@ fn a_clock_that_shows_one_plausible_date_at_every_boot_stops_no_ttl() {
     };
     let story = [vec![WriteTtl], run(101), run(202)].concat();
 
-    // Nothing shows during the first run that the clock is wrong. Of the second, the 64 minutes up to its last checkpoint count.
+    // Nothing shows during the first run that the clock is wrong. Of the second, the 64 minutes up to its last
+    // checkpoint count.
     check(0, &story, (202 - 64) * MINUTE);
 }
 
@@ -260,7 +262,8 @@ fn the_anchor_of_an_older_release_is_not_moved_by_a_late_clock() {
         let mut machine = Machine::after(0, &[WriteTtl, Run(DAY), Set(error_ms)]);
         let overwritten = machine.stored.take().filter(|_| is_overwritten);
         let (LogProgress { term, latest, .. }, wall_ms) = (machine.log, machine.reading().wall_ms);
-        machine.stored = Some(WallClockAnchor::from_one_setting(term, latest, wall_ms, overwritten.as_ref()));
+        machine.stored =
+            Some(WallClockAnchor::from_one_baseline(term, latest, wall_ms, overwritten.as_ref()));
         machine.live(Reopen(HOUR, UNSET));
         machine.live(Set(0));
         machine.late_ms()
