@@ -326,7 +326,7 @@ impl Replica {
             regressions: (0, None),
         };
 
-        replica.update_log_bound();
+        replica.recompute_log_retention();
         replica.update_peak_map_size();
         replica
     }

@@ -21,7 +21,7 @@
 //! ```text
 //! short := magic (12), disk id (16), term (8), log time (8), wall clock (8), hash (32)    84 bytes
 //! full  := magic (12), disk id (16), boot id (16), term (8), log time (8), uptime (8),
-//!          number of baselines (8), 4 slots (24 each), hash (32)                          204 bytes
+//!          number of baselines (8), 4 slots (24 each), hash (32)                         204 bytes
 //! slot  := offset_ms (8), lasted_ms (8), gap_after (8)                                   one baseline, or zeros
 //! ```
 //!

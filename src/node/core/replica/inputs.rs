@@ -215,7 +215,7 @@ impl Replica {
 
         if durable.free_bytes != self.disk.free_bytes {
             self.tables.on_free_bytes_changed(&self.map, durable.free_bytes);
-            self.apply_log_bound();
+            self.set_hard_log_limit();
         }
         self.disk.free_bytes = durable.free_bytes;
     }

@@ -71,7 +71,7 @@ impl Replica {
             self.divide_queues(share.maps as usize);
             self.update_quota();
             if self.tables.log_bound(&self.map).is_some() {
-                self.update_log_bound();
+                self.recompute_log_retention();
             }
         }
 

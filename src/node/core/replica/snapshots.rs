@@ -37,7 +37,7 @@ impl Replica {
     /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node. The
     /// replica calls this method at the end of every `advance`.
     pub(super) fn maybe_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
-        self.grow_log_bound();
+        self.track_map_growth();
         self.advance_space_reclaiming_compaction(effects);
 
         // A private map (one without a network) does no background work until its first write since it was opened,

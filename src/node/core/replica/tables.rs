@@ -15,9 +15,9 @@
 //! which is withdrawn before the map's tables change. A *read snapshot* is a past state of the map that is held for a
 //! client.
 //!
-//! The *log bound* is the size that the log should stay below. `log_bound` computes it, and `apply_log_bound` passes it
-//! to the Raft core. `update_log_bound` does that too, but first recomputes how many compacted entries are kept for
-//! slow followers.
+//! The *log bound* is the size that the log should stay below. `log_bound` computes it, and `set_hard_log_limit` passes
+//! it to the Raft core. `recompute_log_retention` does that too, but first recomputes how many compacted entries are
+//! kept for slow followers.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ impl Replica {
         self.tables.on_started(room, self.disk.disk_bytes, has_built_table);
         // The tables or a small disk may lower the log bound below the configured one, `max_raft_state`.
         if self.log_bound() < self.config.max_raft_state {
-            self.update_log_bound();
+            self.recompute_log_retention();
         }
     }
 
@@ -220,9 +220,9 @@ impl Replica {
         // `tables.log_bound` is `Some` only for a map with tables. The log bound of a map in memory depends on the disk
         // too, so the Raft core is told in either case.
         if self.tables.log_bound(&self.map).is_some() {
-            self.update_log_bound();
+            self.recompute_log_retention();
         }
-        self.apply_log_bound();
+        self.set_hard_log_limit();
         self.broadcast_table_report(effects);
     }
 

@@ -136,7 +136,7 @@ impl Replica {
 
         // The received snapshot becomes this node's latest, on which the limit of the log's size depends.
         self.snapshot.set_latest(snapshot);
-        self.update_log_bound();
+        self.recompute_log_retention();
 
         // Forget the images of the old map that waited to be written as a snapshot, and the committed entries that
         // waited to be applied. The received snapshot covers them all.

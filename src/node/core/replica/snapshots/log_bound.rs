@@ -18,7 +18,7 @@
 //!   the snapshot comes early.
 //!
 //! The map's size in all of this is `peak_map_bytes`: the size of the latest snapshot, or a larger size that
-//! [`Replica::grow_log_bound`] has recorded since.
+//! [`Replica::track_map_growth`] has recorded since.
 
 use crate::node::core::replica::{LogGrowthPolicy, Replica};
 use crate::node::core::tables::budget::LOG_PEAK_RATIO;
@@ -74,7 +74,7 @@ impl Replica {
     /// the middle of a bulk load would only copy what the log already holds.
     ///
     /// This applies only under [`LogGrowthPolicy::Long`]. The other policies go by the size of the latest snapshot.
-    pub(super) fn grow_log_bound(&mut self) {
+    pub(super) fn track_map_growth(&mut self) {
         if self.config.log_growth != LogGrowthPolicy::Long || self.tables.log_bound(&self.map).is_some() {
             return;
         }
@@ -82,7 +82,7 @@ impl Replica {
         let map_bytes = self.map.pair_records_bytes();
         if map_bytes > self.snapshot.peak_map_bytes() {
             self.snapshot.raise_peak_map_bytes(map_bytes);
-            self.apply_log_bound();
+            self.set_hard_log_limit();
         }
     }
 
@@ -90,14 +90,14 @@ impl Replica {
     ///
     /// The map's size is taken from the latest snapshot again. The Raft core is told how many entries before that
     /// snapshot to keep for slow followers, and gets a new hard limit.
-    pub(in crate::node::core::replica) fn update_log_bound(&mut self) {
+    pub(in crate::node::core::replica) fn recompute_log_retention(&mut self) {
         self.snapshot.reset_peak_map_bytes();
         self.update_trailing_log();
-        self.apply_log_bound();
+        self.set_hard_log_limit();
     }
 
     /// Gives the Raft core its hard limit on the log, which is [`LOG_PEAK_RATIO`] times the log bound.
-    pub(in crate::node::core::replica) fn apply_log_bound(&mut self) {
+    pub(in crate::node::core::replica) fn set_hard_log_limit(&mut self) {
         // What the Raft core calls its log bound is the hard limit.
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(LOG_PEAK_RATIO)));
     }

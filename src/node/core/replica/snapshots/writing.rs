@@ -78,7 +78,7 @@ impl Replica {
 
         // On a full disk, the hard limit may rise, so that the log can take the deletes that shrink the map.
         if counts_as_full {
-            self.apply_log_bound();
+            self.set_hard_log_limit();
         }
 
         // On a full disk, also give up the old entries that are kept only for slow followers.
@@ -127,7 +127,7 @@ impl Replica {
         // The previous snapshot and a part of the log will be deleted, so a write that lacks space is worth a retry.
         self.snapshot.expect_freed_space();
         self.tables.on_snapshot_written();
-        self.update_log_bound();
+        self.recompute_log_retention();
 
         // An unbounded log is not trimmed. Its snapshots only let other members catch up.
         if self.log_bound().is_some() {

@@ -103,8 +103,8 @@ impl Replica {
             reserved.quota += self.raft.raft_state_bytes() * MAP_GROWTH_PER_LOG_BYTE;
         }
 
-        let near = bounds.exceeded_by(reserved, estimate);
-        if near.is_empty() {
+        let exceeded = bounds.exceeded_by(reserved, estimate);
+        if exceeded.is_empty() {
             return Ok(Verdict::Fits(Reservation { bytes: estimate, exemption: None }));
         }
 
@@ -114,7 +114,7 @@ impl Replica {
         }
 
         let stores_values = write.operation.stores_values();
-        let write = NearWrite { request: write.into(), stores_values, estimate, near };
+        let write = NearWrite { request: write.into(), stores_values, estimate, exceeded };
         self.check_near_write(now, &write, measured)
     }
 

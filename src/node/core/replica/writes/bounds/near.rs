@@ -38,7 +38,7 @@ pub(super) struct NearWrite {
     /// The most bytes that the write can add to each bound.
     pub(super) estimate: PerBound<u64>,
     /// The bounds that the estimate exceeds.
-    pub(super) near: Bounds,
+    pub(super) exceeded: Bounds,
 }
 
 impl NearWrite {
@@ -77,7 +77,7 @@ impl Replica {
         // A stored value takes its full disk space until the next merge, even if it overwrites another. Measuring could
         // not lower its cost to the merge bound, so refuse it at once. The exception is a write that may use the
         // headroom. `of_shape` recognizes such a write, for example a lock, from the request alone.
-        if let Some(merge) = write.near.merge
+        if let Some(merge) = write.exceeded.merge
             && write.stores_values
             && HeadroomShare::of_shape(&write.request).is_none()
         {
@@ -97,7 +97,7 @@ impl Replica {
             return Ok(Verdict::ChangesNothing);
         }
 
-        let exemption = self.check_measured_write(now, &write.with_growth(growth), write.near)?;
+        let exemption = self.check_measured_write(now, &write.with_growth(growth), write.exceeded)?;
 
         // Reserve the estimate until the write is applied, because earlier writes may yet change its real growth. If
         // one of them deletes the old value of 90 bytes, a put of 100 bytes adds all 100.

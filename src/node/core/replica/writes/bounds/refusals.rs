@@ -63,20 +63,20 @@ impl Replica {
             return wait_for_earlier_writes();
         }
 
-        let is_temporary = self.try_to_relieve_bound(now, bound.set_by);
-        if is_temporary {
+        let should_retry = self.begin_relief(now, bound.set_by);
+        if should_retry {
             return Refusal::Busy;
         }
 
         // The merge bound is reported in terms of the disk: `used` is the space that is needed with this write, and
         // `quota` is the capacity of the disk.
-        if let QuotaSource::Merge { id, space, needed } = bound.set_by {
+        if let QuotaSource::Merge { id, space: capacity, needed } = bound.set_by {
             sometimes!("a write was refused to keep room for a merge");
-            let needed = self.disk_need_to_report(needed + bytes, space);
+            let reported_need = self.disk_need_to_report(needed + bytes, capacity);
             return Refusal::AtQuota {
-                used: needed,
-                quota: space,
-                set_by: QuotaSource::Merge { id, space, needed },
+                used: reported_need,
+                quota: capacity,
+                set_by: QuotaSource::Merge { id, space: capacity, needed: reported_need },
             };
         }
 
@@ -100,7 +100,7 @@ impl Replica {
 
     /// Begins whatever may relieve the bound that is `set_by`. Returns `true` if relief may come soon, so that the
     /// write should be retried, and `false` if the write should fail.
-    fn try_to_relieve_bound(&mut self, now: Duration, set_by: QuotaSource) -> bool {
+    fn begin_relief(&mut self, now: Duration, set_by: QuotaSource) -> bool {
         let view = self.view();
 
         match set_by {
@@ -123,7 +123,7 @@ impl Replica {
             }
 
             // A follower whose disk would be large enough after a merge gets some time for it.
-            QuotaSource::Merge { space, needed, .. } if needed < space => {
+            QuotaSource::Merge { space: capacity, needed, .. } if needed < capacity => {
                 let deadline = self.bounds.follower_wait.begin(now);
                 now < deadline
             }
