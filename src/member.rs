@@ -57,7 +57,7 @@ impl Node {
         secret: impl Into<PathBuf>,
     ) -> impl Future<Output = Result<Self, StartError>> {
         // Parse the list before the future is polled, so that the future does not hold `members`.
-        let start = member_options(dir.into(), id, members, secret.into()).map(Self::start);
+        let start = NodeOptions::for_member(dir, id, members, secret).map(Self::start);
         async move { start?.await }
     }
 
@@ -87,6 +87,28 @@ pub(crate) const NO_LIST_OF_MEMBERS: &str =
     "this map has no list of members: start it with `start_member`, or pass the list to `admin::init`";
 
 impl NodeOptions {
+    /// Returns the options with which [`Node::start_member`] starts its node, so that further settings can be added.
+    ///
+    /// ```
+    /// let members = [(1, "db-1:7001"), (2, "db-2:7001"), (3, "db-3:7001")];
+    /// let options = raftmap::NodeOptions::for_member("data/2", 2, members, "secret")?.memory(512 << 20);
+    /// # Ok::<(), raftmap::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`join_members`](Self::join_members).
+    pub fn for_member(
+        dir: impl Into<PathBuf>,
+        id: u64,
+        members: impl IntoIterator<Item = (u64, impl Display)>,
+        secret: impl Into<PathBuf>,
+    ) -> Result<Self, OptionsError> {
+        let list = MemberList::parse(id, members)?;
+        let mut config = NodeConfig::new(id, dir, listen_address_for(&list.own_address));
+        config.identity = Some(secret.into());
+        Ok(list.add_to(Self::of(config)))
+    }
+
     /// Joins a cluster like [`join`](Self::join), given the list that [`Node::start_member`] takes: the id and the
     /// `host:port` of each member. The node advertises its own entry and reloads its identity by itself, and
     /// [`Node::init_cluster`] can create the cluster.
@@ -110,19 +132,6 @@ impl NodeOptions {
         let list = MemberList::parse(self.config.id, members)?;
         Ok(list.add_to(self))
     }
-}
-
-/// Returns the options with which [`Node::start_member`] starts its node.
-pub(crate) fn member_options(
-    dir: PathBuf,
-    id: u64,
-    members: impl IntoIterator<Item = (u64, impl Display)>,
-    secret: PathBuf,
-) -> Result<NodeOptions, OptionsError> {
-    let list = MemberList::parse(id, members)?;
-    let mut config = NodeConfig::new(id, dir, listen_address_for(&list.own_address));
-    config.identity = Some(secret);
-    Ok(list.add_to(NodeOptions::of(config)))
 }
 
 /// A validated list of members.
@@ -198,7 +207,7 @@ mod tests {
     use super::*;
 
     fn options(id: u64, members: &[(u64, &str)]) -> Result<NodeOptions, OptionsError> {
-        member_options("data".into(), id, members.iter().copied(), "secret".into())
+        NodeOptions::for_member("data", id, members.iter().copied(), "secret")
     }
 
     #[test]

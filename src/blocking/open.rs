@@ -19,7 +19,7 @@ use super::runtime::{BlockingRuntime, NodeStopMode};
 use crate::admin::{InitError, Initialized};
 use crate::cluster::Fault;
 use crate::errors::{ConnectError, StartError};
-use crate::member::{NO_LIST_OF_MEMBERS, member_options};
+use crate::member::NO_LIST_OF_MEMBERS;
 use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
 
 impl Map {
@@ -107,7 +107,7 @@ impl Map {
         members: impl IntoIterator<Item = (u64, impl Display)>,
         secret: impl Into<PathBuf>,
     ) -> Result<Self, StartError> {
-        Self::start_with_options(member_options(dir.into(), id, members, secret.into())?)
+        Self::start_with_options(NodeOptions::for_member(dir, id, members, secret)?)
     }
 
     /// Bootstraps a cluster from the members that this map was [started with](Self::start_member), and returns once the
