@@ -1,0 +1,143 @@
+"""A durable dict that all workers of a machine share, and that three machines can replicate.
+
+    m = raftmap.open("data/map")        # in any number of processes
+    m["user/ada"] = {"role": "admin"}   # on disk when it returns
+    m.incr("hits/ada", ttl=60)          # exactly once
+
+`open`, `start` and `connect` return a `Map`. They have these options:
+
+- `values`: "json", "bytes", "str", "pickle", or an object with `dumps` and `loads`.
+- `memory`: the bytes that the map may use in this process. A larger map goes on in files.
+- `timeout`: the seconds after which a call raises `Timeout`, or a write perhaps `UnknownOutcome`.
+- `read_only`: writes raise `ReadOnly`, and no map is created.
+- `reads`: in a cluster, "newest" sees every acknowledged write, "own" at least this process's, a number all
+  that are older than so many seconds, and "any" works without a majority.
+"""
+
+import os
+from collections.abc import Iterable, Mapping
+from typing import Literal
+
+from . import _native
+from ._aio import AsyncMap
+from ._client import Client, with_signals_blocked
+from ._errors import (
+    BadValue,
+    ChangesMissed,
+    Error,
+    LockLost,
+    NotDone,
+    ReadOnly,
+    Timeout,
+    TooLarge,
+    UnknownOutcome,
+)
+from ._lock import Lock, Locking
+from ._map import Map
+from ._places import Directory, Member, Servers
+from ._scope import Backup
+from ._transaction import AsyncTransaction, Transaction
+from ._values import Codec, V, ValuesName
+from ._watch import AsyncWatch, Change, Watch
+
+# `open` is left out, so that `from raftmap import *` does not hide the builtin.
+__all__ = [
+    "AsyncMap", "AsyncTransaction", "AsyncWatch", "Backup", "BadValue", "Change", "ChangesMissed", "Codec",
+    "Error", "Lock", "LockLost", "Locking", "Map", "NotDone", "ReadOnly", "Timeout", "TooLarge",
+    "Transaction", "UnknownOutcome", "Watch", "connect", "init", "new_secret", "start",
+]  # fmt: skip
+__version__: str = _native.VERSION
+
+_Path = str | os.PathLike[str]
+_Reads = Literal["newest", "own", "any"] | float
+
+# A takeover loads the part of the map that is in memory, so a modest default keeps it well below a lock's TTL.
+_MEMORY = 256 << 20
+
+# A traceback names each exception as a program imports it.
+for _error in BadValue, ChangesMissed, Error, LockLost, NotDone, ReadOnly, Timeout, TooLarge, UnknownOutcome:
+    _error.__module__ = __name__
+
+
+def open(
+    path: _Path,
+    *,
+    values: ValuesName | Codec[V] = "json",
+    memory: int = _MEMORY,
+    timeout: float | None = None,
+    read_only: bool = False,
+    reads: _Reads = "newest",
+) -> Map[V]:
+    """Opens or creates the map in the directory `path`, which any number of processes may have open."""
+    place = Directory(_absolute(path), memory, may_create=not read_only)
+    return _connected(Map(Client(place, timeout, reads, read_only), values))
+
+
+def start(
+    path: _Path,
+    *,
+    id: int,
+    members: Mapping[int, str],
+    identity: _Path,
+    values: ValuesName | Codec[V] = "json",
+    memory: int = _MEMORY,
+    timeout: float | None = 5,
+    read_only: bool = False,
+    reads: _Reads = "newest",
+) -> Map[V]:
+    """Runs member `id` of a cluster in this process, with its data in `path`. Returns before the cluster serves.
+
+    `members` has each member's "host:port", and `identity` is the directory from `new_secret`.
+    """
+    place = Member(_absolute(path), id, dict(members), _absolute(identity), memory)
+    return _connected(Map(Client(place, timeout, reads, read_only), values))
+
+
+def connect(
+    servers: Iterable[str] | Mapping[int, str],
+    *,
+    identity: _Path | None = None,
+    values: ValuesName | Codec[V] = "json",
+    timeout: float | None = 5,
+    read_only: bool = False,
+    reads: _Reads = "newest",
+) -> Map[V]:
+    """Returns a client of the cluster with these "host:port" addresses. The first call connects.
+
+    `identity` is the cluster's secret or a client's certificate. Without one, only loopback addresses work.
+    """
+    if isinstance(servers, str):
+        servers = [servers]
+    addresses = tuple(servers.values() if isinstance(servers, Mapping) else servers)
+    place = Servers(addresses, None if identity is None else _absolute(identity))
+    return _connected(Map(Client(place, timeout, reads, read_only), values))
+
+
+def new_secret(path: _Path) -> None:
+    """Creates the secret of a new cluster in the directory `path`. Do that once, and copy it to each machine."""
+    _native.new_secret(_absolute(path))
+
+
+def init(members: Mapping[int, str], *, identity: _Path, timeout: float = 60) -> bool:
+    """Begins the cluster once all `members` run, and returns whether it is new.
+
+    Call it once, and not at every start: if all disks were ever missing, it would begin an empty cluster.
+    """
+    connector = with_signals_blocked(lambda: _native.Connector(None))
+    return connector.init(dict(members), _absolute(identity), timeout).wait()
+
+
+def _absolute(path: _Path) -> str:
+    """Returns a path that another process can use, whatever its current directory is."""
+    if not os.fspath(path):
+        raise ValueError("the path is empty: name a directory")
+    return os.path.realpath(os.fsdecode(path))
+
+
+def _connected(new: Map[V]) -> Map[V]:
+    try:
+        new._client.connect()
+    except BaseException:
+        new.close()
+        raise
+    return new

@@ -1,0 +1,130 @@
+"""The asyncio face of a map."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from ._lock import Lock, Locking
+from ._memoize import F, memoize
+from ._scope import KEYS_PER_PAGE, MISSING, Backup, Scope, list_of_keys, remaining_ttl
+from ._transaction import AsyncTransaction, Transaction, transact_async
+from ._values import V
+from ._wait import finish
+from ._watch import AsyncWatch
+
+if TYPE_CHECKING:
+    from ._scope import Rows
+
+T = TypeVar("T")
+
+
+class AsyncMap(Scope[V]):
+    """The calls of `Map`, which documents them, for any event loop. `Map.aio` returns one.
+
+    `contains` and `count` stand for `in` and `len`. A cancelled write is applied once or not at all.
+    """
+
+    def within(self, prefix: str) -> "AsyncMap[V]":
+        return AsyncMap(self._client, self._values, self._longer_prefix(prefix))
+
+    @overload
+    async def get(self, key: str) -> V | None: ...
+    @overload
+    async def get(self, key: str, default: T) -> V | T: ...
+    async def get(self, key: str, default: object = None) -> object:
+        data = await finish(self._reader().get(key))
+        return default if data is None else self._decode(key, data)
+
+    async def contains(self, key: str) -> bool:
+        return await finish(self._reader().get(key)) is not None
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, V]:
+        keys = list_of_keys(keys)
+        return dict(self._decode_pairs(zip(keys, await finish(self._reader().get_many(keys)), strict=True)))
+
+    async def ttl(self, key: str) -> float | None:
+        return remaining_ttl(key, await finish(self._reader().ttl(key)))
+
+    async def count(self, prefix: str = "") -> int:
+        return await finish(self._reader().count(prefix))
+
+    async def keys(self, prefix: str = "") -> AsyncIterator[str]:
+        after = None
+        while page := await finish(self._reader().keys(prefix, after, KEYS_PER_PAGE)):
+            after = page[-1]
+            for key in page:
+                yield key
+
+    async def items(self, prefix: str = "") -> AsyncIterator[tuple[str, V]]:
+        after, has_more = None, True
+        while has_more:
+            page, has_more = await finish(self._reader().items(prefix, after))
+            after = page[-1][0] if page else after
+            for pair in self._decode_pairs(page):
+                yield pair
+
+    async def values(self, prefix: str = "") -> AsyncIterator[V]:
+        async for _, value in self.items(prefix):
+            yield value
+
+    async def set(self, key: str, value: V, *, ttl: float | None = None) -> None:
+        await finish(self._writer().set(key, self._encoding.dumps(value), ttl))
+
+    async def incr(self, key: str, by: int = 1, *, ttl: float | None = None) -> int:
+        return await finish(self._counter().incr(key, by, ttl))
+
+    async def touch(self, key: str, ttl: float | None) -> bool:
+        return await finish(self._writer().touch(key, ttl))
+
+    async def delete(self, key: str) -> bool:
+        return await finish(self._writer().delete(key))
+
+    async def update(self, rows: "Rows[V]" = (), /, *, ttl: float | None = None, **named: V) -> None:
+        for batch in self._batches(rows, named, ttl):
+            await finish(self._writer().load(batch, ttl))
+
+    async def clear(self, prefix: str = "") -> None:
+        await finish(self._writer().clear(prefix))
+
+    async def setdefault(self, key: str, default: Any = None) -> V:
+        value: V = await transact_async(self, lambda transaction: transaction.setdefault(key, default), None)
+        return value
+
+    @overload
+    async def pop(self, key: str) -> V: ...
+    @overload
+    async def pop(self, key: str, default: T) -> V | T: ...
+    async def pop(self, key: str, default: object = MISSING) -> object:
+        return await transact_async(self, lambda transaction: transaction.pop(key, default), None)
+
+    async def popitem(self) -> tuple[str, V]:
+        return await self.transact(Transaction.popitem)
+
+    @overload
+    async def transact(
+        self, body: Callable[[AsyncTransaction[V]], Coroutine[Any, Any, T]], *, holding: Lock | None = None
+    ) -> T: ...
+    @overload
+    async def transact(self, body: Callable[[Transaction[V]], T], *, holding: Lock | None = None) -> T: ...
+    async def transact(self, body: Callable[[Any], Any], *, holding: Lock | None = None) -> Any:
+        """An `async def` body gets an `AsyncTransaction`. A plain one gets a `Transaction`, on a thread."""
+        return await transact_async(self, body, holding)
+
+    def lock(self, name: str, *, ttl: float = 10, timeout: float | None = None) -> Locking:
+        return Locking(self, name, ttl, timeout)
+
+    def watch(self, prefix: str = "") -> AsyncWatch[V]:
+        return AsyncWatch(self, prefix)
+
+    def memoize(self, ttl: float, *, name: str | None = None) -> Callable[[F], F]:
+        return memoize(self, ttl, name)
+
+    async def backup(self, file: str | os.PathLike[str]) -> Backup:
+        return Backup(*await finish(self._reader().backup(os.path.abspath(file))))
+
+    async def wait_ready(self, timeout: float = 60) -> None:
+        await finish(self._client.connection().native.wait_ready(timeout))
+
+    async def close(self) -> None:
+        await asyncio.to_thread(self._client.close)

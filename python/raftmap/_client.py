@@ -1,0 +1,202 @@
+"""Connections, and what becomes of them at a close, at a fork and at the exit.
+
+Each call of `open`, `start` or `connect` makes a `Client`. The clients of one map in one process share a
+`Connection`, which closes with the last of them. A forked child has none of its parent's threads, so it
+forgets all connections, and each client connects again at its first use.
+"""
+
+import atexit
+import logging
+import math
+import os
+import signal
+import threading
+import time
+import weakref
+from collections.abc import Callable, Hashable
+from typing import TYPE_CHECKING, TypeVar
+
+from . import _errors, _native
+from ._places import Directory, Place, for_other_process
+
+if TYPE_CHECKING:
+    from ._lock import Lock
+
+T = TypeVar("T")
+
+log = logging.getLogger("raftmap")
+
+# How long a close waits for the release of locks, which a stopped host would delay for ever.
+_RELEASE_SECONDS = 5.0
+# How long the exit, or the garbage collector, waits for a release and a close. No write depends on either.
+_EXIT_SECONDS = 1.0
+# A fault must reach the thread that causes it. All other signals belong to the program's own threads.
+_FAULTS = {signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGTRAP}
+_PROGRAMS_SIGNALS = signal.valid_signals() - _FAULTS
+
+# Guards `_connections`, `_clients` and each connection's `clients`. Nothing waits while it is held. The
+# garbage collector may close a client at any point, so the lock is reentrant.
+_registry_lock = threading.RLock()
+_connections: "weakref.WeakValueDictionary[Hashable, Connection]" = weakref.WeakValueDictionary()
+_clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
+
+
+def with_signals_blocked(start_threads: Callable[[], T]) -> T:
+    """Calls `start_threads` so that its threads take no signals: a thread inherits its creator's mask."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, _PROGRAMS_SIGNALS)
+        return start_threads()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _forward_logs(reader: _native.LogReader) -> None:
+    while record := reader.next():
+        log.log(record[0], "%s", record[1])
+
+
+class Connection:
+    """An open map, and the thread that passes its log to `logging`."""
+
+    def __init__(self, place: Place) -> None:
+        self.clients: weakref.WeakSet[Client] = weakref.WeakSet()
+        self.held_locks: weakref.WeakValueDictionary[int, Lock] = weakref.WeakValueDictionary()
+
+        reader = _native.LogReader()
+        self._stop_logs = weakref.finalize(self, reader.stop)
+        self._stop_logs.atexit = False
+        self._logs = threading.Thread(target=_forward_logs, args=[reader], name="raftmap-logs", daemon=True)
+        with_signals_blocked(self._logs.start)
+
+        shared_dir = place.path if isinstance(place, Directory) else None
+        try:
+            self.native = place.connect(with_signals_blocked(lambda: _native.Connector(shared_dir)))
+        except BaseException:
+            self._end_logs()
+            raise
+
+    def close(self, patience: float) -> None:
+        try:
+            self.native.close(patience).wait()
+        finally:
+            self._end_logs()
+
+    def _end_logs(self) -> None:
+        self._stop_logs()
+        if self._logs is not threading.current_thread():
+            self._logs.join(_EXIT_SECONDS)
+
+
+class Client:
+    """The options of one `open`, `start` or `connect`, and its share of a connection."""
+
+    def __init__(self, place: Place, timeout: float | None, reads: str | float, read_only: bool) -> None:
+        self.place = place
+        self.timeout = timeout
+        self.reads = reads
+        self.read_only = read_only
+        self.is_closed = False
+        self._disconnect()
+        with _registry_lock:
+            _clients.add(self)
+
+    def _disconnect(self) -> None:
+        self.handle: _native.Handle | None = None
+        self._connection: Connection | None = None
+        self._connecting = threading.RLock()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return Client, (for_other_process(self.place), self.timeout, self.reads, self.read_only)
+
+    def connection(self) -> Connection:
+        """Returns the connection, which the first call in each process finds or makes."""
+        with self._connecting:
+            if self.is_closed or (_errors.exiting.is_set() and self._connection is None):
+                raise _errors.from_rust("NotDone", "the map is closed: open it again", False)
+            if self._connection is None:
+                self._connection = self._join_connection()
+            return self._connection
+
+    def connect(self) -> _native.Handle:
+        """Returns `handle`, after connecting if there is none."""
+        with self._connecting:
+            native = self.connection().native
+            self.handle = self.handle or native.handle(self.timeout, self.reads)
+            return self.handle
+
+    def _join_connection(self) -> Connection:
+        key = self.place.sharing_key()
+        with _registry_lock:
+            connection = _connections.get(key)
+            if connection and connection.clients:
+                connection.clients.add(self)
+                return connection
+
+        # Two threads may get here at once. Each then has its own connection, as two processes would.
+        connection = Connection(self.place)
+        key = self.place.sharing_key()
+        with _registry_lock:
+            connection.clients.add(self)
+            if key is not None:
+                _connections[key] = connection
+        return connection
+
+    def release(self, patience: float) -> None:
+        """Refuses further calls, ends the watches, and releases the locks."""
+        self.is_closed = True
+        handle, self.handle = self.handle, None
+        if handle:
+            handle.close(patience).wait()
+
+    def close(self, patience: float = math.inf) -> None:
+        try:
+            self.release(min(patience, _RELEASE_SECONDS))
+        finally:
+            with _registry_lock:
+                connection, self._connection = self._connection, None
+                if connection:
+                    connection.clients.discard(self)
+                is_last = connection and not connection.clients
+            if connection and is_last:
+                connection.close(patience)
+
+    def close_unasked(self, patience: float) -> None:
+        """Closes the client for a program that has not done so, and so cannot catch an error."""
+        try:
+            self.close(patience)
+        except _errors.Error as error:
+            log.warning("%s", error)
+
+    def __del__(self) -> None:
+        if self._connection:
+            self.close_unasked(_EXIT_SECONDS)
+
+    def forget_parent(self) -> None:
+        self.place = for_other_process(self.place)
+        self._disconnect()
+
+
+def _forget_parent() -> None:
+    global _registry_lock
+    _registry_lock = threading.RLock()
+    _connections.clear()
+    for client in list(_clients):
+        client.forget_parent()
+
+
+def _close_all() -> None:
+    _errors.exiting.set()
+    end = time.monotonic() + _EXIT_SECONDS
+    with _registry_lock:
+        clients = list(_clients)
+
+    # Other processes may be waiting for the locks, so those come first.
+    for client in clients:
+        client.release(max(0.0, end - time.monotonic()))
+    for client in clients:
+        client.close_unasked(max(0.0, end - time.monotonic()))
+
+
+os.register_at_fork(after_in_child=_forget_parent)
+atexit.register(_close_all)

@@ -1,0 +1,73 @@
+"""The exceptions. Their class says what the caller may assume, and their message what to do."""
+
+import threading
+
+
+class Error(Exception):
+    """The base of raftmap's exceptions."""
+
+
+class NotDone(Error):
+    """The call had no effect. Of `update` and `clear`, the batches before the failure stay."""
+
+    retryable: bool = False
+    """Whether the same call may succeed after a pause."""
+
+
+class UnknownOutcome(Error):
+    """The write may have been applied, or may be applied later. Read the data before you repeat it."""
+
+
+class TooLarge(NotDone, ValueError):
+    """A key is empty, or a key, a value or a transaction is over its limit."""
+
+
+class Timeout(NotDone, TimeoutError):
+    """No answer came in time, or a lock was not free in time."""
+
+
+class ReadOnly(NotDone):
+    """The map was opened with `read_only=True`, or this process may not write its files."""
+
+
+class LockLost(Error):
+    """A lock ended before its block did, so another process may have held it meanwhile."""
+
+
+class ChangesMissed(Error):
+    """A watch has missed changes. Read the keys again; the watch goes on with later changes."""
+
+
+class BadValue(Error, ValueError):
+    """A stored value cannot be decoded with this handle's `values`."""
+
+
+exiting = threading.Event()
+"""Set once the interpreter's exit has begun to close the maps."""
+
+# Rust's names in messages, and what a Python program has in their place.
+_PYTHON_NAMES = {
+    "open it without `OpenOptions::read_only` to change it, in": "change it in",
+    "`OpenOptions::shared`": "`raftmap.open`",
+    "`Lease::release_all` was called": "the map was closed",
+    "`admin::init`": "`raftmap.init`",
+    "`init_cluster`": "`raftmap.init`",
+    "`backup::check`": "`raftmap verify`",
+    "`raftmap::restore`": "`raftmap restore`",
+    "`restore::Found::restore_alone`": "`raftmap restore`",
+    "`ConnectOptions::identity`": "`identity`",
+}
+
+
+def from_rust(class_name: str, message: str, retryable: bool) -> BaseException:
+    """Returns the exception for a failed call of the native module."""
+    # A daemon thread still runs while the exit closes its map. It ends quietly, without a traceback.
+    if exiting.is_set() and threading.current_thread().daemon:
+        return SystemExit()
+
+    for rust, python in _PYTHON_NAMES.items():
+        message = message.replace(rust, python)
+    error: Error = globals()[class_name](message)
+    if isinstance(error, NotDone):
+        error.retryable = retryable
+    return error

@@ -1,0 +1,140 @@
+"""What the blocking and the asyncio face of a map have in common."""
+
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+
+from . import _native
+from ._client import Client, Connection
+from ._errors import BadValue, ReadOnly
+from ._values import JSON, Codec, V, ValuesName, encoding_for
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsKeysAndGetItem
+
+    Rows = SupportsKeysAndGetItem[str, V] | Iterable[tuple[str, V]]
+
+# The default of an argument for which `None` is a value.
+MISSING: Any = object()
+KEYS_PER_PAGE = 1024
+# `update` encodes and checks this much before it stores any of it.
+_BATCH_ROWS = 16_384
+_BATCH_BYTES = 8 << 20
+
+running_attempts: ContextVar[tuple[tuple[Connection, _native.Attempt], ...]] = ContextVar(
+    "running_attempts", default=()
+)
+"""The transactions whose bodies this thread or task is in, each with its map."""
+
+
+class Backup(NamedTuple):
+    """What `backup` has written."""
+
+    version: int
+    """The backup has every change up to this version."""
+    pairs: int
+    bytes: int
+
+
+class Scope(Generic[V]):
+    """The keys under one prefix of a client's map, and the encoding of their values."""
+
+    def __init__(self, client: Client, values: ValuesName | Codec[V], prefix: str = "") -> None:
+        self._client = client
+        self._values = values
+        self._prefix = prefix
+        self._encoding = encoding_for(values)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._client, self._values, self._prefix)
+
+    def __repr__(self) -> str:
+        return f"<raftmap.{type(self).__name__} of {self._client.place!r}, prefix={self._prefix!r}>"
+
+    def _reader(self) -> _native.Handle:
+        handle = self._client.handle or self._client.connect()
+        return handle.within(self._prefix) if self._prefix else handle
+
+    def _writer(self) -> _native.Handle:
+        self._refuse_if_read_only()
+        self._refuse_within_transaction()
+        return self._reader()
+
+    def _refuse_if_read_only(self) -> None:
+        if self._client.read_only:
+            raise ReadOnly("this map was opened with read_only=True: open it without that to write")
+
+    def _is_within_transaction(self) -> bool:
+        attempts = running_attempts.get()
+        return any(of is self._client.connection() and attempt.is_open() for of, attempt in attempts)
+
+    def _refuse_within_transaction(self) -> None:
+        if running_attempts.get() and self._is_within_transaction():
+            raise RuntimeError(
+                "the body of a transaction may run more than once, so it must write through the transaction "
+                "that it was given, and not through the map"
+            )
+
+    def _counter(self) -> _native.Handle:
+        if self._encoding is not JSON:
+            raise TypeError(
+                f"incr needs values='json', not {self._encoding.name}: open the map once more for it"
+            )
+        return self._writer()
+
+    def _longer_prefix(self, prefix: str) -> str:
+        if not isinstance(prefix, str):
+            raise TypeError(f"a prefix must be a str, not {type(prefix).__name__}")
+        return self._prefix + prefix
+
+    def _decode(self, key: str, data: bytes) -> V:
+        try:
+            value: V = self._encoding.loads(data)
+        except Exception as error:
+            message = f"cannot decode the value of {key!r} as {self._encoding.name}: values='bytes' reads any"
+            raise BadValue(message) from error
+        return value
+
+    def _decode_pairs(self, pairs: Iterable[tuple[str, bytes | None]]) -> Iterator[tuple[str, V]]:
+        return ((key, self._decode(key, data)) for key, data in pairs if data is not None)
+
+    def _batches(
+        self, rows: "Rows[V]", named: dict[str, V], ttl: float | None
+    ) -> Iterator[list[tuple[str, bytes]]]:
+        """Encodes the arguments of `update`."""
+        # `update(**settings)` must not make the keys expire because one setting is called ttl.
+        if named and ttl is not None:
+            raise TypeError("update takes either ttl or keys as keyword arguments: pass the keys in a dict")
+
+        batch, size, dumps = [], 0, self._encoding.dumps
+        for pairs in _pairs_of(rows), named.items():
+            for key, value in pairs:
+                data = dumps(value)
+                batch.append((key, data))
+                size += len(data)
+                if size >= _BATCH_BYTES or len(batch) >= _BATCH_ROWS:
+                    yield batch
+                    batch, size = [], 0
+        if batch:
+            yield batch
+
+
+def _pairs_of(rows: Any) -> Any:
+    """Returns the pairs in anything that `dict.update` takes."""
+    if not hasattr(rows, "keys"):
+        return rows
+    keys = rows.keys()
+    return rows.items() if hasattr(rows, "items") else ((key, rows[key]) for key in keys)
+
+
+def list_of_keys(keys: Iterable[str]) -> list[str]:
+    if isinstance(keys, str):
+        raise TypeError(f"get_many takes several keys, not one str: pass [{keys!r}]")
+    return list(keys)
+
+
+def remaining_ttl(key: str, found: tuple[bool, float | None]) -> float | None:
+    exists, seconds = found
+    if not exists:
+        raise KeyError(key)
+    return seconds

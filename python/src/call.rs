@@ -1,0 +1,222 @@
+//! A future in Python's hands, and the two ways to wait for it.
+//!
+//! - **Blocking:** [`block_on`] polls once with the GIL, so a read in the host costs no thread switch. It then releases the
+//!   GIL and sleeps, and looks for signals in between.
+//! - **asyncio:** the event loop calls [`Call::poll`] whenever its [`Wakeups`] have the call's token.
+//!
+//! An interrupt or a cancellation drops the future. A write is then applied once or not at all.
+
+use std::io::{Read, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+use raftmap::Error;
+
+use crate::failure::Failure;
+use crate::locked;
+use crate::runtime::{ParentOnly, Runtime, SLOW_CALL};
+
+/// How long a blocking call sleeps before it lets Python handle signals, such as Ctrl-C.
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Turns the result of a call into a Python object, once the GIL is held.
+type Conversion = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
+type CallFuture = Pin<Box<dyn Future<Output = Result<Conversion, Failure>> + Send>>;
+
+/// How long a call usually takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Length {
+    /// A few round trips. A long wait deserves a warning.
+    Short,
+    /// Any time, as the wait for a lock does.
+    Long,
+}
+
+/// An operation that has not ended. Nothing happens before the first wait or poll.
+#[pyclass(frozen, module = "raftmap._native")]
+pub(crate) struct Call {
+    future: ParentOnly<CallFuture>,
+    runtime: Arc<Runtime>,
+    length: Length,
+}
+
+impl Call {
+    pub(crate) fn new<T: for<'py> IntoPyObject<'py> + Send + 'static>(
+        runtime: &Arc<Runtime>,
+        length: Length,
+        work: impl Future<Output = Result<T, Failure>> + Send + 'static,
+    ) -> Self {
+        let future: CallFuture = Box::pin(async {
+            let result = work.await?;
+            Ok(Box::new(|py: Python<'_>| result.into_py_any(py)) as Conversion)
+        });
+        Self { future: ParentOnly::new(future), runtime: runtime.clone(), length }
+    }
+
+    /// Takes the future for a wait or a poll. Fails for a call on a watch or a transaction that a fork has inherited.
+    fn take_future(&self, py: Python<'_>) -> PyResult<CallFuture> {
+        match self.future.take() {
+            Some(future) if !self.runtime.is_forked() => Ok(future),
+            Some(_) | None => Err(Failure::from(Error::Forked).into_exception(py)),
+        }
+    }
+}
+
+#[pymethods]
+impl Call {
+    /// Blocks until the call ends, and returns its result.
+    fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        block_on(py, &self.runtime, self.length, self.take_future(py)?.as_mut())?(py)
+    }
+
+    /// Returns the call's result in a tuple if the call has ended. Otherwise returns `None`, and `wakeups` gets `token` when
+    /// the next poll is due.
+    fn poll(&self, py: Python<'_>, wakeups: &Wakeups, token: u64) -> PyResult<Option<(Py<PyAny>,)>> {
+        let mut future = self.take_future(py)?;
+        let waker = Waker::from(Arc::new(LoopWaker { queue: wakeups.queue.clone(), token }));
+
+        let Some(ended) = poll_once(&self.runtime, future.as_mut(), &waker) else {
+            self.future.with(|place| *place = Some(future));
+            return Ok(None);
+        };
+        let convert = ended.map_err(|failure| failure.into_exception(py))?;
+        Ok(Some((convert(py)?,)))
+    }
+
+    /// Drops the future, if the call has not ended.
+    fn cancel(&self) {
+        drop(self.future.take());
+    }
+
+    /// Reports that the call has waited for [`SLOW_CALL`].
+    fn note_slow(&self) {
+        if self.length == Length::Short {
+            self.runtime.warn_of_slow_call();
+        }
+    }
+}
+
+/// Polls `future`, and returns its output if it is ready.
+fn poll_once<F: Future + ?Sized>(runtime: &Runtime, future: Pin<&mut F>, waker: &Waker) -> Option<F::Output> {
+    let _context = runtime.enter();
+    match future.poll(&mut Context::from_waker(waker)) {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
+    }
+}
+
+/// Blocks until `future` is ready, or until a signal handler raises an exception.
+pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + ?Sized>(
+    py: Python<'_>,
+    runtime: &Runtime,
+    length: Length,
+    mut future: Pin<&mut F>,
+) -> PyResult<T> {
+    let mut poll = || THREAD_WAKER.with(|waker| poll_once(runtime, future.as_mut(), waker));
+    if let Some(ended) = poll() {
+        return ended.map_err(|failure| failure.into_exception(py));
+    }
+
+    let began = Instant::now();
+    let mut may_warn = length == Length::Short;
+    loop {
+        if let Some(ended) = py.detach(|| poll_for(SIGNAL_CHECK_INTERVAL, &mut poll)) {
+            return ended.map_err(|failure| failure.into_exception(py));
+        }
+
+        // A signal handler may also fork, and the child then returns here.
+        py.check_signals()?;
+        if runtime.is_forked() {
+            return Err(Failure::from(Error::Forked).into_exception(py));
+        }
+
+        if may_warn && began.elapsed() >= SLOW_CALL {
+            may_warn = false;
+            runtime.warn_of_slow_call();
+        }
+    }
+}
+
+/// Calls `poll` whenever this thread is woken, until it returns a result or `time` has passed.
+fn poll_for<T>(time: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
+    let until = Instant::now() + time;
+    loop {
+        thread::park_timeout(until.checked_duration_since(Instant::now())?);
+        if let Some(result) = poll() {
+            return Some(result);
+        }
+    }
+}
+
+thread_local! {
+    static THREAD_WAKER: Waker = Arc::new(ThreadWaker(thread::current())).into();
+}
+
+/// Wakes a thread that blocks on a call.
+struct ThreadWaker(Thread);
+
+impl Wake for ThreadWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// The tokens of the calls that one event loop should poll again. The loop watches [`Self::fileno`].
+#[pyclass(frozen, module = "raftmap._native")]
+pub(crate) struct Wakeups {
+    queue: Arc<WakeupQueue>,
+}
+
+/// The socket holds one byte exactly while there are tokens.
+struct WakeupQueue {
+    tokens: Mutex<Vec<u64>>,
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+#[pymethods]
+impl Wakeups {
+    #[new]
+    fn new() -> PyResult<Self> {
+        let (reader, writer) = UnixStream::pair()?;
+        Ok(Self { queue: Arc::new(WakeupQueue { tokens: Mutex::default(), reader, writer }) })
+    }
+
+    /// Returns a descriptor that is readable while there are tokens.
+    fn fileno(&self) -> RawFd {
+        self.queue.reader.as_raw_fd()
+    }
+
+    /// Removes and returns all tokens.
+    fn take(&self) -> PyResult<Vec<u64>> {
+        let mut tokens = locked(&self.queue.tokens);
+        if !tokens.is_empty() {
+            (&self.queue.reader).read_exact(&mut [0])?;
+        }
+        Ok(std::mem::take(&mut tokens))
+    }
+}
+
+/// Wakes an event loop for one call.
+struct LoopWaker {
+    queue: Arc<WakeupQueue>,
+    token: u64,
+}
+
+impl Wake for LoopWaker {
+    fn wake(self: Arc<Self>) {
+        let mut tokens = locked(&self.queue.tokens);
+        if tokens.is_empty() && (&self.queue.writer).write_all(&[0]).is_err() {
+            // The program has closed the socket, so no loop listens any more.
+            return;
+        }
+        tokens.push(self.token);
+    }
+}

@@ -1,0 +1,146 @@
+//! Opening and closing a map: on a path, as a member of a cluster, or as its client.
+//!
+//! A [`Connection`] owns a `blocking::Map`, because that type keeps the library's threads, descriptors and close in order
+//! across forks. All calls on the data go to the async client inside it, so that they can be interrupted.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use raftmap::blocking::Map;
+use raftmap::settings::Reads;
+use raftmap::{Address, ConnectOptions, NodeOptions, OpenOptions};
+
+use crate::arguments::Seconds;
+use crate::call::{Call, Length};
+use crate::failure::Failure;
+use crate::handle::Handle;
+use crate::runtime::{Runtime, on_thread, with_sockets};
+
+/// How long a write to a cluster goes on after its deadline, to learn whether it was applied.
+const CLUSTER_RESOLVE_TIME: Duration = Duration::from_secs(30);
+
+/// Creates the secret of a new cluster in `dir`.
+#[pyfunction]
+pub(crate) fn new_secret(py: Python<'_>, dir: PathBuf) -> PyResult<()> {
+    let created = py.detach(|| raftmap::net::identity::new_cluster(&dir));
+    created.map(drop).map_err(|error| Failure::from(error).into_exception(py))
+}
+
+/// A runtime that is about to get its connection. Creating it starts a thread.
+#[pyclass(frozen, module = "raftmap._native")]
+pub(crate) struct Connector(Arc<Runtime>);
+
+#[pymethods]
+impl Connector {
+    /// `shared_dir` is the directory of the map that [`Self::open`] is going to open, if any.
+    #[new]
+    fn new(shared_dir: Option<PathBuf>) -> PyResult<Self> {
+        Ok(Self(Arc::new(Runtime::start(shared_dir.as_deref())?)))
+    }
+
+    fn open(&self, dir: PathBuf, memory: u64) -> Call {
+        // Workers come and go, and a session or a rate limit must end by the clock even while none of them runs.
+        let options = OpenOptions::new().shared().wall_clock_ttls().memory(memory);
+        self.connect_with(Duration::ZERO, || Ok(Map::open_with(dir, options)?))
+    }
+
+    fn start(
+        &self,
+        dir: PathBuf,
+        id: u64,
+        members: BTreeMap<u64, String>,
+        secret: PathBuf,
+        memory: u64,
+    ) -> Call {
+        let start =
+            move || Ok(Map::start(NodeOptions::for_member(dir, id, members, secret)?.memory(memory))?);
+        self.connect_with(CLUSTER_RESOLVE_TIME, start)
+    }
+
+    fn connect(&self, servers: Vec<String>, identity: Option<PathBuf>) -> PyResult<Call> {
+        let servers = servers.iter().map(|server| parse_address(server)).collect::<PyResult<Vec<_>>>()?;
+        let connect = move || Ok(Map::connect(&servers, &ConnectOptions { identity })?);
+        Ok(self.connect_with(CLUSTER_RESOLVE_TIME, connect))
+    }
+
+    /// Bootstraps a cluster. The call returns whether the cluster is new.
+    fn init(&self, members: BTreeMap<u64, String>, identity: PathBuf, timeout: Seconds) -> PyResult<Call> {
+        let parse = |(id, address): (u64, String)| Ok((id, parse_address(&address)?));
+        let members = members.into_iter().map(parse).collect::<PyResult<Vec<_>>>()?;
+
+        let options = ConnectOptions { identity: Some(identity) };
+        let init = async move { Ok(raftmap::admin::init(&members, &options, timeout.0).await?.created) };
+        Ok(Call::new(&self.0, Length::Long, with_sockets(init)))
+    }
+}
+
+impl Connector {
+    /// Returns a call that runs `connect` on a thread. If the call is interrupted, that thread closes the map again.
+    fn connect_with(
+        &self,
+        resolve_time: Duration,
+        connect: impl FnOnce() -> Result<Map, Failure> + Send + 'static,
+    ) -> Call {
+        let runtime = self.0.clone();
+        Call::new(&self.0, Length::Long, async move {
+            Ok(Connection { map: on_thread(connect).await??, runtime, resolve_time })
+        })
+    }
+}
+
+fn parse_address(text: &str) -> PyResult<Address> {
+    text.parse().map_err(|error| PyValueError::new_err(format!("{text:?} is not a 'host:port': {error}")))
+}
+
+/// An open map, which the handles of one process share.
+#[pyclass(frozen, module = "raftmap._native")]
+pub(crate) struct Connection {
+    map: Map,
+    runtime: Arc<Runtime>,
+    /// How long a write goes on after its deadline, to learn whether it was applied.
+    resolve_time: Duration,
+}
+
+#[pymethods]
+impl Connection {
+    /// Returns a new handle. Without a `timeout`, its calls have no deadline.
+    fn handle(&self, timeout: Option<Seconds>, reads: &Bound<'_, PyAny>) -> PyResult<Handle> {
+        let reads = match reads.extract::<&str>() {
+            Ok("newest") => Reads::Newest,
+            Ok("own") => Reads::Own,
+            Ok("any") => Reads::Any,
+            Ok(_) => {
+                return Err(PyValueError::new_err(
+                    "reads must be 'newest', 'own', 'any' or a number of seconds",
+                ));
+            }
+            Err(_) => Reads::Within(reads.extract::<Seconds>()?.0),
+        };
+
+        let deadline = timeout.map_or(Duration::MAX, |timeout| timeout.0);
+        let clerk = self.map.clerk().with_deadline(deadline).resolving(self.resolve_time).with_reads(reads);
+        Ok(Handle::new(clerk, reads, self.runtime.clone()))
+    }
+
+    fn wait_ready(&self, timeout: Seconds) -> Call {
+        let map = self.map.clone();
+        Call::new(&self.runtime, Length::Long, async move {
+            Ok(on_thread(move || map.wait_ready(timeout.0)).await??)
+        })
+    }
+
+    /// Closes the map. The call ends after `patience` at the latest, and the close then goes on in the background.
+    fn close(&self, patience: Seconds) -> Call {
+        let map = self.map.clone();
+        Call::new(&self.runtime, Length::Long, async move {
+            match tokio::time::timeout(patience.0, on_thread(|| map.close())).await {
+                Ok(closed) => Ok(closed??),
+                Err(_still_closing) => Ok(()),
+            }
+        })
+    }
+}

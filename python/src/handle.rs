@@ -1,0 +1,297 @@
+//! The calls of the mapping.
+//!
+//! A [`Handle`] puts its prefix before each key itself, instead of using `Clerk::within`. The keys of locks lie outside
+//! every prefix, and a transaction must be able to name them together with the handle's own keys.
+
+use std::ops::Bound::{Excluded, Included};
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::prelude::*;
+use raftmap::results::{Bytes, Scan};
+use raftmap::settings::Reads;
+use raftmap::{Clerk, Condition, Error, Keys, Pair, Transacted, Transaction, Versioned};
+use tokio::sync::Semaphore;
+
+use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl};
+use crate::call::{Call, Length, block_on};
+use crate::failure::Failure;
+use crate::lock::{Leases, Lock};
+use crate::runtime::{Runtime, with_sockets};
+use crate::{transaction, watch};
+
+/// The most keys that one read can name, and so also the length of a page of keys.
+const KEYS_PER_READ: usize = 1_024;
+
+/// The keys under one prefix of a connection.
+#[pyclass(frozen, module = "raftmap._native")]
+#[derive(Clone)]
+pub(crate) struct Handle {
+    pub(crate) shared: Arc<Shared>,
+    prefix: Bytes,
+}
+
+/// What a handle shares with those that [`Handle::within`] makes of it.
+pub(crate) struct Shared {
+    pub(crate) clerk: Clerk,
+    reads: Reads,
+    pub(crate) runtime: Arc<Runtime>,
+    pub(crate) leases: Leases,
+    /// Has no permits, so a wait for one lasts until [`Handle::close`] closes the semaphore.
+    pub(crate) open: Semaphore,
+}
+
+impl Handle {
+    pub(crate) fn new(clerk: Clerk, reads: Reads, runtime: Arc<Runtime>) -> Self {
+        let shared = Shared { clerk, reads, runtime, leases: Leases::default(), open: Semaphore::new(0) };
+        Self { shared: Arc::new(shared), prefix: Bytes::new() }
+    }
+
+    /// Returns a call that runs `work` with a clone of this handle.
+    pub(crate) fn call<T, F>(&self, length: Length, work: impl FnOnce(Self) -> F) -> Call
+    where
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
+        Call::new(&self.shared.runtime, length, work(self.clone()))
+    }
+
+    /// Returns `key` as the map stores it.
+    pub(crate) fn stored(&self, key: Key) -> Vec<u8> {
+        if self.prefix.is_empty() { key.0 } else { [&self.prefix, &key.0[..]].concat() }
+    }
+
+    /// Returns a stored key as Python sees it.
+    pub(crate) fn shown(&self, stored: &[u8]) -> Key {
+        Key(stored.strip_prefix(&self.prefix[..]).unwrap_or(stored).into())
+    }
+
+    /// Returns `pairs` as Python sees them.
+    pub(crate) fn shown_pairs(&self, pairs: Vec<Pair>) -> Vec<(Key, Bytes)> {
+        pairs.into_iter().map(|pair| (self.shown(&pair.key), pair.value)).collect()
+    }
+
+    /// Returns the range of the keys that begin with `prefix`, without the keys of locks. With `after`, the range begins
+    /// behind that key.
+    pub(crate) fn range(&self, prefix: Key, after: Option<Key>) -> Keys {
+        let first = self.stored(prefix);
+        let end = [&first[..], &[LOCK_KEY_BYTE]].concat();
+        let start = after.map_or(Included(first), |after| Excluded(self.stored(after)));
+        Keys::range((start, Excluded(end)))
+    }
+}
+
+#[pymethods]
+impl Handle {
+    fn within(&self, prefix: Key) -> Self {
+        Self { shared: self.shared.clone(), prefix: self.stored(prefix).into() }
+    }
+
+    fn get(&self, key: Key) -> Call {
+        self.call(Length::Short, async |handle| {
+            Ok(value_of(handle.shared.clerk.get(handle.stored(key)).await?))
+        })
+    }
+
+    /// Does what `get(key).wait()` does, without the cost of a [`Call`].
+    fn get_blocking(&self, py: Python<'_>, key: Key) -> PyResult<Option<Bytes>> {
+        let get = async { Ok(value_of(self.shared.clerk.get(self.stored(key)).await?)) };
+        block_on(py, &self.shared.runtime, Length::Short, pin!(get))
+    }
+
+    fn get_many(&self, keys: Vec<Key>) -> Call {
+        let keys = Vec::from_iter(keys.into_iter().map(|key| self.stored(key)));
+        self.call(Length::Short, async move |handle| {
+            Ok(Vec::from_iter(get_any_number(&handle.shared.clerk, &keys).await?.into_iter().map(value_of)))
+        })
+    }
+
+    /// The call returns whether the key exists, and the seconds until it expires.
+    fn ttl(&self, key: Key) -> Call {
+        self.call(Length::Short, async |handle| {
+            let found = handle.shared.clerk.get_with_ttl([handle.stored(key)]).await?.pop().flatten();
+            Ok((found.is_some(), found.and_then(|found| found.left).map(|left| left.as_secs_f64())))
+        })
+    }
+
+    fn count(&self, prefix: Key) -> Call {
+        self.call(Length::Long, async |handle| {
+            let is_whole_map = handle.prefix.is_empty() && prefix.0.is_empty();
+            if is_whole_map
+                && handle.shared.reads == Reads::Newest
+                && let Some(count) = count_by_subtraction(&handle.shared.clerk).await?
+            {
+                return Ok(count);
+            }
+            Ok(handle.shared.clerk.count(handle.range(prefix, None)).await?)
+        })
+    }
+
+    /// The call returns up to `limit` keys behind `after`, and none at the end.
+    fn keys(&self, prefix: Key, after: Option<Key>, limit: usize) -> Call {
+        self.call(Length::Short, async move |handle| {
+            let pairs = handle.shared.clerk.range(handle.range(prefix, after)).keys_only().limit(limit);
+            Ok(Vec::from_iter(pairs.into_vec().await?.iter().map(|pair| handle.shown(&pair.key))))
+        })
+    }
+
+    /// The call returns up to a mebibyte of the pairs behind `after`, and whether more follow.
+    fn items(&self, prefix: Key, after: Option<Key>) -> Call {
+        self.call(Length::Short, async |handle| {
+            let scan = Scan { keys: handle.range(prefix, after), ..Scan::prefix("") };
+            let page = handle.shared.clerk.scan(scan).await?;
+            Ok((handle.shown_pairs(page.pairs), page.more))
+        })
+    }
+
+    fn set(&self, key: Key, value: Bytes, ttl: Option<Ttl>) -> Call {
+        self.call(Length::Short, async move |handle| match ttl {
+            Some(Ttl(ttl)) => Ok(handle.shared.clerk.put_for(handle.stored(key), value, ttl).await?),
+            None => Ok(handle.shared.clerk.put(handle.stored(key), value).await?),
+        })
+    }
+
+    fn incr(&self, key: Key, by: i64, ttl: Option<Ttl>) -> Call {
+        self.call(Length::Short, async move |handle| {
+            let key = handle.stored(key);
+            let added = match ttl {
+                Some(Ttl(ttl)) => handle.shared.clerk.add_for(&key, by, ttl).await,
+                None => handle.shared.clerk.add(&key, by).await,
+            };
+            added.map_err(|error| match error {
+                Error::Undone(aborted) => Failure::new(
+                    "NotDone",
+                    format!("cannot add to \"{}\": {}", key.escape_ascii(), aborted.why),
+                ),
+                other => other.into(),
+            })
+        })
+    }
+
+    /// Sets a key's TTL, or with `None` removes its TTL. The call returns whether the key exists.
+    fn touch(&self, key: Key, ttl: Option<Ttl>) -> Call {
+        self.call(Length::Short, async move |handle| {
+            let key = handle.stored(key);
+            let Some(Ttl(ttl)) = ttl else {
+                let keep = Transaction::new().when(Condition::present(&key)).keep(&key);
+                return Ok(matches!(handle.shared.clerk.commit(keep).await?, Transacted::Done { .. }));
+            };
+            Ok(handle.shared.clerk.touch(key, ttl).await?)
+        })
+    }
+
+    fn delete(&self, key: Key) -> Call {
+        self.call(Length::Short, async |handle| Ok(handle.shared.clerk.delete(handle.stored(key)).await?))
+    }
+
+    fn clear(&self, prefix: Key) -> Call {
+        self.call(Length::Long, async |handle| {
+            Ok(handle.shared.clerk.delete_all(handle.range(prefix, None)).await?)
+        })
+    }
+
+    /// Stores one batch of a bulk load. If a row is outside the map's limits, no row of the batch is stored.
+    fn load(&self, rows: Vec<(Key, Bytes)>, ttl: Option<Ttl>) -> Call {
+        let rows = Vec::from_iter(rows.into_iter().map(|(key, value)| (self.stored(key), value)));
+        self.call(Length::Short, async move |handle| {
+            let clerk = &handle.shared.clerk;
+            check_rows(clerk, &rows).await?;
+            match ttl {
+                Some(Ttl(ttl)) => Ok(clerk.load_for(rows, ttl).await?),
+                None => Ok(clerk.load(rows).await?),
+            }
+        })
+    }
+
+    /// The call returns the backup's log index, pairs and bytes.
+    fn backup(&self, file: PathBuf) -> Call {
+        self.call(Length::Long, |handle| {
+            let clerk = handle.shared.clerk.clone();
+            with_sockets(async move {
+                let backup = clerk.backup(file).await?;
+                Ok((backup.index, backup.pairs, backup.bytes))
+            })
+        })
+    }
+
+    /// The call returns the transaction's first attempt.
+    fn transact(&self, holding: Option<&Lock>) -> Call {
+        let condition = holding.map(Lock::condition);
+        self.call(Length::Short, |handle| transaction::begin(handle, condition))
+    }
+
+    fn lock(&self, name: Key, ttl: Ttl, timeout: Option<Seconds>) -> Call {
+        let name = self.stored(name);
+        let timeout = timeout.map_or(Duration::MAX, |timeout| timeout.0);
+        self.call(Length::Long, |handle| Lock::acquire(handle.shared, name, ttl.0, timeout))
+    }
+
+    fn watch(&self, prefix: Key) -> Call {
+        self.call(Length::Short, |handle| watch::begin(handle, prefix))
+    }
+
+    /// Ends this handle's watches, and releases its locks. The call ends after `patience` at the latest. A lock that was
+    /// not released by then expires after its TTL.
+    fn close(&self, patience: Seconds) -> Call {
+        self.call(Length::Long, async move |handle| {
+            handle.shared.open.close();
+            let _expire_otherwise =
+                tokio::time::timeout(patience.0, handle.shared.leases.release_all()).await;
+            Ok(())
+        })
+    }
+}
+
+pub(crate) fn value_of(found: Option<Versioned>) -> Option<Bytes> {
+    found.map(|found| found.value)
+}
+
+/// Reads `keys` at one point in time. If one request cannot hold them or their values, a read snapshot serves them in parts.
+async fn get_any_number(clerk: &Clerk, keys: &[Vec<u8>]) -> Result<Vec<Option<Versioned>>, Error> {
+    match clerk.get_many(keys).await {
+        Err(Error::TooLarge(_)) => {}
+        result => return Ok(result?.1),
+    }
+
+    let snapshot = clerk.snapshot().await?;
+    let mut found = Vec::with_capacity(keys.len());
+    let mut part = KEYS_PER_READ;
+    while found.len() < keys.len() {
+        match snapshot.get_many(keys.iter().skip(found.len()).take(part)).await {
+            Err(Error::TooLarge(_)) if part > 1 => part /= 2,
+            result => found.extend(result?),
+        }
+    }
+    Ok(found)
+}
+
+/// Counts the mapping's keys without visiting them, as all keys less those of locks. Returns `None` if a write came between
+/// the two counts.
+async fn count_by_subtraction(clerk: &Clerk) -> Result<Option<u64>, Error> {
+    let index = clerk.read_index().await?;
+    let all = clerk.len().await?;
+    let of_locks = clerk.count(Keys::prefix([LOCK_KEY_BYTE])).await?;
+    Ok((clerk.read_index().await? == index).then(|| all.saturating_sub(of_locks)))
+}
+
+/// Fails if the map would refuse one of `rows` for its length.
+async fn check_rows(clerk: &Clerk, rows: &[(Vec<u8>, Bytes)]) -> Result<(), Failure> {
+    /// How much of a key an error quotes.
+    const QUOTED_BYTES: usize = 80;
+
+    let limits = clerk.limits().await?;
+    let (key_max, value_max) = (limits.key_bytes as usize, limits.value_bytes as usize);
+    let is_refused =
+        |(key, value): &&(Vec<u8>, Bytes)| !(1..=key_max).contains(&key.len()) || value.len() > value_max;
+    let Some((key, value)) = rows.iter().find(is_refused) else { return Ok(()) };
+
+    let quoted = key.get(..QUOTED_BYTES).unwrap_or(key).escape_ascii();
+    let message = format!(
+        "the key \"{quoted}\" has {} bytes and its value {}, but a key has 1 to {key_max} and a value up to {value_max}",
+        key.len(),
+        value.len()
+    );
+    Err(Failure::new("TooLarge", message))
+}

@@ -1,0 +1,47 @@
+//! `raftmap._native`, the part of the Python package that calls the Rust library. It uses only the public API.
+//!
+//! Every operation that may wait returns a [`call::Call`], which holds the operation's future. Python then either blocks
+//! on the call or polls it from asyncio. In both cases the caller's own thread polls the future, and no thread of Rust
+//! ever takes the GIL.
+//!
+//! This module deals in `str` keys and `bytes` values. The Python code in `python/raftmap` encodes the values, shares
+//! connections within a process, and handles forks and the exit. `_native.pyi` there has the types of this module.
+
+mod arguments;
+mod call;
+mod connection;
+mod failure;
+mod handle;
+mod lock;
+mod logs;
+mod runtime;
+mod transaction;
+mod watch;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+#[pyo3::pymodule]
+mod _native {
+    #[pymodule_export]
+    use crate::call::{Call, Wakeups};
+    #[pymodule_export]
+    use crate::connection::{Connection, Connector, new_secret};
+    #[pymodule_export]
+    use crate::handle::Handle;
+    #[pymodule_export]
+    use crate::lock::Lock;
+    #[pymodule_export]
+    use crate::logs::LogReader;
+    #[pymodule_export]
+    use crate::transaction::Attempt;
+    #[pymodule_export]
+    use crate::watch::Watch;
+
+    #[pymodule_export]
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
+}
+
+/// Locks `mutex`, ignoring poison. No code of this module leaves a value half changed when it panics.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

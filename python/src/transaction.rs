@@ -1,0 +1,158 @@
+//! Transactions whose body is a Python function.
+//!
+//! `Clerk::transact` decides when a body runs again, and calls a closure for each attempt. That closure sends the attempt
+//! through a channel, and waits for Python's verdict. So Python sees a loop, which serves plain and `async` bodies alike:
+//!
+//! 1. [`begin`] polls the transaction until it sends an attempt, and returns that [`Attempt`] with the suspended transaction
+//!    in it.
+//! 2. Python runs the body, and calls [`Attempt::finish`].
+//! 3. That call polls the transaction again. It returns the next attempt, or `None` once the body's outcome stands.
+
+use std::pin::Pin;
+
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use raftmap::results::Bytes;
+use raftmap::{Condition, Error};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::arguments::{Key, Ttl};
+use crate::call::{Call, Length};
+use crate::failure::Failure;
+use crate::handle::{Handle, value_of};
+use crate::runtime::ParentOnly;
+
+/// Why a transaction has not committed.
+enum Stop {
+    /// The body has raised an exception, which Python still holds.
+    Body,
+    Map(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Map(error)
+    }
+}
+
+/// Takes the outcome of a body.
+type Verdict = oneshot::Sender<Result<(), Stop>>;
+
+/// A call of `Clerk::transact`, and the attempts that it sends. There is at most one at a time.
+struct RunningTransaction {
+    call: Pin<Box<dyn Future<Output = Result<(), Stop>> + Send>>,
+    attempts: mpsc::UnboundedReceiver<(raftmap::Attempt, Verdict)>,
+}
+
+/// Begins a transaction that commits only under `condition`, and returns its first attempt.
+pub(crate) async fn begin(handle: Handle, condition: Option<Condition>) -> Result<Option<Attempt>, Failure> {
+    let (sender, attempts) = mpsc::unbounded_channel();
+    let body = move |attempt: raftmap::Attempt| {
+        if let Some(condition) = &condition {
+            attempt.when(condition.clone());
+        }
+        let (verdict, outcome) = oneshot::channel();
+        let _is_sent = sender.send((attempt, verdict));
+        async { outcome.await.unwrap_or(Err(Stop::Body)) }
+    };
+
+    let clerk = handle.shared.clerk.clone();
+    let call = Box::pin(async move { clerk.transact(body).await });
+    next_attempt(handle, RunningTransaction { call, attempts }).await
+}
+
+/// Returns the transaction's next attempt, or `None` if it has committed or has ended with the body's exception.
+async fn next_attempt(handle: Handle, mut running: RunningTransaction) -> Result<Option<Attempt>, Failure> {
+    let ended = tokio::select! {
+        biased;
+        ended = &mut running.call => ended,
+        Some((attempt, verdict)) = running.attempts.recv() => {
+            return Ok(Some(Attempt { handle, open: ParentOnly::new(OpenAttempt { attempt, verdict, running }) }));
+        }
+    };
+
+    match ended {
+        Ok(()) | Err(Stop::Body) => Ok(None),
+        Err(Stop::Map(Error::Unmet { .. })) => {
+            Err(Failure::new("LockLost", "the lock is no longer held, so nothing was written: take it again"))
+        }
+        Err(Stop::Map(error)) => Err(error.into()),
+    }
+}
+
+/// One run of a transaction's body.
+#[pyclass(frozen, module = "raftmap._native")]
+pub(crate) struct Attempt {
+    handle: Handle,
+    open: ParentOnly<OpenAttempt>,
+}
+
+struct OpenAttempt {
+    attempt: raftmap::Attempt,
+    verdict: Verdict,
+    running: RunningTransaction,
+}
+
+impl Attempt {
+    /// Returns the attempt, unless its body has ended.
+    fn attempt(&self) -> PyResult<raftmap::Attempt> {
+        let attempt = self.open.with(|open| open.as_ref().map(|open| open.attempt.clone()));
+        attempt.flatten().ok_or_else(ended_error)
+    }
+}
+
+fn ended_error() -> PyErr {
+    PyRuntimeError::new_err("this transaction has ended: use it only inside the function that was given it")
+}
+
+#[pymethods]
+impl Attempt {
+    fn is_open(&self) -> bool {
+        self.attempt().is_ok()
+    }
+
+    fn get(&self, key: Key) -> PyResult<Call> {
+        let attempt = self.attempt()?;
+        Ok(self
+            .handle
+            .call(Length::Short, async move |handle| Ok(value_of(attempt.get(handle.stored(key)).await?))))
+    }
+
+    /// The call returns the first `limit` pairs under `prefix`, or all of them.
+    fn items(&self, prefix: Key, limit: Option<usize>) -> PyResult<Call> {
+        let attempt = self.attempt()?;
+        Ok(self.handle.call(Length::Short, async move |handle| {
+            let keys = handle.range(prefix, None);
+            let pairs = match limit {
+                Some(limit) => attempt.first(keys, limit).await?,
+                None => attempt.range(keys).await?,
+            };
+            Ok(handle.shown_pairs(pairs))
+        }))
+    }
+
+    fn set(&self, key: Key, value: Bytes, ttl: Option<Ttl>) -> PyResult<()> {
+        match ttl {
+            Some(Ttl(ttl)) => self.attempt()?.put_for(self.handle.stored(key), value, ttl),
+            None => self.attempt()?.put(self.handle.stored(key), value),
+        }
+        Ok(())
+    }
+
+    fn delete(&self, key: Key) -> PyResult<()> {
+        self.attempt()?.delete(self.handle.stored(key));
+        Ok(())
+    }
+
+    /// Ends the attempt, whose body has returned or has raised an exception. The call returns the next attempt, if any.
+    fn finish(&self, has_raised: bool) -> PyResult<Call> {
+        let OpenAttempt { verdict, running, .. } = self.open.take().ok_or_else(ended_error)?;
+        let _is_sent = verdict.send(if has_raised { Err(Stop::Body) } else { Ok(()) });
+        Ok(self.handle.call(Length::Short, |handle| next_attempt(handle, running)))
+    }
+
+    /// Drops the whole transaction, unless this attempt has ended. Nothing is written.
+    fn abandon(&self) {
+        drop(self.open.take());
+    }
+}
