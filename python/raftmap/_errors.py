@@ -52,7 +52,7 @@ _PYTHON_NAMES = {
     "`Lease::release_all` was called": "the map was closed",
     "`admin::init`": "`raftmap.init`",
     "`init_cluster`": "`raftmap.init`",
-    "`backup::check`": "`raftmap verify`",
+    "`backup::check`": "`raftmap backup --check`",
     "`raftmap::restore`": "`raftmap restore`",
     "`restore::Found::restore_alone`": "`raftmap restore`",
     "`ConnectOptions::identity`": "`identity`",

@@ -14,7 +14,7 @@ pub(crate) struct Source {
 impl Source {
     pub(crate) fn new(path: &str, text: &str) -> Self {
         let tokens = scan::tokens(text);
-        let root = ["storage/process/src", "storage/src", "net/src", "src"]
+        let root = ["storage/process/src", "storage/src", "net/src", "python/src", "src"]
             .into_iter()
             .find(|root| is_within(path, root));
         let paths = scan::paths(&tokens, &scan::module_path_of(path, root.unwrap_or_default()));
@@ -188,16 +188,17 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("storage/tests", &["crate", "raftmap_storage"]),
     ("storage/benches", &["crate", "raftmap_storage"]),
     ("net/src", &["crate"]),
+    ("python/src", &["crate", "raftmap"]),
     ("examples", &["crate", "raftmap"]),
     ("benches", &["crate", "raftmap", "raftmap_storage"]),
     ("tests", &["crate", "raftmap", "raftmap_net", "raftmap_storage"]),
     ("fuzz", &["crate", "raftmap", "raftmap_net", "raftmap_storage"]),
 ];
 
-/// Public for tests and fuzzing alone: the command and the examples do without.
+/// Public for tests and fuzzing alone: the command, the Python package and the examples do without.
 const HIDDEN_MODULES: &[&str] =
     &["raftmap::clerk", "raftmap::codec", "raftmap::kv", "raftmap::node", "raftmap::raft", "raftmap::wire"];
-const PUBLIC_API_ONLY: &[&str] = &["src/cli", "src/main.rs", "examples"];
+const PUBLIC_API_ONLY: &[&str] = &["src/cli", "src/main.rs", "python/src", "examples"];
 
 /// The paths that [`PUBLIC_API`] stands for, given the text of `src/lib.rs`.
 pub(crate) fn public_api(text: &str) -> Vec<String> {
