@@ -1,0 +1,232 @@
+"""One process of benches/python.py: it opens a store in its current directory, and does what it is told.
+
+Each line of the input names a method of `Worker` with its arguments, and each line of the output is the result.
+Every store has its own loop of gets, so that none pays for a wrapper that its users would not write.
+"""
+
+import hashlib
+import itertools
+import json
+import random
+import re
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Any, NoReturn
+
+KEY_BYTES, VALUE_BYTES = 16, 256
+# A relative path stays within the length that the address of a Unix socket may have.
+REDIS_SOCKET = "redis.sock"
+# These two are raftmap's defaults: the pairs in a batch of `update`, and `memory`.
+BATCH_PAIRS, CACHE_BYTES = 16_384, 256 << 20
+BUSY_SECONDS = 600
+
+# The key is a `str` or `bytes`, whichever the store takes without a conversion.
+Pair = tuple[Any, bytes]
+
+
+def batches(pairs: Iterable[Pair], size: int = BATCH_PAIRS) -> Iterator[list[Pair]]:
+    rest = iter(pairs)
+    while batch := list(itertools.islice(rest, size)):
+        yield batch
+
+
+def wrong(key: object) -> NoReturn:
+    raise SystemExit(f"the store has a wrong value for {key!r}")
+
+
+class Store(ABC):
+    """An engine that syncs every write. It imports its library itself, so that a process holds no other."""
+
+    has_bytes_keys = False
+    handle: Any
+
+    @abstractmethod
+    def load(self, pairs: Iterable[Pair]) -> None: ...
+
+    def set(self, key: Any, value: bytes) -> None:
+        self.handle.set(key, value)
+
+    def check(self, pairs: Iterable[Pair]) -> None:
+        """Gets each key, and compares its value."""
+        get = self.handle.get
+        for key, value in pairs:
+            if get(key) != value:
+                wrong(key)
+
+
+class Raftmap(Store):
+    def __init__(self) -> None:
+        self.handle = import_module("raftmap").open("map", values="bytes")
+
+    def load(self, pairs: Iterable[Pair]) -> None:
+        self.handle.update(pairs)
+
+
+class Lmdb(Store):
+    has_bytes_keys = True
+
+    def __init__(self) -> None:
+        self.handle = import_module("lmdb").open("lmdb", map_size=1 << 36)
+
+    def load(self, pairs: Iterable[Pair]) -> None:
+        with self.handle.begin(write=True) as transaction:
+            transaction.cursor().putmulti(pairs)
+
+    def set(self, key: Any, value: bytes) -> None:
+        with self.handle.begin(write=True) as transaction:
+            transaction.put(key, value)
+
+    def check(self, pairs: Iterable[Pair]) -> None:
+        # Only a new transaction sees the writes of other processes. It ends with its last reference.
+        begin = self.handle.begin
+        for key, value in pairs:
+            if begin().get(key) != value:
+                wrong(key)
+
+
+class Sqlite(Store):
+    UPSERT = "INSERT INTO pairs VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+
+    def __init__(self) -> None:
+        self.handle = import_module("sqlite3").connect("sqlite", timeout=BUSY_SECONDS, isolation_level=None)
+        self.cursor = self.handle.cursor()
+        self.cursor.executescript(f"""
+            PRAGMA journal_mode = WAL;
+            PRAGMA synchronous = FULL;
+            PRAGMA cache_size = -{CACHE_BYTES >> 10};
+            CREATE TABLE IF NOT EXISTS pairs (key TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID;
+        """)
+
+    def load(self, pairs: Iterable[Pair]) -> None:
+        for batch in batches(pairs):
+            self.cursor.execute("BEGIN IMMEDIATE")
+            self.cursor.executemany(self.UPSERT, batch)
+            self.cursor.execute("COMMIT")
+
+    def set(self, key: Any, value: bytes) -> None:
+        self.cursor.execute(self.UPSERT, (key, value))
+
+    def check(self, pairs: Iterable[Pair]) -> None:
+        execute = self.cursor.execute
+        for key, value in pairs:
+            if execute("SELECT value FROM pairs WHERE key = ?", (key,)).fetchone()[0] != value:
+                wrong(key)
+
+
+class Diskcache(Store):
+    def __init__(self) -> None:
+        # It evicts nothing, like the others, which spares each set a search for victims.
+        self.handle = import_module("diskcache").Cache(
+            "cache", timeout=BUSY_SECONDS, sqlite_synchronous=2, eviction_policy="none", cull_limit=0
+        )
+
+    def load(self, pairs: Iterable[Pair]) -> None:
+        with self.handle.transact():
+            for key, value in pairs:
+                self.handle.set(key, value)
+
+
+class Redis(Store):
+    has_bytes_keys = True
+
+    def __init__(self) -> None:
+        # A connection of its own spares each call the pool.
+        self.handle = import_module("redis").Redis(
+            unix_socket_path=REDIS_SOCKET, single_connection_client=True, socket_timeout=None
+        )
+
+    def load(self, pairs: Iterable[Pair]) -> None:
+        for batch in batches(pairs):
+            self.handle.mset(dict(batch))
+
+
+STORES: dict[str, type[Store]] = {
+    "raftmap": Raftmap,
+    "py-lmdb": Lmdb,
+    "sqlite3": Sqlite,
+    "diskcache": Diskcache,
+    "redis-py": Redis,
+}
+
+
+class Worker:
+    """The steps of the benchmarks. A `prepare_` step makes the pairs, so that the measured step only uses them."""
+
+    store: Store
+    prepared: list[Pair]
+    gets: Iterator[list[Pair]]
+
+    def pairs(self, numbers: Iterable[int], version: bytes = b"") -> Iterator[Pair]:
+        """Generates pairs whose values follow from their keys, and do not compress."""
+        for number in numbers:
+            key = b"%0*d" % (KEY_BYTES, number)
+            value = hashlib.shake_128(key + version).digest(VALUE_BYTES)
+            yield key if self.store.has_bytes_keys else key.decode(), value
+
+    def open(self, engine: str) -> None:
+        self.store = STORES[engine]()
+
+    def close(self) -> None:
+        self.store.handle.close()
+
+    def fill(self, count: int) -> None:
+        self.store.load(self.pairs(range(count)))
+
+    def prepare_load(self, count: int) -> None:
+        self.prepared = list(self.pairs(range(count)))
+
+    def load(self) -> None:
+        self.store.load(self.prepared)
+
+    def prepare_gets(self, count: int) -> None:
+        shuffled = random.Random(0).sample(range(count), count)
+        self.gets = itertools.cycle(list(batches(self.pairs(shuffled), 500)))
+
+    def get_for(self, seconds: float) -> int:
+        """Returns the number of gets."""
+        count, end = 0, time.monotonic() + seconds
+        while not count or time.monotonic() < end:
+            batch = next(self.gets)
+            self.store.check(batch)
+            count += len(batch)
+        return count
+
+    def prepare_sets(self, numbers: list[int]) -> None:
+        # The values are new, because SQLite skips the write of an equal one.
+        self.prepared = list(self.pairs(numbers, b"new"))
+
+    def set(self) -> float:
+        """Returns the seconds of the longest set."""
+        longest = 0.0
+        for key, value in self.prepared:
+            start = time.perf_counter()
+            self.store.set(key, value)
+            longest = max(longest, time.perf_counter() - start)
+        return longest
+
+    def check_prepared(self) -> None:
+        self.store.check(self.prepared)
+
+    def check_at_random(self, count: int) -> None:
+        """Gets as many pairs as the store has, and keeps none in memory."""
+        choose = random.Random(0).randrange
+        self.store.check(self.pairs(choose(count) for _ in range(count)))
+
+    def peak_bytes(self) -> int:
+        (kib,) = re.findall(r"^VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_text(), re.MULTILINE)
+        return int(kib) << 10
+
+
+def main() -> None:
+    worker = Worker()
+    for line in sys.stdin:
+        step, *arguments = json.loads(line)
+        print(json.dumps(getattr(worker, step)(*arguments)), flush=True)
+
+
+if __name__ == "__main__":
+    main()
