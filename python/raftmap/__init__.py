@@ -69,7 +69,7 @@ def open(
     reads: _Reads = "newest",
 ) -> Map[V]:
     """Opens or creates the map in the directory `path`, which any number of processes may have open."""
-    place = Directory(_absolute(path), memory, may_create=not read_only)
+    place = Directory(_absolute(path), memory, may_create=not read_only, timeout=timeout)
     return _connected(Map(Client(place, timeout, reads, read_only), values))
 
 

@@ -14,13 +14,10 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from . import _errors, _native
 from ._places import Directory, Place, for_other_process
-
-if TYPE_CHECKING:
-    from ._lock import Lock
 
 T = TypeVar("T")
 
@@ -61,7 +58,7 @@ class Connection:
 
     def __init__(self, place: Place) -> None:
         self.clients: weakref.WeakSet[Client] = weakref.WeakSet()
-        self.held_locks: weakref.WeakValueDictionary[int, Lock] = weakref.WeakValueDictionary()
+        self.is_closing = False
 
         reader = _native.LogReader()
         self._stop_logs = weakref.finalize(self, reader.stop)
@@ -112,7 +109,10 @@ class Client:
     def connection(self) -> Connection:
         """Returns the connection, which the first call in each process finds or makes."""
         with self._connecting:
-            if self.is_closed or (_errors.exiting.is_set() and self._connection is None):
+            if _errors.exiting.is_set():
+                advice = "register an `atexit` handler that needs it after `import raftmap`"
+                raise _errors.from_rust("NotDone", f"the exit has closed the map: {advice}", False)
+            if self.is_closed:
                 raise _errors.from_rust("NotDone", "the map is closed: open it again", False)
             if self._connection is None:
                 self._connection = self._join_connection()
@@ -129,9 +129,11 @@ class Client:
         key = self.place.sharing_key()
         with _registry_lock:
             connection = _connections.get(key)
-            if connection and connection.clients:
+            if connection:
+                # Join first, because the garbage collector may close the connection's last client at any point.
                 connection.clients.add(self)
-                return connection
+                if not connection.is_closing:
+                    return connection
 
         # Two threads may get here at once. Each then has its own connection, as two processes would.
         connection = Connection(self.place)
@@ -157,8 +159,8 @@ class Client:
                 connection, self._connection = self._connection, None
                 if connection:
                     connection.clients.discard(self)
-                is_last = connection and not connection.clients
-            if connection and is_last:
+                    connection.is_closing = not connection.clients
+            if connection and connection.is_closing:
                 connection.close(patience)
 
     def close_unasked(self, patience: float) -> None:

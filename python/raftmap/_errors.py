@@ -8,7 +8,7 @@ class Error(Exception):
 
 
 class NotDone(Error):
-    """The call had no effect. Of `update` and `clear`, the batches before the failure stay."""
+    """The call had no effect. But `update` and `clear` write in batches, and those before the failure stay."""
 
     retryable: bool = False
     """Whether the same call may succeed after a pause."""
@@ -48,6 +48,7 @@ exiting = threading.Event()
 # Rust's names in messages, and what a Python program has in their place.
 _PYTHON_NAMES = {
     "open it without `OpenOptions::read_only` to change it, in": "change it in",
+    "resolve its Pending to learn the outcome": "read the data before you repeat the write",
     "`OpenOptions::shared`": "`raftmap.open`",
     "`Lease::release_all` was called": "the map was closed",
     "`admin::init`": "`raftmap.init`",

@@ -4,6 +4,7 @@ import asyncio
 import os
 import threading
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
 
 from . import _native
@@ -11,54 +12,61 @@ from ._errors import LockLost
 from ._scope import Scope
 from ._wait import finish
 
-# A thread, and the asyncio task in it, if any.
-_Owner = tuple[int, object]
+# How long the end of a block waits for the release, which then goes on in the background. A block that was
+# interrupted must end soon even if the host is stopped.
+_RELEASE_SECONDS = 30.0
+_RELEASE_SECONDS_AFTER_INTERRUPT = 1.0
+
+_taken: ContextVar[tuple["Lock", ...]] = ContextVar("taken_locks", default=())
+"""The locks that this thread or task has taken, or its creator. Some may have been released since."""
 
 
-def _current_owner() -> _Owner:
-    task = None
+def _current_task() -> object:
     with suppress(RuntimeError):
-        task = asyncio.current_task()
-    return threading.get_ident(), task
+        return asyncio.current_task()
+    return None
 
 
 class Lock:
     """A lock that a `with` block holds."""
 
-    def __init__(self, native: _native.Lock, name: str) -> None:
-        self.name = name
-        self._native = native
-        self._owner = _current_owner()
+    def __init__(self, native: _native.Lock, identity: object) -> None:
+        self._native: _native.Lock | None = native
+        self._identity = identity
+        self._thread = threading.get_ident()
+        self._task = _current_task()
         self._pid = os.getpid()
-
-    @property
-    def token(self) -> int:
+        self.token = native.token
         """A number that is higher for each later holder. Other systems can refuse a stale holder by it."""
-        return self._native.token
 
     @property
     def held(self) -> bool:
         """Whether the lock still seems to be held. Only `transact(..., holding=lock)` is sure of that."""
-        return self._native.is_held()
+        native = self._native
+        return native is not None and native.is_held()
 
     def _would_wait_for_caller(self, blocks_thread: bool) -> bool:
         """Returns whether this lock cannot be released while the caller waits."""
-        thread, task = _current_owner()
-        if not self.held or self._owner[0] != thread:
+        if not self.held or self._thread != threading.get_ident():
             return False
         # Another task of this thread can still release the lock, if the wait lets that task run.
-        return blocks_thread or self._owner[1] in (None, task)
+        return blocks_thread or self._task in (None, _current_task())
 
 
 class Locking:
-    """The result of `lock`. Each `with` or `async with` on it takes the lock, also in several threads."""
+    """The result of `lock`, for one `with` or `async with`.
+
+    It serves only one block, so that nothing else refers to it afterwards. If Ctrl-C cuts the beginning or
+    the end of that block short, `__del__` releases the lock.
+    """
+
+    _lock: Lock | None = None
 
     def __init__(self, scope: Scope[Any], name: str, ttl: float, timeout: float | None) -> None:
         self._scope = scope
         self._arguments = name, ttl, timeout
         self._full_name = scope._longer_prefix(name)
-        # The locks of the blocks that are running. There are several only if one was lost.
-        self._locks: list[Lock] = []
+        self._is_used = False
 
     def __enter__(self) -> Lock:
         return self._begin_block(self._acquire(blocks_thread=True).wait())
@@ -67,41 +75,50 @@ class Locking:
         return self._begin_block(await finish(self._acquire(blocks_thread=False)))
 
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        if lock := self._end_block():
-            was_held = lock.held
-            lock._native.release().wait()
-            self._report(was_held, raised)
+        if release := self._release(raised):
+            self._report(release.wait(), raised)
 
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        if lock := self._end_block():
-            was_held = lock.held
-            await finish(lock._native.release())
-            self._report(was_held, raised)
+        if release := self._release(raised):
+            self._report(await finish(release), raised)
+
+    def __del__(self) -> None:
+        if self._lock:
+            self._lock._native = None
+
+    def _identity(self) -> object:
+        return id(self._scope._client.connection()), self._full_name
 
     def _acquire(self, blocks_thread: bool) -> "_native.Call[_native.Lock]":
-        handle = self._scope._writer()
+        if self._is_used:
+            raise RuntimeError("this lock has served a block already: call `m.lock(name)` for each `with`")
+        self._is_used = True
 
-        for reference in self._scope._client.connection().held_locks.valuerefs():
-            lock = reference()
-            if lock and lock.name == self._full_name and lock._would_wait_for_caller(blocks_thread):
-                raise RuntimeError(
-                    f"this thread or task holds the lock {lock.name!r}, and would wait for itself"
-                )
+        handle = self._scope._writer()
+        identity = self._identity()
+        if any(
+            lock._identity == identity and lock._would_wait_for_caller(blocks_thread) for lock in _taken.get()
+        ):
+            raise RuntimeError(
+                f"this thread or task holds the lock {self._full_name!r}, and would wait for itself"
+            )
         return handle.lock(*self._arguments)
 
     def _begin_block(self, native: _native.Lock) -> Lock:
-        lock = Lock(native, self._full_name)
-        self._scope._client.connection().held_locks[id(lock)] = lock
-        self._locks.append(lock)
-        return lock
+        self._lock = Lock(native, self._identity())
+        _taken.set((*(lock for lock in _taken.get() if lock.held), self._lock))
+        return self._lock
 
-    def _end_block(self) -> Lock | None:
-        """Returns the lock of the block that ends, or `None` in a forked child, where it is the parent's."""
-        # A web framework may enter a block on one thread and leave it on another.
-        owner = _current_owner()
-        lock = next((lock for lock in self._locks[::-1] if lock._owner == owner), self._locks[0])
-        self._locks.remove(lock)
-        return lock if lock._pid == os.getpid() else None
+    def _release(self, raised: type[BaseException] | None) -> "_native.Call[bool] | None":
+        """Returns the call that releases the lock, or `None` in a forked child, where the lock is the parent's."""
+        if self._lock is None:
+            return None
+        native, self._lock._native = self._lock._native, None
+        if native is None or self._lock._pid != os.getpid():
+            return None
+
+        is_interrupt = raised is not None and not issubclass(raised, Exception)
+        return native.release(_RELEASE_SECONDS_AFTER_INTERRUPT if is_interrupt else _RELEASE_SECONDS)
 
     def _report(self, was_held: bool, raised: type[BaseException] | None) -> None:
         if not was_held and raised is None:

@@ -106,7 +106,11 @@ class Map(Scope[V], MutableMapping[str, V]):
     def update(  # type: ignore[override]  # For a dict, `ttl` would be a key.
         self, rows: "Rows[V]" = (), /, *, ttl: float | None = None, **named: V
     ) -> None:
-        """Stores any number of pairs, in batches. A bad row keeps its batch of thousands from being stored."""
+        """Stores any number of pairs. Others may see a part of them, and a failure may leave a part.
+
+        A dict or a list is checked whole before any of it is stored. An iterator is read in constant memory,
+        and is checked some thousand rows at a time.
+        """
         for batch in self._batches(rows, named, ttl):
             self._writer().load(batch, ttl).wait()
 
@@ -151,7 +155,8 @@ class Map(Scope[V], MutableMapping[str, V]):
     def memoize(self, ttl: float, *, name: str | None = None) -> Callable[[F], F]:
         """Returns a decorator that keeps a function's results for `ttl`, under `memoize/NAME/`.
 
-        The function may be `async`. Its arguments must be JSON. `name` is by default its qualified name.
+        The function may be `async`. Its arguments must be JSON. `name` is by default its qualified name,
+        so closures of one factory each need their own.
         """
         return memoize(self, ttl, name)
 

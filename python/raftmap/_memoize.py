@@ -62,10 +62,8 @@ def _key_function(function: Callable[..., Any], name: str | None) -> Callable[[A
     """Returns the function that gives the key for a call's positional and keyword arguments."""
     if name is None:
         qualified = getattr(function, "__qualname__", "<lambda>")
-        if qualified.endswith("<lambda>"):
-            raise TypeError(
-                "this function has no name to tell its results from others': pass name= to memoize"
-            )
+        if qualified.endswith("<lambda>") or inspect.ismethod(function):
+            raise TypeError("a lambda or a bound method has no name of its own: pass name= to memoize")
         # A spawned worker imports the main module under another name.
         name = f"{function.__module__.replace('__mp_main__', '__main__')}.{qualified}"
     signature = inspect.signature(function)
@@ -75,11 +73,23 @@ def _key_function(function: Callable[..., Any], name: str | None) -> Callable[[A
         call.apply_defaults()
         try:
             arguments = json.dumps(call.arguments, sort_keys=True)
+            _check_dict_keys(call.arguments)
         except TypeError as error:
             raise TypeError(f"memoize needs the arguments of {name} as JSON: {error}") from None
         return f"memoize/{name}/{hashlib.sha256(arguments.encode()).hexdigest()}"
 
     return key_for
+
+
+def _check_dict_keys(value: object) -> None:
+    """Refuses keys that JSON turns into strings, because `{1: x}` would get the result of `{"1": x}`."""
+    if isinstance(value, dict):
+        if not all(isinstance(key, str) for key in value):
+            raise TypeError("the keys of a dict must be str")
+        value = list(value.values())
+    if isinstance(value, (list, tuple)):
+        for item in value:
+            _check_dict_keys(item)
 
 
 @contextmanager

@@ -15,11 +15,12 @@ class Directory:
     path: str
     memory: int
     may_create: bool
+    timeout: float | None
 
     def connect(self, connector: _native.Connector) -> _native.Connection:
         if not self.may_create and not os.path.exists(os.path.join(self.path, "NODE")):
             raise NotDone(f"there is no map in {self.path}, and read_only=True creates none: check the path")
-        return connector.open(self.path, self.memory).wait()
+        return connector.open(self.path, self.memory, self.timeout).wait()
 
     def sharing_key(self) -> Hashable | None:
         """Returns what the handles that share a connection have in common. A path may get another directory."""

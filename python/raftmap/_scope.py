@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 # The default of an argument for which `None` is a value.
 MISSING: Any = object()
 KEYS_PER_PAGE = 1024
-# `update` encodes and checks this much before it stores any of it.
+# `update` encodes and checks this much of an iterator before it stores any of it.
 _BATCH_ROWS = 16_384
 _BATCH_BYTES = 8 << 20
 
@@ -106,13 +106,14 @@ class Scope(Generic[V]):
         if named and ttl is not None:
             raise TypeError("update takes either ttl or keys as keyword arguments: pass the keys in a dict")
 
+        is_in_memory = isinstance(rows, (dict, list, tuple))
         batch, size, dumps = [], 0, self._encoding.dumps
         for pairs in _pairs_of(rows), named.items():
             for key, value in pairs:
                 data = dumps(value)
                 batch.append((key, data))
                 size += len(data)
-                if size >= _BATCH_BYTES or len(batch) >= _BATCH_ROWS:
+                if not is_in_memory and (size >= _BATCH_BYTES or len(batch) >= _BATCH_ROWS):
                     yield batch
                     batch, size = [], 0
         if batch:

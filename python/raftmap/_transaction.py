@@ -6,11 +6,11 @@ stands only if the body has read the newest state, so a failed attempt may be fo
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Generic, TypeVar, overload
 
 from . import _native
+from ._errors import LockLost
 from ._lock import Lock
 from ._scope import MISSING, Scope, running_attempts
 from ._values import V
@@ -112,36 +112,35 @@ class _Run:
     def __init__(self, scope: Scope[Any], holding: Lock | None) -> None:
         if holding is not None and not isinstance(holding, Lock):
             raise TypeError("holding takes the `lock` of `with m.lock(name) as lock`")
+        native_lock = holding._native if holding else None
+        if holding and not native_lock:
+            raise LockLost("the lock's block has ended, so nothing was written: take the lock again")
         scope._refuse_within_transaction()
 
-        self.next_attempt = scope._reader().transact(holding._native if holding else None)
+        self.next_attempt = scope._reader().transact(native_lock)
         self.result: Any = None
-        self._error: Exception | None = None
+        self.error: Exception | None = None
         self._connection = scope._client.connection()
+        self._outer_attempts = running_attempts.get()
+        self._attempt: _native.Attempt | None = None
 
-    @contextmanager
-    def running(self, attempt: _native.Attempt) -> Iterator[None]:
-        """Surrounds one run of the body. An interrupt or a cancellation in it drops the whole transaction."""
-        self._error = None
-        outer = running_attempts.set((*running_attempts.get(), (self._connection, attempt)))
-        try:
-            try:
-                yield
-            except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
-                self._error = error
-            self.next_attempt = attempt.finish(self._error is not None)
-        finally:
-            attempt.abandon()
-            running_attempts.reset(outer)
+    def begin(self, attempt: _native.Attempt) -> None:
+        self._attempt = attempt
+        self.error = None
+        running_attempts.set((*self._outer_attempts, (self._connection, attempt)))
 
     def outcome(self) -> Any:
-        # The traceback refers to this object, so a kept exception would form a cycle that holds the map open.
-        try:
-            if self._error is not None:
-                raise self._error
-            return self.result
-        finally:
-            self._error = None
+        if self.error is not None:
+            raise self.error
+        return self.result
+
+    def end(self) -> None:
+        """Drops the transaction if an interrupt or a cancellation has left it open."""
+        if self._attempt:
+            self._attempt.abandon()
+        running_attempts.set(self._outer_attempts)
+        # The exception's traceback refers to this object, and that cycle would hold the map open.
+        self.error = None
 
 
 def _run_plain_body(body: Callable[[Transaction[V]], T], transaction: Transaction[V]) -> T:
@@ -152,24 +151,44 @@ def _run_plain_body(body: Callable[[Transaction[V]], T], transaction: Transactio
     return result
 
 
+def _run_on_thread(body: Callable[[Transaction[V]], T], transaction: Transaction[V]) -> T:
+    try:
+        return _run_plain_body(body, transaction)
+    except StopIteration as error:
+        # An asyncio future cannot carry this exception, and would never end.
+        raise RuntimeError("the body of the transaction raised StopIteration") from error
+
+
 def transact(scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Lock | None) -> T:
     run = _Run(scope, holding)
-    while attempt := run.next_attempt.wait():
-        with run.running(attempt):
-            run.result = _run_plain_body(body, Transaction(scope, attempt))
-    result: T = run.outcome()
-    return result
+    try:
+        while attempt := run.next_attempt.wait():
+            run.begin(attempt)
+            try:
+                run.result = _run_plain_body(body, Transaction(scope, attempt))
+            except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
+                run.error = error
+            run.next_attempt = attempt.finish(run.error is not None)
+        result: T = run.outcome()
+        return result
+    finally:
+        run.end()
 
 
 async def transact_async(scope: Scope[V], body: Callable[[Any], Any], holding: Lock | None) -> Any:
     run = _Run(scope, holding)
-    while attempt := await finish(run.next_attempt):
-        with run.running(attempt):
-            # The reads of a plain body block, so it runs on a thread.
-            running: Awaitable[Any]
-            if inspect.iscoroutinefunction(body):
-                running = body(AsyncTransaction(scope, attempt))
-            else:
-                running = asyncio.to_thread(_run_plain_body, body, Transaction(scope, attempt))
-            run.result = await running
-    return run.outcome()
+    try:
+        while attempt := await finish(run.next_attempt):
+            run.begin(attempt)
+            try:
+                if inspect.iscoroutinefunction(body):
+                    run.result = await body(AsyncTransaction(scope, attempt))
+                else:
+                    # The reads of a plain body block, so it runs on a thread.
+                    run.result = await asyncio.to_thread(_run_on_thread, body, Transaction(scope, attempt))
+            except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
+                run.error = error
+            run.next_attempt = attempt.finish(run.error is not None)
+        return run.outcome()
+    finally:
+        run.end()

@@ -1,4 +1,4 @@
-//! Keys and times, as Python gives and takes them.
+//! Keys, values and times, as Python gives and takes them.
 //!
 //! A key is a `str`, stored as UTF-8. Another program may store a key that is not UTF-8. Python sees its invalid bytes as
 //! lone surrogates, as in a file name, and can use the key like any other.
@@ -48,6 +48,17 @@ impl<'py> IntoPyObject<'py> for Key {
                 PyString::from_encoded_object(&bytes, Some(c"utf-8"), Some(c"surrogateescape"))
             }
         }
+    }
+}
+
+/// An encoded value. It is a copy, so that a future holds no Python object and may be dropped without the GIL.
+pub(crate) struct Value(pub(crate) Vec<u8>);
+
+impl<'py> FromPyObject<'_, 'py> for Value {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        Ok(Self(value.extract::<&[u8]>()?.into()))
     }
 }
 

@@ -42,9 +42,12 @@ impl Connector {
         Ok(Self(Arc::new(Runtime::start(shared_dir.as_deref())?)))
     }
 
-    fn open(&self, dir: PathBuf, memory: u64) -> Call {
+    fn open(&self, dir: PathBuf, memory: u64, timeout: Option<Seconds>) -> Call {
         // Workers come and go, and a session or a rate limit must end by the clock even while none of them runs.
-        let options = OpenOptions::new().shared().wall_clock_ttls().memory(memory);
+        let mut options = OpenOptions::new().shared().wall_clock_ttls().memory(memory);
+        if let Some(Seconds(timeout)) = timeout {
+            options = options.lock_timeout(timeout);
+        }
         self.connect_with(Duration::ZERO, || Ok(Map::open_with(dir, options)?))
     }
 

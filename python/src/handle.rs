@@ -15,7 +15,7 @@ use raftmap::settings::Reads;
 use raftmap::{Clerk, Condition, Error, Keys, Pair, Transacted, Transaction, Versioned};
 use tokio::sync::Semaphore;
 
-use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl};
+use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl, Value};
 use crate::call::{Call, Length, block_on};
 use crate::failure::Failure;
 use crate::lock::{Leases, Lock};
@@ -77,7 +77,12 @@ impl Handle {
     /// behind that key.
     pub(crate) fn range(&self, prefix: Key, after: Option<Key>) -> Keys {
         let first = self.stored(prefix);
-        let end = [&first[..], &[LOCK_KEY_BYTE]].concat();
+
+        // The range ends at the next possible prefix. No key of the mapping begins with the byte of the locks.
+        let end = match first.iter().rposition(|byte| *byte != u8::MAX) {
+            Some(last) => [&first[..last], &[first[last] + 1]].concat(),
+            None => vec![LOCK_KEY_BYTE],
+        };
         let start = after.map_or(Included(first), |after| Excluded(self.stored(after)));
         Keys::range((start, Excluded(end)))
     }
@@ -117,7 +122,7 @@ impl Handle {
     }
 
     fn count(&self, prefix: Key) -> Call {
-        self.call(Length::Long, async |handle| {
+        self.call(Length::Short, async |handle| {
             let is_whole_map = handle.prefix.is_empty() && prefix.0.is_empty();
             if is_whole_map
                 && handle.shared.reads == Reads::Newest
@@ -146,10 +151,10 @@ impl Handle {
         })
     }
 
-    fn set(&self, key: Key, value: Bytes, ttl: Option<Ttl>) -> Call {
+    fn set(&self, key: Key, value: Value, ttl: Option<Ttl>) -> Call {
         self.call(Length::Short, async move |handle| match ttl {
-            Some(Ttl(ttl)) => Ok(handle.shared.clerk.put_for(handle.stored(key), value, ttl).await?),
-            None => Ok(handle.shared.clerk.put(handle.stored(key), value).await?),
+            Some(Ttl(ttl)) => Ok(handle.shared.clerk.put_for(handle.stored(key), value.0, ttl).await?),
+            None => Ok(handle.shared.clerk.put(handle.stored(key), value.0).await?),
         })
     }
 
@@ -187,14 +192,14 @@ impl Handle {
     }
 
     fn clear(&self, prefix: Key) -> Call {
-        self.call(Length::Long, async |handle| {
+        self.call(Length::Short, async |handle| {
             Ok(handle.shared.clerk.delete_all(handle.range(prefix, None)).await?)
         })
     }
 
     /// Stores one batch of a bulk load. If a row is outside the map's limits, no row of the batch is stored.
-    fn load(&self, rows: Vec<(Key, Bytes)>, ttl: Option<Ttl>) -> Call {
-        let rows = Vec::from_iter(rows.into_iter().map(|(key, value)| (self.stored(key), value)));
+    fn load(&self, rows: Vec<(Key, Value)>, ttl: Option<Ttl>) -> Call {
+        let rows = Vec::from_iter(rows.into_iter().map(|(key, value)| (self.stored(key), value.0)));
         self.call(Length::Short, async move |handle| {
             let clerk = &handle.shared.clerk;
             check_rows(clerk, &rows).await?;
@@ -277,14 +282,14 @@ async fn count_by_subtraction(clerk: &Clerk) -> Result<Option<u64>, Error> {
 }
 
 /// Fails if the map would refuse one of `rows` for its length.
-async fn check_rows(clerk: &Clerk, rows: &[(Vec<u8>, Bytes)]) -> Result<(), Failure> {
+async fn check_rows(clerk: &Clerk, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<(), Failure> {
     /// How much of a key an error quotes.
     const QUOTED_BYTES: usize = 80;
 
     let limits = clerk.limits().await?;
     let (key_max, value_max) = (limits.key_bytes as usize, limits.value_bytes as usize);
     let is_refused =
-        |(key, value): &&(Vec<u8>, Bytes)| !(1..=key_max).contains(&key.len()) || value.len() > value_max;
+        |(key, value): &&(Vec<u8>, Vec<u8>)| !(1..=key_max).contains(&key.len()) || value.len() > value_max;
     let Some((key, value)) = rows.iter().find(is_refused) else { return Ok(()) };
 
     let quoted = key.get(..QUOTED_BYTES).unwrap_or(key).escape_ascii();

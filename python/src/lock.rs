@@ -3,21 +3,24 @@
 //! A lock's name in the map is the byte [`LOCK_KEY_BYTE`], then the handle's prefix, and then the name that Python gave.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use raftmap::{Clerk, Condition, Error, Lease};
 
-use crate::arguments::LOCK_KEY_BYTE;
+use crate::arguments::{LOCK_KEY_BYTE, Seconds};
 use crate::call::{Call, Length};
 use crate::failure::Failure;
 use crate::handle::Shared;
 use crate::locked;
-use crate::runtime::ParentOnly;
+use crate::runtime::{ParentOnly, SLOW_CALL};
 
 /// The number of leases from which unused ones are dropped, for a program that computes a new TTL for each lock.
 const LEASES_KEPT: usize = 16;
+/// How often a call that waits for a lock checks that the host still answers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One lease for each TTL. A lock, and a call that waits for one, holds a reference to its lease.
 #[derive(Default)]
@@ -74,6 +77,9 @@ impl Lock {
             biased;
             _closed = shared.open.acquire() => Err(Error::Stopped),
             acquired = acquire => acquired,
+            // `lock_timeout` limits only the wait for other holders, and not the wait for a stopped host.
+            () = tokio::time::sleep(timeout.saturating_add(SLOW_CALL)) => Err(Error::NoAnswer { deadline: timeout }),
+            never = warn_of_silent_host(&shared) => match never {},
         }?;
 
         let Some(lock) = lock else {
@@ -89,23 +95,40 @@ impl Lock {
     }
 }
 
+/// Logs a warning whenever the host leaves a read unanswered. The wait for a lock may be long anyway, so its length says nothing.
+async fn warn_of_silent_host(shared: &Shared) -> Infallible {
+    loop {
+        let probe = async {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            shared.clerk.read_index().await
+        };
+        if tokio::time::timeout(SLOW_CALL, probe).await.is_err() {
+            shared.runtime.warn_of_slow_call();
+        }
+    }
+}
+
 #[pymethods]
 impl Lock {
     fn is_held(&self) -> bool {
         self.held.with(|held| held.as_ref().is_some_and(|(lock, _)| lock.is_held())) == Some(true)
     }
 
-    /// Releases the lock. The work under it is done by now, so a failure is only logged.
-    fn release(&self) -> Call {
+    /// Releases the lock. The call returns whether the lock was still held, after `patience` at the latest. The work under the
+    /// lock is done by now, so a failure is only logged.
+    fn release(&self, patience: Seconds) -> Call {
         let held = self.held.take();
-        Call::new(&self.shared.runtime, Length::Short, async {
-            if let Some((lock, _lease)) = held
-                && let Err(error) = lock.release().await
-                && !matches!(error, Error::Stopped)
-            {
-                tracing::warn!("a lock was not released, and is free once its TTL ends: {error}");
+        Call::new(&self.shared.runtime, Length::Short, async move {
+            let Some((lock, _lease)) = held else { return Ok(false) };
+            let was_held = lock.is_held();
+
+            match tokio::time::timeout(patience.0, lock.release()).await {
+                Ok(Ok(()) | Err(Error::Stopped)) | Err(_) => {}
+                Ok(Err(error)) => {
+                    tracing::warn!("a lock was not released, and is free once its TTL ends: {error}")
+                }
             }
-            Ok(())
+            Ok(was_held)
         })
     }
 }

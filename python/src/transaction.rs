@@ -12,11 +12,10 @@ use std::pin::Pin;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use raftmap::results::Bytes;
 use raftmap::{Condition, Error};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::arguments::{Key, Ttl};
+use crate::arguments::{Key, Ttl, Value};
 use crate::call::{Call, Length};
 use crate::failure::Failure;
 use crate::handle::{Handle, value_of};
@@ -131,10 +130,10 @@ impl Attempt {
         }))
     }
 
-    fn set(&self, key: Key, value: Bytes, ttl: Option<Ttl>) -> PyResult<()> {
+    fn set(&self, key: Key, value: Value, ttl: Option<Ttl>) -> PyResult<()> {
         match ttl {
-            Some(Ttl(ttl)) => self.attempt()?.put_for(self.handle.stored(key), value, ttl),
-            None => self.attempt()?.put(self.handle.stored(key), value),
+            Some(Ttl(ttl)) => self.attempt()?.put_for(self.handle.stored(key), value.0, ttl),
+            None => self.attempt()?.put(self.handle.stored(key), value.0),
         }
         Ok(())
     }
