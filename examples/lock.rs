@@ -11,6 +11,7 @@ use std::time::Duration;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let server = std::env::args().nth(1).unwrap_or("127.0.0.1:7238".into());
     let map = Clerk::connect(&[server.parse()?], &ConnectOptions::default())?;
+    let map = map.with_deadline(Duration::from_secs(60)); // outlasts a short outage
     let lease = map.lease(Duration::from_secs(10)).await?;
     let lock = lease.lock("jobs/report").await?; // waits for its turn
     let work = async { format!("written under token {}", lock.token()) };

@@ -4,6 +4,8 @@
 
 #![allow(clippy::print_stdout, reason = "an example prints")]
 
+use std::time::Duration;
+
 use raftmap::{Attempt, Clerk, ConnectOptions};
 
 type Any = Box<dyn std::error::Error>;
@@ -12,6 +14,7 @@ type Any = Box<dyn std::error::Error>;
 async fn main() -> Result<(), Any> {
     let server = std::env::args().nth(1).unwrap_or("127.0.0.1:7238".into());
     let map = Clerk::connect(&[server.parse()?], &ConnectOptions::default())?;
+    let map = map.with_deadline(Duration::from_secs(60)); // outlasts a short outage
     let left = map.transact(|t| async move {
         let (alice, bob) = (balance(&t, "alice").await?, balance(&t, "bob").await?);
         if alice < 10 {

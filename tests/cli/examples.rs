@@ -7,7 +7,7 @@ use support::{Program, RunningProcess, SingleNode, TIMEOUT, free_address, raftma
 
 /// A program of `examples/` that uses this node.
 fn start_example(map: &SingleNode, name: &str) -> RunningProcess {
-    // The examples have the default deadline, which the node's start could use up.
+    // Wait until the node serves, so that its start uses up none of an example's TTLs.
     map.call(&["scan", "none"]).expect_code(0);
     RunningProcess::start(Program::example(name).command().arg(&map.address))
 }
