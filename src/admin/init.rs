@@ -30,8 +30,14 @@ use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::cluster::{ClusterInitRequest, ClusterUuid};
 use crate::wire::members::{Address, MEMBERS_MAX};
 
-/// How long a node may take to respond to one request.
+/// How long a node may take to respond to one request at first. See [`request_timeout_after`].
 const INIT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest that a node is given to respond to one request.
+const INIT_REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(16);
+
+/// A request may take one part in this many of the time that the call has waited so far.
+const WAITED_PER_REQUEST_TIMEOUT: u32 = 4;
 
 /// How long a node may take to respond to the bootstrap request. This is longer than for other requests, because only
 /// that response shows that this call created the cluster.
@@ -136,11 +142,13 @@ pub async fn init_with_progress(
 
     let mut run = ClusterInitRun {
         options,
+        request_timeout: INIT_REQUEST_TIMEOUT,
         created: false,
         has_begun: false,
         waits_for: "not every node has answered".into(),
     };
-    let deadline = Instant::now().checked_add(timeout);
+    let began = Instant::now();
+    let deadline = began.checked_add(timeout);
     let steps = async {
         loop {
             if let Some(cluster_id) = run.poll_and_advance(members).await? {
@@ -148,6 +156,7 @@ pub async fn init_with_progress(
             }
             progress(&run.waits_for);
             tokio::time::sleep(INIT_POLL_INTERVAL).await;
+            run.request_timeout = request_timeout_after(began.elapsed());
         }
     };
 
@@ -162,6 +171,14 @@ pub async fn init_with_progress(
         None if run.has_begun => Err(InitError::Unfinished { waits_for: run.waits_for }),
         None => Err(InitError::NotReady(run.waits_for)),
     }
+}
+
+/// Returns how long a node may take to respond once the call has `waited`.
+///
+/// Each request needs a new connection. A short timeout soon notices a node that has just started, but on an overloaded machine
+/// no handshake would ever finish within it. So the timeout grows.
+fn request_timeout_after(waited: Duration) -> Duration {
+    (waited / WAITED_PER_REQUEST_TIMEOUT).clamp(INIT_REQUEST_TIMEOUT, INIT_REQUEST_TIMEOUT_MAX)
 }
 
 /// Checks the number of members, and that each member has its own id and its own address. The error says what is wrong.
@@ -191,6 +208,8 @@ pub(crate) fn check_member_list(members: &[(u64, Address)]) -> Result<(), String
 /// The state of one call of [`init`].
 struct ClusterInitRun<'a> {
     options: &'a ConnectOptions,
+    /// How long a node may take to respond to one request of the next poll.
+    request_timeout: Duration,
     /// Whether a node has confirmed that this call bootstrapped the cluster.
     created: bool,
     /// Whether a cluster was seen, or a request to bootstrap one was sent. This decides which error a timeout gives.
@@ -205,12 +224,14 @@ impl ClusterInitRun<'_> {
         &mut self,
         members: &[(u64, Address)],
     ) -> Result<Option<ClusterUuid>, InitError> {
-        let nodes = request_cluster_infos(members, self.options).await?;
+        let nodes = request_cluster_infos(members, self.options, self.request_timeout).await?;
         match init_plan::next_init_step(&nodes)? {
-            InitStep::Bootstrap(init) => match check_node_addresses(&init, self.options).await? {
-                Some(why) => self.waits_for = why,
-                None => self.bootstrap(init).await?,
-            },
+            InitStep::Bootstrap(init) => {
+                match check_node_addresses(&init, self.options, self.request_timeout).await? {
+                    Some(why) => self.waits_for = why,
+                    None => self.bootstrap(init).await?,
+                }
+            }
             InitStep::AwaitRead(cluster_id, addresses) => {
                 self.has_begun = true;
                 self.waits_for = format!(
@@ -239,7 +260,7 @@ impl ClusterInitRun<'_> {
         listed: usize,
     ) -> Result<bool, InitError> {
         let clerk =
-            Clerk::connect_pinned(addresses, self.options, cluster_id)?.with_deadline(INIT_REQUEST_TIMEOUT);
+            Clerk::connect_pinned(addresses, self.options, cluster_id)?.with_deadline(self.request_timeout);
         if clerk.read_index().await.is_err() {
             return Ok(false);
         }
@@ -276,13 +297,13 @@ impl ClusterInitRun<'_> {
 async fn request_cluster_infos(
     members: &[(u64, Address)],
     options: &ConnectOptions,
+    timeout: Duration,
 ) -> Result<BTreeMap<u64, InspectedNode>, InitError> {
     let mut asking = tokio::task::JoinSet::new();
     for (id, address) in members.iter().cloned() {
         let options = options.clone();
         asking.spawn(async move {
-            let answer =
-                resolve_and_request(&address, &options, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo).await;
+            let answer = resolve_and_request(&address, &options, timeout, RequestBody::ClusterInfo).await;
             (id, address, answer)
         });
     }
@@ -311,12 +332,13 @@ async fn request_cluster_infos(
 async fn check_node_addresses(
     init: &ClusterInitRequest,
     options: &ConnectOptions,
+    timeout: Duration,
 ) -> Result<Option<String>, InitError> {
     // Ask each member which addresses it was configured with.
     let mut reported = ReportedAddresses::new();
     for member in &init.members {
         let id = member.incarnation.id.0;
-        match request_addresses(&member.address, options).await {
+        match request_addresses(&member.address, options, timeout).await {
             AddressReport::Reported(addresses) => {
                 reported.insert(id, *addresses);
             }
@@ -354,15 +376,15 @@ enum AddressReport {
 }
 
 /// Asks `node` for the addresses that it was configured with.
-async fn request_addresses(node: &Address, options: &ConnectOptions) -> AddressReport {
+async fn request_addresses(node: &Address, options: &ConnectOptions, timeout: Duration) -> AddressReport {
     // An old node cannot decode the request for its addresses. Only nodes that can decode it have this metric.
-    let answer = resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Metrics).await;
+    let answer = resolve_and_request(node, options, timeout, RequestBody::Metrics).await;
     let Some(Ok(ResponseBody::Metrics(metrics))) = answer else { return AddressReport::NoAnswer };
     if !metrics.counters.contains_key(WRONG_ADDRESSES_GAUGE) {
         return AddressReport::TooOld;
     }
 
-    match resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Addresses).await {
+    match resolve_and_request(node, options, timeout, RequestBody::Addresses).await {
         Some(Ok(ResponseBody::Addresses(addresses))) => AddressReport::Reported(addresses),
         _ => AddressReport::NoAnswer,
     }
