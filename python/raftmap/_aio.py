@@ -41,7 +41,7 @@ class AsyncMap(Scope[V]):
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, V]:
         keys = list_of_keys(keys)
-        return dict(self._decode_pairs(zip(keys, await finish(self._reader().get_many(keys)), strict=True)))
+        return self._decode_found(keys, await finish(self._reader().get_many(keys)))
 
     async def ttl(self, key: str) -> float | None:
         return remaining_ttl(key, await finish(self._reader().ttl(key)))

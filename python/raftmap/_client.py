@@ -89,12 +89,13 @@ class Client:
     """The options of one `open`, `start` or `connect`, and its share of a connection."""
 
     def __init__(self, place: Place, timeout: float | None, reads: str | float, read_only: bool) -> None:
+        self._disconnect()
+        self._options = _native.Options(timeout, reads)
         self.place = place
         self.timeout = timeout
         self.reads = reads
         self.read_only = read_only
         self.is_closed = False
-        self._disconnect()
         with _registry_lock:
             _clients.add(self)
 
@@ -122,7 +123,7 @@ class Client:
         """Returns `handle`, after connecting if there is none."""
         with self._connecting:
             native = self.connection().native
-            self.handle = self.handle or native.handle(self.timeout, self.reads)
+            self.handle = self.handle or native.handle(self._options)
             return self.handle
 
     def _join_connection(self) -> Connection:

@@ -6,6 +6,7 @@ import threading
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
+from weakref import WeakValueDictionary
 
 from . import _native
 from ._errors import LockLost
@@ -17,8 +18,10 @@ from ._wait import finish
 _RELEASE_SECONDS = 30.0
 _RELEASE_SECONDS_AFTER_INTERRUPT = 1.0
 
-_taken: ContextVar[tuple["Lock", ...]] = ContextVar("taken_locks", default=())
-"""The locks that this thread or task has taken, or its creator. Some may have been released since."""
+# The locks that the caller may hold; some have been released since. A web framework may begin a block on a
+# thread of its pool and then give that thread to another request, so a thread's locks go by the context.
+_taken_in_context: ContextVar[tuple["Lock", ...]] = ContextVar("taken_locks", default=())
+_taken_by_tasks: "WeakValueDictionary[object, Lock]" = WeakValueDictionary()
 
 
 def _current_task() -> object:
@@ -96,9 +99,10 @@ class Locking:
 
         handle = self._scope._writer()
         identity = self._identity()
-        if any(
-            lock._identity == identity and lock._would_wait_for_caller(blocks_thread) for lock in _taken.get()
-        ):
+        taken = [lock for lock in _taken_in_context.get() if lock._identity == identity]
+        if of_task := _taken_by_tasks.get(identity):
+            taken.append(of_task)
+        if any(lock._would_wait_for_caller(blocks_thread) for lock in taken):
             raise RuntimeError(
                 f"this thread or task holds the lock {self._full_name!r}, and would wait for itself"
             )
@@ -106,7 +110,10 @@ class Locking:
 
     def _begin_block(self, native: _native.Lock) -> Lock:
         self._lock = Lock(native, self._identity())
-        _taken.set((*(lock for lock in _taken.get() if lock.held), self._lock))
+        if self._lock._task:
+            _taken_by_tasks[self._identity()] = self._lock
+        else:
+            _taken_in_context.set((*(lock for lock in _taken_in_context.get() if lock.held), self._lock))
         return self._lock
 
     def _release(self, raised: type[BaseException] | None) -> "_native.Call[bool] | None":

@@ -54,7 +54,7 @@ class Map(Scope[V], MutableMapping[str, V]):
     def get_many(self, keys: Iterable[str]) -> dict[str, V]:
         """Returns those of `keys` that exist, with their values at one point in time."""
         keys = list_of_keys(keys)
-        return dict(self._decode_pairs(zip(keys, self._reader().get_many(keys).wait(), strict=True)))
+        return self._decode_found(keys, self._reader().get_many(keys).wait())
 
     def ttl(self, key: str) -> float | None:
         """Returns the time until `key` expires, or `None` if it never does. Raises `KeyError` if it is absent."""

@@ -95,8 +95,13 @@ class Scope(Generic[V]):
             raise BadValue(message) from error
         return value
 
-    def _decode_pairs(self, pairs: Iterable[tuple[str, bytes | None]]) -> Iterator[tuple[str, V]]:
-        return ((key, self._decode(key, data)) for key, data in pairs if data is not None)
+    def _decode_pairs(self, pairs: list[tuple[str, bytes]]) -> Iterator[tuple[str, V]]:
+        return ((key, self._decode(key, data)) for key, data in pairs)
+
+    def _decode_found(self, keys: list[str], found: list[bytes | None]) -> dict[str, V]:
+        return {
+            key: self._decode(key, data) for key, data in zip(keys, found, strict=True) if data is not None
+        }
 
     def _batches(
         self, rows: "Rows[V]", named: dict[str, V], ttl: float | None

@@ -6,13 +6,13 @@ stands only if the body has read the newest state, so a failed attempt may be fo
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar, overload
 
 from . import _native
 from ._errors import LockLost
 from ._lock import Lock
-from ._scope import MISSING, Scope, running_attempts
+from ._scope import MISSING, Scope, list_of_keys, running_attempts
 from ._values import V
 from ._wait import finish
 
@@ -49,14 +49,18 @@ class Transaction(_Writes[V]):
     @overload
     def get(self, key: str, default: T) -> V | T: ...
     def get(self, key: str, default: object = None) -> object:
-        data = self._attempt.get(key).wait()
-        return default if data is None else self._scope._decode(key, data)
+        return self.get_many([key]).get(key, default)
+
+    def get_many(self, keys: Iterable[str]) -> dict[str, V]:
+        """Reads up to 1,024 keys at once. Each read checks the earlier ones again, so many reads are slow."""
+        keys = list_of_keys(keys)
+        return self._scope._decode_found(keys, self._attempt.get_many(keys).wait())
 
     def __getitem__(self, key: str) -> V:
         return self._or_raise(key, self.get(key, MISSING))
 
     def __contains__(self, key: str) -> bool:
-        return self._attempt.get(key).wait() is not None
+        return self._attempt.get_many([key]).wait() != [None]
 
     def __delitem__(self, key: str) -> None:
         if key not in self:
@@ -99,8 +103,11 @@ class AsyncTransaction(_Writes[V]):
     @overload
     async def get(self, key: str, default: T) -> V | T: ...
     async def get(self, key: str, default: object = None) -> object:
-        data = await finish(self._attempt.get(key))
-        return default if data is None else self._scope._decode(key, data)
+        return (await self.get_many([key])).get(key, default)
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, V]:
+        keys = list_of_keys(keys)
+        return self._scope._decode_found(keys, await finish(self._attempt.get_many(keys)))
 
     async def items(self, prefix: str = "", *, limit: int | None = None) -> list[tuple[str, V]]:
         return list(self._scope._decode_pairs(await finish(self._attempt.items(prefix, limit))))

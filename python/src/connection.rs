@@ -99,19 +99,17 @@ fn parse_address(text: &str) -> PyResult<Address> {
     text.parse().map_err(|error| PyValueError::new_err(format!("{text:?} is not a 'host:port': {error}")))
 }
 
-/// An open map, which the handles of one process share.
+/// The options of a handle, which are checked before its map is opened.
 #[pyclass(frozen, module = "raftmap._native")]
-pub(crate) struct Connection {
-    map: Map,
-    runtime: Arc<Runtime>,
-    /// How long a write goes on after its deadline, to learn whether it was applied.
-    resolve_time: Duration,
+pub(crate) struct Options {
+    deadline: Duration,
+    reads: Reads,
 }
 
 #[pymethods]
-impl Connection {
-    /// Returns a new handle. Without a `timeout`, its calls have no deadline.
-    fn handle(&self, timeout: Option<Seconds>, reads: &Bound<'_, PyAny>) -> PyResult<Handle> {
+impl Options {
+    #[new]
+    fn new(timeout: Option<Seconds>, reads: &Bound<'_, PyAny>) -> PyResult<Self> {
         let reads = match reads.extract::<&str>() {
             Ok("newest") => Reads::Newest,
             Ok("own") => Reads::Own,
@@ -123,10 +121,24 @@ impl Connection {
             }
             Err(_) => Reads::Within(reads.extract::<Seconds>()?.0),
         };
+        Ok(Self { deadline: timeout.map_or(Duration::MAX, |timeout| timeout.0), reads })
+    }
+}
 
-        let deadline = timeout.map_or(Duration::MAX, |timeout| timeout.0);
-        let clerk = self.map.clerk().with_deadline(deadline).resolving(self.resolve_time).with_reads(reads);
-        Ok(Handle::new(clerk, reads, self.runtime.clone()))
+/// An open map, which the handles of one process share.
+#[pyclass(frozen, module = "raftmap._native")]
+pub(crate) struct Connection {
+    map: Map,
+    runtime: Arc<Runtime>,
+    /// How long a write goes on after its deadline, to learn whether it was applied.
+    resolve_time: Duration,
+}
+
+#[pymethods]
+impl Connection {
+    fn handle(&self, options: &Options) -> Handle {
+        let clerk = self.map.clerk().with_deadline(options.deadline).resolving(self.resolve_time);
+        Handle::new(clerk.with_reads(options.reads), options.reads, self.runtime.clone())
     }
 
     fn wait_ready(&self, timeout: Seconds) -> Call {

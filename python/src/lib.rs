@@ -25,7 +25,7 @@ mod _native {
     #[pymodule_export]
     use crate::call::{Call, Wakeups};
     #[pymodule_export]
-    use crate::connection::{Connection, Connector, new_secret};
+    use crate::connection::{Connection, Connector, Options, new_secret};
     #[pymodule_export]
     use crate::handle::Handle;
     #[pymodule_export]

@@ -110,11 +110,12 @@ impl Attempt {
         self.attempt().is_ok()
     }
 
-    fn get(&self, key: Key) -> PyResult<Call> {
+    fn get_many(&self, keys: Vec<Key>) -> PyResult<Call> {
         let attempt = self.attempt()?;
-        Ok(self
-            .handle
-            .call(Length::Short, async move |handle| Ok(value_of(attempt.get(handle.stored(key)).await?))))
+        let keys = Vec::from_iter(keys.into_iter().map(|key| self.handle.stored(key)));
+        Ok(self.handle.call(Length::Short, async move |_| {
+            Ok(Vec::from_iter(attempt.get_many(keys).await?.into_iter().map(value_of)))
+        }))
     }
 
     /// The call returns the first `limit` pairs under `prefix`, or all of them.
