@@ -128,7 +128,7 @@ class _Run:
         self.result: Any = None
         self.error: Exception | None = None
         self._connection = scope._client.connection()
-        self._outer_attempts = running_attempts.get()
+        self._outer_attempts = tuple(outer for outer in running_attempts.get() if outer[1].is_open())
         self._attempt: _native.Attempt | None = None
 
     def begin(self, attempt: _native.Attempt) -> None:
