@@ -50,7 +50,7 @@ def with_signals_blocked(start_threads: Callable[[], T]) -> T:
 
 def _forward_logs(reader: _native.LogReader) -> None:
     while record := reader.next():
-        log.log(record[0], "%s", record[1])
+        log.log(record[0], "%s", _errors.with_python_names(record[1]))
 
 
 class Connection:

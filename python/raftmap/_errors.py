@@ -62,15 +62,19 @@ _PYTHON_NAMES = {
 }
 
 
+def with_python_names(message: str) -> str:
+    for rust, python in _PYTHON_NAMES.items():
+        message = message.replace(rust, python)
+    return message
+
+
 def from_rust(class_name: str, message: str, retryable: bool) -> BaseException:
     """Returns the exception for a failed call of the native module."""
     # A daemon thread still runs while the exit closes its map. It ends quietly, without a traceback.
     if exiting.is_set() and threading.current_thread().daemon:
         return SystemExit()
 
-    for rust, python in _PYTHON_NAMES.items():
-        message = message.replace(rust, python)
-    error: Error = globals()[class_name](message)
+    error: Error = globals()[class_name](with_python_names(message))
     if isinstance(error, NotDone):
         error.retryable = retryable
     return error
