@@ -61,8 +61,8 @@ class Connection:
         self.is_closing = False
 
         reader = _native.LogReader()
-        self._stop_logs = weakref.finalize(self, reader.stop)
-        self._stop_logs.atexit = False
+        self._stop_logs = reader.stop
+        weakref.finalize(self, reader.stop).atexit = False
         self._logs = threading.Thread(target=_forward_logs, args=[reader], name="raftmap-logs", daemon=True)
         with_signals_blocked(self._logs.start)
 

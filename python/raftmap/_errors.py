@@ -69,7 +69,7 @@ def with_python_names(message: str) -> str:
 
 
 def from_rust(class_name: str, message: str, retryable: bool) -> BaseException:
-    """Returns the exception for a failed call of the native module."""
+    """Returns the exception to raise for a failure, which the exit may have caused by closing the map."""
     # A daemon thread still runs while the exit closes its map. It ends quietly, without a traceback.
     if exiting.is_set() and threading.current_thread().daemon:
         return SystemExit()

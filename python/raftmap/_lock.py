@@ -6,10 +6,10 @@ import threading
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 from . import _native
-from ._errors import LockLost
+from ._errors import from_rust
 from ._scope import Scope
 from ._wait import finish
 
@@ -33,20 +33,24 @@ def _current_task() -> object:
 class Lock:
     """A lock that a `with` block holds."""
 
-    def __init__(self, native: _native.Lock, identity: object) -> None:
-        self._native: _native.Lock | None = native
-        self._identity = identity
+    def __init__(self, locking: "Locking", token: int) -> None:
+        self._locking = ref(locking)
+        self._identity = locking._identity()
         self._thread = threading.get_ident()
         self._task = _current_task()
-        self._pid = os.getpid()
-        self.token = native.token
+        self.token = token
         """A number that is higher for each later holder. Other systems can refuse a stale holder by it."""
 
     @property
     def held(self) -> bool:
         """Whether the lock still seems to be held. Only `transact(..., holding=lock)` is sure of that."""
-        native = self._native
+        native = self._native_lock()
         return native is not None and native.is_held()
+
+    def _native_lock(self) -> _native.Lock | None:
+        """Returns the native lock, or `None` once the block has ended."""
+        locking = self._locking()
+        return locking._held if locking else None
 
     def _would_wait_for_caller(self, blocks_thread: bool) -> bool:
         """Returns whether this lock cannot be released while the caller waits."""
@@ -59,17 +63,18 @@ class Lock:
 class Locking:
     """The result of `lock`, for one `with` or `async with`.
 
-    It serves only one block, so that nothing else refers to it afterwards. If Ctrl-C cuts the beginning or
-    the end of that block short, `__del__` releases the lock.
+    It serves only one block, and is the only owner of the native lock. If Ctrl-C cuts the beginning or the end
+    of that block short, this object is dropped, which releases the lock.
     """
-
-    _lock: Lock | None = None
 
     def __init__(self, scope: Scope[Any], name: str, ttl: float, timeout: float | None) -> None:
         self._scope = scope
         self._arguments = name, ttl, timeout
         self._full_name = scope._longer_prefix(name)
         self._is_used = False
+        self._held: _native.Lock | None = None
+        self._lock: Lock | None = None
+        self._pid = 0
 
     def __enter__(self) -> Lock:
         return self._begin_block(self._acquire(blocks_thread=True).wait())
@@ -84,10 +89,6 @@ class Locking:
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
         if release := self._release(raised):
             self._report(await finish(release), raised)
-
-    def __del__(self) -> None:
-        if self._lock:
-            self._lock._native = None
 
     def _identity(self) -> object:
         return id(self._scope._client.connection()), self._full_name
@@ -109,7 +110,9 @@ class Locking:
         return handle.lock(*self._arguments)
 
     def _begin_block(self, native: _native.Lock) -> Lock:
-        self._lock = Lock(native, self._identity())
+        self._held = native
+        self._pid = os.getpid()
+        self._lock = Lock(self, native.token)
         if self._lock._task:
             _taken_by_tasks[self._identity()] = self._lock
         else:
@@ -118,10 +121,8 @@ class Locking:
 
     def _release(self, raised: type[BaseException] | None) -> "_native.Call[bool] | None":
         """Returns the call that releases the lock, or `None` in a forked child, where the lock is the parent's."""
-        if self._lock is None:
-            return None
-        native, self._lock._native = self._lock._native, None
-        if native is None or self._lock._pid != os.getpid():
+        native, self._held = self._held, None
+        if native is None or self._pid != os.getpid():
             return None
 
         is_interrupt = raised is not None and not issubclass(raised, Exception)
@@ -129,7 +130,8 @@ class Locking:
 
     def _report(self, was_held: bool, raised: type[BaseException] | None) -> None:
         if not was_held and raised is None:
-            raise LockLost(
+            message = (
                 f"the lock {self._full_name!r} was lost during the block, as by a pause longer than its ttl or "
                 "a close of the map: another process may have run meanwhile"
             )
+            raise from_rust("LockLost", message, False)

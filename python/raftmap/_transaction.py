@@ -119,7 +119,7 @@ class _Run:
     def __init__(self, scope: Scope[Any], holding: Lock | None) -> None:
         if holding is not None and not isinstance(holding, Lock):
             raise TypeError("holding takes the `lock` of `with m.lock(name) as lock`")
-        native_lock = holding._native if holding else None
+        native_lock = holding._native_lock() if holding else None
         if holding and not native_lock:
             raise LockLost("the lock's block has ended, so nothing was written: take the lock again")
         scope._refuse_within_transaction()
