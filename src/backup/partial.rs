@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap_process::without_forks;
 use raftmap_storage::fs::{DirectoryLockMode, Fs, LOCK};
+use raftmap_storage::names::{HOST_LOCK_FILE, is_data_dir_file_name};
 use raftmap_storage::os::{OsFs, absolute_path_if_accessible};
 use raftmap_storage::snapshot::parse_file_name;
 
@@ -56,6 +57,11 @@ impl PartialBackup {
             ));
         }
 
+        if is_file_of_data_directory(&file) {
+            let why = "the map in that directory needs this name for a file of its own: choose another name";
+            return Err(failed(&file, io::Error::other(why)));
+        }
+
         let file = absolute_path_if_accessible(&file);
         name.push(".part-");
         remove_abandoned_backup_folders(parent_directory(&file), &name);
@@ -81,6 +87,14 @@ impl Drop for PartialBackup {
     fn drop(&mut self) {
         remove_partial_backup_folder(&self.folder);
     }
+}
+
+/// Returns whether `file` lies in a data directory, and has a name that the directory's map uses. A backup would destroy that
+/// map by replacing the file.
+fn is_file_of_data_directory(file: &Path) -> bool {
+    let Some(name) = file.file_name().and_then(OsStr::to_str) else { return false };
+    let is_used_by_maps = is_data_dir_file_name(name) || [LOCK, HOST_LOCK_FILE].contains(&name);
+    is_used_by_maps && parent_directory(file).join("NODE").exists()
 }
 
 /// Returns the directory that contains `file`, which is `.` for a bare file name.

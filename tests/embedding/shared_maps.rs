@@ -211,6 +211,24 @@ fn a_read_only_guest_reads_and_backs_up_but_changes_nothing() {
 }
 
 #[test]
+fn a_backup_does_not_replace_a_file_of_a_map() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let map = open(&dir);
+    map.put("key", "value").unwrap();
+
+    for name in ["NODE", "LOCK", "RAFTMAP-HOST", "FENCED", "seg-0000000000000001.wal"] {
+        let refused = raftmap::chain(&map.backup(dir.join(name)).unwrap_err());
+        assert!(refused.contains("choose another name"), "{name}: {refused}");
+    }
+    map.backup(dir.join("map.backup")).unwrap();
+    map.backup(home.path().join("NODE")).unwrap();
+
+    map.close().unwrap();
+    assert_eq!(open(&dir).get("key").unwrap().unwrap().value, "value");
+}
+
+#[test]
 fn an_unshared_map_has_no_socket_and_keeps_a_shared_open_out() {
     let dir = tempfile::tempdir().unwrap();
     let _alone = Map::open(dir.path()).unwrap();
