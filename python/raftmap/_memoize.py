@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
-from ._errors import TooLarge
+from ._errors import NotDone
 from ._scope import Scope
 from ._wait import finish
 
@@ -38,7 +38,7 @@ def memoize(scope: Scope[Any], ttl: float, name: str | None) -> Callable[[F], F]
             if data is None:
                 data = scope._encoding.dumps(function(*args, **kwargs))
                 if may_store():
-                    with _warning_if_too_large(key):
+                    with _warning_if_refused(key):
                         scope._writer().set(key, data, ttl).wait()
             return scope._decode(key, data)
 
@@ -48,7 +48,7 @@ def memoize(scope: Scope[Any], ttl: float, name: str | None) -> Callable[[F], F]
             if data is None:
                 data = scope._encoding.dumps(await function(*args, **kwargs))
                 if may_store():
-                    with _warning_if_too_large(key):
+                    with _warning_if_refused(key):
                         await finish(scope._writer().set(key, data, ttl))
             return scope._decode(key, data)
 
@@ -93,9 +93,10 @@ def _check_dict_keys(value: object) -> None:
 
 
 @contextmanager
-def _warning_if_too_large(key: str) -> Iterator[None]:
+def _warning_if_refused(key: str) -> Iterator[None]:
+    """Lets the caller have a result that is too large, or that the map has no space for."""
     try:
         yield
-    except TooLarge as error:
+    except NotDone as error:
         function = key.rpartition("/")[0]
         warnings.warn(f"a result of {function} was not stored: {error}", RuntimeWarning, stacklevel=4)

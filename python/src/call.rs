@@ -45,6 +45,7 @@ pub(crate) struct Call {
     future: ParentOnly<CallFuture>,
     runtime: Arc<Runtime>,
     length: Length,
+    created: Instant,
 }
 
 impl Call {
@@ -57,7 +58,7 @@ impl Call {
             let result = work.await?;
             Ok(Box::new(|py: Python<'_>| result.into_py_any(py)) as Conversion)
         });
-        Self { future: ParentOnly::new(future), runtime: runtime.clone(), length }
+        Self { future: ParentOnly::new(future), runtime: runtime.clone(), length, created: Instant::now() }
     }
 
     /// Takes the future for a wait or a poll. Fails for a call on a watch or a transaction that a fork has inherited.
@@ -86,7 +87,7 @@ impl Call {
             self.future.with(|place| *place = Some(future));
             return Ok(None);
         };
-        let convert = ended.map_err(|failure| failure.into_exception(py))?;
+        let convert = ended.map_err(|failure| failure.after(self.created.elapsed()).into_exception(py))?;
         Ok(Some((convert(py)?,)))
     }
 
@@ -121,14 +122,14 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
 ) -> PyResult<T> {
     let mut poll = || THREAD_WAKER.with(|waker| poll_once(runtime, future.as_mut(), waker));
     if let Some(ended) = poll() {
-        return ended.map_err(|failure| failure.into_exception(py));
+        return ended.map_err(|failure| failure.after(Duration::ZERO).into_exception(py));
     }
 
     let began = Instant::now();
     let mut may_warn = length == Length::Short;
     loop {
         if let Some(ended) = py.detach(|| poll_for(SIGNAL_CHECK_INTERVAL, &mut poll)) {
-            return ended.map_err(|failure| failure.into_exception(py));
+            return ended.map_err(|failure| failure.after(began.elapsed()).into_exception(py));
         }
 
         // A signal handler may also fork, and the child then returns here.

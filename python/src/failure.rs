@@ -1,5 +1,7 @@
 //! Chooses the Python exception for an error. The exceptions themselves are in `python/raftmap/_errors.py`.
 
+use std::time::Duration;
+
 use pyo3::prelude::*;
 use raftmap::Error;
 
@@ -10,12 +12,14 @@ pub(crate) struct Failure {
     message: String,
     /// Whether the same call may succeed later.
     is_retryable: bool,
+    /// The call's deadline, if the call found no connection.
+    unconnected_within: Option<Duration>,
 }
 
 impl Failure {
     /// Creates a failure that a retry does not mend.
     pub(crate) fn new(class: &'static str, message: impl Into<String>) -> Self {
-        Self { class, message: message.into(), is_retryable: false }
+        Self { class, message: message.into(), is_retryable: false, unconnected_within: None }
     }
 
     /// Creates a `Timeout`.
@@ -46,11 +50,22 @@ where
 
         let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
         let message = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
-        Self { class, message, is_retryable: error.is_retryable() }
+        let unconnected_within =
+            if let Error::NotConnected { deadline, .. } = error { Some(deadline) } else { None };
+        Self { class, message, is_retryable: error.is_retryable(), unconnected_within }
     }
 }
 
 impl Failure {
+    /// Corrects the failure of a call that has taken `time`. The library has one error for servers that do not answer and for
+    /// servers that refuse this client's identity, but it reports a refusal at once. No retry mends a refusal.
+    pub(crate) fn after(self, time: Duration) -> Self {
+        match self.unconnected_within {
+            Some(deadline) if time < deadline / 2 => Self::new("NotDone", self.message),
+            _ => self,
+        }
+    }
+
     /// Creates the exception.
     pub(crate) fn into_exception(self, py: Python<'_>) -> PyErr {
         let arguments = (self.class, self.message, self.is_retryable);

@@ -320,7 +320,10 @@ def test_a_client_with_a_wrong_secret_is_told_so_and_can_neither_read_nor_write(
                 lambda: asyncio.run(other.aio.set("hits", 10)),
             ]
             for call in calls:
-                with pytest.raises(raftmap.NotDone, match="name the secret of its cluster.* with `identity`"):
+                with pytest.raises(
+                    raftmap.NotDone, match="name the secret of its cluster.* with `identity`"
+                ) as raised:
                     call()
+                assert type(raised.value) is raftmap.NotDone and not raised.value.retryable
 
         assert dict(m) == {"hits": 1}
