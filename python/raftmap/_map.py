@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from ._aio import AsyncMap
 from ._lock import Lock, Locking
 from ._memoize import F, memoize
+from ._native import Getter
 from ._scope import KEYS_PER_PAGE, MISSING, Backup, Scope, list_of_keys, remaining_ttl
 from ._transaction import Transaction, transact
 from ._values import V
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Map(Scope[V], MutableMapping[str, V]):
+class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     """A durable dict, ordered by key, that threads and processes share. Times are seconds.
 
     Each call is atomic, except `update`, `clear` and iteration. `m[k] += 1` is two calls, so it races: use
@@ -33,20 +34,6 @@ class Map(Scope[V], MutableMapping[str, V]):
     def within(self, prefix: str) -> "Map[V]":
         """Returns the keys and locks under `prefix` as a map of their own. Closing either map closes both."""
         return Map(self._client, self._values, self._longer_prefix(prefix))
-
-    def __getitem__(self, key: str) -> V:
-        data = self._reader().get_blocking(key)
-        if data is None:
-            raise KeyError(key)
-        return self._decode(key, data)
-
-    @overload
-    def get(self, key: str, default: None = None) -> V | None: ...
-    @overload
-    def get(self, key: str, default: T) -> V | T: ...
-    def get(self, key: str, default: object = None) -> object:
-        data = self._reader().get_blocking(key)
-        return default if data is None else self._decode(key, data)
 
     def __contains__(self, key: Any) -> bool:
         return self._reader().get_blocking(key) is not None

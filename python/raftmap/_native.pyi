@@ -1,7 +1,10 @@
 """The types of the module that python/src builds. Its documentation is there."""
 
-from typing import Generic, TypeVar, final
+from typing import Generic, TypeVar, final, overload
 
+from typing_extensions import Self
+
+_T = TypeVar("_T")
 _T_co = TypeVar("_T_co", covariant=True)
 VERSION: str
 
@@ -43,6 +46,14 @@ class Connection:
     def handle(self, options: Options) -> Handle: ...
     def wait_ready(self, timeout: float) -> Call[object]: ...
     def close(self, patience: float) -> Call[object]: ...
+
+class Getter(Generic[_T_co]):
+    def __new__(cls, *_arguments: object) -> Self: ...
+    @overload
+    def get(self, key: str, default: None = None) -> _T_co | None: ...
+    @overload
+    def get(self, key: str, default: _T) -> _T_co | _T: ...
+    def __getitem__(self, key: str) -> _T_co: ...
 
 @final
 class Handle:

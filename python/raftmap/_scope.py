@@ -44,6 +44,7 @@ class Scope(Generic[V]):
         self._values = values
         self._prefix = prefix
         self._encoding = encoding_for(values)
+        self._has_bytes = values == "bytes"
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self._client, self._values, self._prefix)

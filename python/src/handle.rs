@@ -3,10 +3,12 @@
 //! A [`Handle`] puts its prefix before each key itself, instead of using `Clerk::within`. The keys of locks lie outside
 //! every prefix, and a transaction must be able to name them together with the handle's own keys.
 
+use std::borrow::Cow;
 use std::ops::Bound::{Excluded, Included};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -101,9 +103,21 @@ impl Handle {
     }
 
     /// Does what `get(key).wait()` does, without the cost of a [`Call`].
-    fn get_blocking(&self, py: Python<'_>, key: Key) -> PyResult<Option<Bytes>> {
-        let get = async { Ok(value_of(self.shared.clerk.get(self.stored(key)).await?)) };
-        block_on(py, &self.shared.runtime, Length::Short, pin!(get))
+    pub(crate) fn get_blocking(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Option<Bytes>> {
+        // The usual key is lent as it is, and an unusual one goes through the checks of `Key`.
+        let stored = match key.extract::<&str>() {
+            Ok(text) if self.prefix.is_empty() => Cow::Borrowed(text.as_bytes()),
+            _ => Cow::Owned(self.stored(key.extract()?)),
+        };
+
+        // A read in the host ends at its first poll, which needs neither a waker nor the runtime.
+        let mut get = pin!(self.shared.clerk.get(stored));
+        if let Poll::Ready(found) = get.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return found
+                .map(value_of)
+                .map_err(|error| Failure::from(error).after(Duration::ZERO).into_exception(py));
+        }
+        block_on(py, &self.shared.runtime, Length::Short, pin!(async { Ok(value_of(get.await?)) }))
     }
 
     fn get_many(&self, keys: Vec<Key>) -> Call {

@@ -11,6 +11,7 @@ mod arguments;
 mod call;
 mod connection;
 mod failure;
+mod getter;
 mod handle;
 mod lock;
 mod logs;
@@ -26,6 +27,8 @@ mod _native {
     use crate::call::{Call, Wakeups};
     #[pymodule_export]
     use crate::connection::{Connection, Connector, Options, new_secret};
+    #[pymodule_export]
+    use crate::getter::Getter;
     #[pymodule_export]
     use crate::handle::Handle;
     #[pymodule_export]

@@ -202,11 +202,16 @@ def raises(expected, text=""):
 
 @contextmanager
 def signal_in(function, number):
-    """Sends the signal `number` to this process once the main thread waits in raftmap's `function`."""
+    """Sends the signal `number` to this process once the main thread waits in raftmap's `function`.
+
+    `m[key]` is native and has no frame. For that read, `function` is the program's own, and does nothing else.
+    """
 
     def is_waiting():
         stack = traceback.extract_stack(sys._current_frames()[threading.main_thread().ident])
         within = [frame.name for frame in stack if Path(frame.filename).parent.name == "raftmap"]
+        if not within:
+            return stack[-1].name == function
         return function in within and re.search(r"\.wait\(\)|\.get_blocking\(", stack[-1].line)
 
     def send():

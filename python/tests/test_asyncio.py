@@ -28,10 +28,13 @@ async def cancel(task):
 
 
 def test_an_async_map_has_each_call_of_a_map_with_the_same_parameters():
+    def parameters_after_self(call):
+        return list(inspect.signature(call).parameters.values())[1:]
+
     def calls(kind):
         return {
-            name: [(one.name, one.kind, one.default) for one in inspect.signature(call).parameters.values()]
-            for name, call in inspect.getmembers(kind, inspect.isfunction)
+            name: [(one.name, one.kind, one.default) for one in parameters_after_self(call)]
+            for name, call in inspect.getmembers(kind, inspect.isroutine)
             if not name.startswith("_")
         }
 

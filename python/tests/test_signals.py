@@ -66,8 +66,11 @@ def test_ctrl_c_ends_each_call_on_a_stopped_host_and_a_write_counts_at_most_once
         say("stop")
         pause()
 
-        with ctrl_c_in("__getitem__"):
-            m["n"]
+        def read():
+            return m["n"]
+
+        with ctrl_c_in("read"):
+            read()
         with ctrl_c_in("incr"):
             m.incr("n")
         with ctrl_c_in("__len__"):

@@ -20,8 +20,13 @@ def declared(body):
             case ast.FunctionDef(decorator_list=[ast.Name(id="property")]):
                 names[node.name] = None
             case ast.FunctionDef(args=arguments):
-                parameters = [*arguments.posonlyargs, *arguments.args, *arguments.kwonlyargs]
-                names[node.name] = [one.arg for one in parameters]
+                parameters = [
+                    *arguments.posonlyargs,
+                    *arguments.args,
+                    arguments.vararg,
+                    *arguments.kwonlyargs,
+                ]
+                names[node.name] = [one.arg for one in parameters if one]
             case ast.AnnAssign(target=ast.Name(id=name)):
                 names[name] = None
     return names
@@ -35,7 +40,7 @@ def found(owner):
             # A stub's class has a constructor without parameters unless it declares one.
             if parameters := inspect.signature(owner).parameters:
                 names[name] = ["cls", *parameters]
-        elif name.startswith("__") and not callable(value):
+        elif name == "__class_getitem__" or (name.startswith("__") and not callable(value)):
             continue
         elif inspect.isclass(value):
             names[name] = found(value)
