@@ -65,7 +65,7 @@ impl SharedAdmission {
         self.replaced_peers.contains(&peer)
     }
 
-    /// Finds out anew whether this node is suspended. This is apart from `publish`, because a new suspension closes
+    /// Recomputes whether this node is suspended. This is separate from `publish`, because a new suspension closes
     /// connections, and the network's copy should include that change.
     #[inline]
     pub(super) fn update_suspension(&mut self) {

@@ -104,7 +104,7 @@ fn start_record_of(contact: &PeerHandshake, previous: Option<PeerStartRecord>) -
     let theirs = contact.hello();
     let memory = contact.extension().and_then(|extension| extension.memory);
 
-    // A handshake has no disk capacity. Keep the known capacity until the peer reports it anew, because otherwise each
+    // A handshake has no disk capacity. Keep the known capacity until the peer reports it again, because otherwise each
     // restart of the peer would briefly lower the map's size limit.
     let disk_space = match previous {
         Some(previous) if previous.disk == theirs.disk && theirs.protocol_max.allows_tables() => {

@@ -3,8 +3,8 @@
 //! Clusters that were restored from the same original are *siblings*, and only the sibling with the highest
 //! [rank](super::rank::Rank) should go on. [`judge`] applies that rule with two precautions:
 //!
-//! - A node stops only for a working sibling that dials it. A restore that merely tests a backup is dialled by nobody,
-//!   and so is never drawn into the real cluster.
+//! - A node stops only for a working sibling that dials it. No member dials a restore that merely tests a backup,
+//!   so that restore is never drawn into the real cluster.
 //! - A node gives up its data only if that is known to lose nothing.
 //!
 //! Where the two clusters cannot settle the matter safely, the node waits for the operator.

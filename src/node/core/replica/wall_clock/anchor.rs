@@ -11,7 +11,7 @@
 //! 3. The wall clock shows 1,370 s. Its offset of 1,300 s is 300 s above the baseline.
 //! 4. The gap is *counted*: log time becomes 370 s, and the offset is 1,000 s again.
 //!
-//! Each time somebody sets the wall clock, its offset changes. The anchor cannot know which offset is right, or to
+//! Each time the wall clock is set, its offset changes. The anchor cannot know which offset is right, or to
 //! which the clock will return after a reboot, so it keeps several baselines.
 //!
 //! Three checks are easily confused:

@@ -1,6 +1,6 @@
 //! Recognizes a node that is the only voter by its own log, but in fact belongs to a larger cluster.
 //!
-//! A sole voter needs nobody's vote, so it would accept writes beside that cluster. It is therefore *fenced*: it stops,
+//! A sole voter needs no other vote, so it would accept writes beside that cluster. It is therefore *fenced*: it stops,
 //! and keeps its files. The mistake comes about in two ways:
 //!
 //! - The node runs on a stale copy of its data directory, from the time before its cluster gained voters.

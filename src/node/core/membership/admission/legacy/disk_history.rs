@@ -127,7 +127,8 @@ fn check_same_history(
 
     // The message gives both directions: our disk and the one that the peer remembers for us, and then their disk and
     // the one that we remember for them.
-    let (us, peer) = (ours.node, theirs.node);
+    let us = ours.node;
+    let peer = theirs.node;
     let their_disk = DiskIdPrefix::of(theirs.disk);
     let their_earlier_disk = DiskIdPrefix::of(their_earlier_disk);
     Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
