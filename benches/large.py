@@ -29,7 +29,7 @@ REPOSITORY = Path(__file__).resolve().parent.parent
 CRATE = REPOSITORY / "benches/others/private-load"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or REPOSITORY / "target/others").resolve()
 ENGINES = ("raftmap", "fjall", "redb")
-ROWS = ("load", "scan", "zipfian", "uniform", "overwrite", "restart", "disk", "lock", "queue")
+ROWS = ("load", "scan", "zipfian", "uniform", "few", "overwrite", "restart", "disk", "random", "lock", "queue")
 KEY_BYTES, VALUE_BYTES = 16, 256
 # Release 0.3.0 keeps its map in memory, and needs this much for a million pairs and their files.
 BASELINE_COMMIT, BASELINE_MEMORY = "c817ea6e", 4 << 30
@@ -155,7 +155,7 @@ class Run:
         """Runs `large-load`. `label` names the result, if that is not the phase."""
         options, directory = self.options, self.work / engine
         share = {"fjall": options.fjall_cache, "redb": options.redb_cache}.get(engine, 0)
-        numbers = {"pairs": options.data // VALUE_BYTES, "memory": options.memory, "count": 0}
+        numbers = {"pairs": options.data // VALUE_BYTES, "memory": options.memory, "count": 0, "random_keys": 0}
         numbers |= {"cache": options.memory * share, "warm_up": options.warm_up, "seconds": options.seconds}
         numbers |= changes
         arguments = [engine, directory, phase, *(f"{name}={number}" for name, number in numbers.items())]
@@ -202,16 +202,33 @@ class Run:
                 reader.line()
                 self.record(engine, "restart", turn, figures | reader.used())
 
+    def rounds(self, phase: str, turns: range, label: str = "", **changes: float) -> None:
+        """Runs a phase on each loaded engine. Every other round takes the opposite order."""
+        for turn in turns:
+            for engine in in_turn(self.options.engines, turn):
+                if engine in self.loaded:
+                    self.phase(engine, phase, turn, label, **changes)
+
+    def random_keys(self, turns: range) -> None:
+        """Overwrites in new maps whose keys look random."""
+        for engine in self.options.engines:
+            if engine != "redb":
+                self.load(engine, 0, "load of random keys", random_keys=1)
+        self.rounds("overwrite", turns, "random", random_keys=1)
+        self.remove(*ENGINES)
+
     def timed_rows(self, turns: range) -> None:
-        """Loads once. All reads precede the first overwrite, and every other round takes the opposite order."""
+        """Loads once. All reads precede the first overwrite."""
         options = self.options
         for engine in in_turn(options.engines, turns[0]):
             self.load(engine, turns[0])
-        for row in (row for row in ("scan", "zipfian", "uniform", "overwrite") if row in options.rows):
-            for turn in turns:
-                for engine in in_turn(options.engines, turn):
-                    if engine in self.loaded:
-                        self.phase(engine, row, turn)
+        for row in ("scan", "zipfian", "uniform"):
+            if row in options.rows:
+                self.rounds(row, turns)
+        if "few" in options.rows and "raftmap" in self.loaded:
+            self.phase("raftmap", "few", turns[0])
+        if "overwrite" in options.rows:
+            self.rounds("overwrite", turns)
         self.remove("fjall", "redb")
         if "restart" in options.rows and "raftmap" in self.loaded:
             for turn in turns:
@@ -222,12 +239,14 @@ class Run:
         options, turns = self.options, range(self.options.rounds)
         if options.alone:
             self.load("raftmap", 0, "load a tenth", pairs=options.data // VALUE_BYTES // 10)
-        if set(options.rows) - {"lock", "queue"}:
+        if set(options.rows) - {"random", "lock", "queue"}:
             for some in [range(turn, turn + 1) for turn in turns] if options.fresh else [turns]:
                 self.timed_rows(some)
         self.remove("baseline")
         if "disk" in options.rows and "raftmap" in self.loaded:
             self.phase("raftmap", "disk", 0)
+        if "random" in options.rows:
+            self.random_keys(turns)
         small = {"pairs": options.small_data // VALUE_BYTES, "memory": options.small_memory}
         for turn in turns:
             for row, count in (("lock", options.turns), ("queue", options.items)):
@@ -278,8 +297,11 @@ def summary(options: argparse.Namespace, results: list[Result]) -> Iterator[Resu
     yield from beside("uniform gets from 16 threads, a second", "uniform", "fjall", "redb")
     for rival in [rival for rival in ("redb", "fjall") if rival in options.engines] or ["redb"]:
         yield from beside("uniform overwrites from 256 tasks, a second", "overwrite", rival)
+    yield from beside("the same with keys of random bytes", "random", "fjall")
     yield from beside("a whole scan, pairs/s", "scan", "fjall", "redb")
     data = {0: options.data // VALUE_BYTES * (KEY_BYTES + VALUE_BYTES) / 1e6}
+    written = of("raftmap", "few", "written", 1e6)
+    yield from row("written for overwrites of 2 % after the load, MB", written, "keys and values", data)
     for label, field in (("at rest", "disk"), ("peak", "disk_peak")):
         used = of("raftmap", "disk", field, 1e6)
         yield from row(f"disk after two overwrites of each pair, {label}, MB", used, "keys and values", data)

@@ -15,7 +15,7 @@ Result = dict[str, Any]
 
 MANIFEST = os.path.join(HERE, "others", "private-load", "Cargo.toml")
 ENGINES = {"raftmap": "raftmap", "lmdb": "LMDB", "fjall": "fjall", "redb": "redb"}
-LOADS = ("read", "write", "load", "open", "idle")
+LOADS = ("read", "write", "rare", "load", "open", "idle")
 # Each row's label, its load, its field, and the engine that its ratio is taken against.
 ROWS = [
     ("`get`, ns", "read", "get_ns", "lmdb"),
@@ -23,6 +23,7 @@ ROWS = [
     ("a pair of a whole scan, ns", "read", "scan_ns", "lmdb"),
     ("ten pairs from a key, ns", "read", "ten_ns", "fjall"),
     ("one writer's median put, µs", "write", "p50_us", "fjall"),
+    ("the same with 100 ms between puts", "rare", "p50_us", "fjall"),
     ("loading 1M sorted pairs from one thread, ms of CPU", "load", "cpu_ms", "fjall"),
     ("open, put and close of a map with one pair, µs of CPU", "open", "cpu_us", "fjall"),
     ("the same: KiB written", "open", "written_kib", "redb"),

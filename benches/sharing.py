@@ -15,6 +15,9 @@ from large import REPOSITORY, build, program, shown
 ROWS = (
     ("the host's median get, µs", "own-get", "private", "a private map"),
     ("the host's median put, µs", "own-put", "private", "a private map"),
+    ("p99 of the host's get beside three writers, µs", "slow-get", "private", "a private map"),
+    ("p99 of the host's get beside three writers, µs", "slow-get", "idle", "without writers"),
+    ("p99 of the host's get beside three writers, µs", "slow-get", "sync", "a sync"),
     ("a guest's median get, µs", "guest-get", "socket", "a bare round trip"),
     ("durable puts of eight processes, a second", "writers", "sqlite", "SQLite"),
     ("from the host's kill to the next write, ms", "takeover", "private", "an open of that map"),

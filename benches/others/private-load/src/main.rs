@@ -1,4 +1,4 @@
-//! A private map beside embedded engines: `private-load raftmap|fjall|redb|lmdb DIR read|write|load|open|idle`.
+//! A private map beside embedded engines: `private-load raftmap|fjall|redb|lmdb DIR read|write|rare|load|open|idle`.
 //!
 //! Keys have 16 bytes, values 256, and every write is synced. Each read of an engine has a transaction of its own, and copies
 //! no value. The result is one JSON line. CPU time is that of the whole process.
@@ -42,7 +42,7 @@ trait Engine: Sized + Sync {
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [engine, dir, load] = args.as_slice() else {
-        return Err("private-load raftmap|fjall|redb|lmdb DIR read|write|load|open|idle".into());
+        return Err("private-load raftmap|fjall|redb|lmdb DIR read|write|rare|load|open|idle".into());
     };
     std::fs::create_dir_all(dir)?;
     let figures = match engine.as_str() {
@@ -61,7 +61,8 @@ fn main() -> Result<()> {
 fn run<E: Engine>(dir: &Path, load: &str) -> Result<Figures> {
     match load {
         "read" => read(&filled::<E>(dir)?),
-        "write" => write(&filled::<E>(dir)?),
+        "write" => write(&filled::<E>(dir)?, Duration::ZERO, Duration::from_secs(2)),
+        "rare" => write(&filled::<E>(dir)?, Duration::from_millis(100), Duration::from_secs(5)),
         "load" => bulk_load::<E>(dir),
         "open" => reopen::<E>(dir),
         "idle" => idle::<E>(dir),
@@ -98,14 +99,16 @@ fn read(engine: &impl Engine) -> Result<Figures> {
     ])
 }
 
-fn write(engine: &impl Engine) -> Result<Figures> {
+/// Puts for the time `length`, with a `pause` after each put.
+fn write(engine: &impl Engine, pause: Duration, length: Duration) -> Result<Figures> {
     let (mut keys, mut value, mut times) = (random_keys(1), VALUE, Vec::new());
     let (begun, cpu) = (Instant::now(), cpu_time());
-    while begun.elapsed() < Duration::from_secs(2) {
+    while begun.elapsed() < length {
         value[..8].copy_from_slice(&times.len().to_le_bytes());
         let (key, begun) = (keys(), Instant::now());
         engine.put(&key, &value)?;
         times.push(begun.elapsed());
+        std::thread::sleep(pause);
     }
     let cpu = (cpu_time() - cpu) / times.len() as u32;
     times.sort_unstable();

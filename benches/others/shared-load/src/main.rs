@@ -1,9 +1,11 @@
 //! The loads of `benches/sharing.py`: `shared-load ROW SYSTEM DIR` prints one figure. It starts itself as the other processes.
 
 use std::io::{BufRead, BufReader, Lines, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raftmap::OpenOptions;
@@ -16,6 +18,7 @@ const PAIRS: u64 = 100_000;
 const KEY_BYTES: usize = 16;
 const VALUE_BYTES: usize = 256;
 const WRITERS: usize = 8;
+const BUSY_WRITERS: u64 = 3;
 const LOAD_TIME: Duration = Duration::from_secs(2);
 
 fn main() -> Result<()> {
@@ -25,6 +28,9 @@ fn main() -> Result<()> {
     let figure = match (row.as_str(), system.as_str()) {
         ("own-get", _) => gets(&filled(dir, system)?, 1_000)?,
         ("own-put", _) => puts(&filled(dir, system)?)?,
+        ("slow-get", "idle") => slow_get(&filled(dir, "shared")?, 0)?,
+        ("slow-get", "sync") => syncs(dir)?,
+        ("slow-get", _) => slow_get(&filled(dir, system)?, BUSY_WRITERS)?,
         ("guest-get", "socket") => round_trips(dir)?,
         ("guest-get", _) => {
             let _host = Helper::start("host", system, dir)?;
@@ -116,6 +122,54 @@ fn gets(map: &Map, group: u32) -> Result<f64> {
 fn puts(map: &Map) -> Result<f64> {
     let mut random = SplitMix64(3);
     median_time(1, || Ok(map.put(key(random.draw()), value(&mut random)).map(drop)?))
+}
+
+/// The 99th percentile of a get in microseconds, while `writers` other threads put without a pause.
+fn slow_get(map: &Map, writers: u64) -> Result<f64> {
+    let has_ended = AtomicBool::new(false);
+    let write = |seed| -> raftmap::Result<()> {
+        let mut random = SplitMix64(seed);
+        while !has_ended.load(Ordering::Relaxed) {
+            map.put(key(random.draw()), value(&mut random))?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..writers).map(|seed| scope.spawn(move || write(seed))));
+        let times = spaced_gets(map);
+        has_ended.store(true, Ordering::Relaxed);
+        for thread in threads {
+            thread.join().map_err(|_| "a writer has panicked")??;
+        }
+
+        let mut times = times?;
+        times.sort_unstable();
+        Ok(times[times.len() * 99 / 100].as_secs_f64() * 1e6)
+    })
+}
+
+/// Times gets with pauses between them. Without pauses, a thousand quick gets would hide each one that waits.
+fn spaced_gets(map: &Map) -> Result<Vec<Duration>> {
+    let mut random = SplitMix64(2);
+    let mut times = Vec::new();
+    let end = Instant::now() + LOAD_TIME;
+    while Instant::now() < end {
+        std::thread::sleep(Duration::from_micros(random.draw() % 500));
+        let key = key(random.draw());
+        let began = Instant::now();
+        map.get(key)?.ok_or("a key is missing")?;
+        times.push(began.elapsed());
+    }
+    Ok(times)
+}
+
+/// The median microseconds of overwriting a value's bytes in a file, and syncing them.
+fn syncs(dir: &Path) -> Result<f64> {
+    let file = std::fs::File::create(dir.join("synced"))?;
+    median_time(1, || {
+        file.write_all_at(&[1; VALUE_BYTES], 0)?;
+        Ok(file.sync_data()?)
+    })
 }
 
 fn host(dir: &Path) -> Result<()> {

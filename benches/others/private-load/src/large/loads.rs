@@ -22,7 +22,7 @@ pub const TASKS: u64 = 256;
 /// The time ends with the last acknowledgement. The background work after that has a figure of its own.
 pub fn load(engine: &impl Engine, settings: &Settings) -> Result<Figures> {
     let meter = Meter::now()?;
-    engine.load((0..settings.pairs).map(|number| pair(number, 0)))?;
+    engine.load((0..settings.pairs).map(|number| settings.keys.pair(number, 0)))?;
     let mut figures = meter.figures(settings.pairs)?;
     figures.push(("seconds_to_rest".into(), meter::rest(meter::SHORT_REST)?));
     figures.push(("disk".into(), meter::disk_space(&settings.dir) as f64));
@@ -134,12 +134,13 @@ fn overwrite<F: Future<Output = Result<()>> + Send>(
     let (calls, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let write = async {
         let (mut tasks, pairs) = (JoinSet::<Result<()>>::new(), settings.pairs);
+        let keys = settings.keys;
         for task in 0..TASKS {
             let (put, calls, ended, mut random) =
                 (put.clone(), calls.clone(), ended.clone(), Random::stream(task));
             tasks.spawn(async move {
                 while !ended.load(Relaxed) {
-                    let acknowledged = put(pair(random.next() % pairs, random.next()));
+                    let acknowledged = put(keys.pair(random.next() % pairs, random.next()));
                     acknowledged.await?;
                     calls.fetch_add(1, Relaxed);
                 }
@@ -158,6 +159,21 @@ fn overwrite<F: Future<Output = Result<()>> + Send>(
         runtime.block_on(write)?;
         timer.join().map_err(|_| "the timer has panicked")?
     })
+}
+
+/// Overwrites 2 % of the pairs at random. The figures include the background work that follows, and the close.
+pub fn overwrite_few(settings: &Settings) -> Result<Figures> {
+    let map = <Map as Engine>::open(settings)?;
+    let mut random = Random::stream(0);
+    let puts = settings.pairs / 50;
+
+    let meter = Meter::now()?;
+    for _ in 0..puts / TASKS {
+        map.put_many((0..TASKS).map(|_| pair(random.next() % settings.pairs, 1)))?;
+    }
+    meter::rest(meter::LONG_REST)?;
+    map.close()?;
+    meter.figures(puts)
 }
 
 /// Each of two passes overwrites every pair, in batches of neighbouring keys. The batches are shuffled. The map is still open when

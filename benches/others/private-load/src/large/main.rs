@@ -3,6 +3,7 @@
 //! The names are the fields of [`Settings`]. The phase `load` makes the map that the others use.
 
 mod engines;
+mod keys;
 mod loads;
 mod meter;
 mod pairs;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use raftmap::blocking::Map;
 
 use engines::Engine;
+use keys::KeyKind;
 use pairs::Result;
 
 type Figures = Vec<(String, f64)>;
@@ -23,6 +25,8 @@ type Figures = Vec<(String, f64)>;
 struct Settings {
     dir: PathBuf,
     pairs: u64,
+    /// Random with `random_keys=1`, which only the phases `load` and `overwrite` follow.
+    keys: KeyKind,
     /// The limit of the process, in bytes.
     memory: u64,
     /// The cache of fjall or redb, in bytes.
@@ -40,9 +44,11 @@ fn main() -> Result<()> {
     };
     let numbers: BTreeMap<&str, &str> = numbers.iter().filter_map(|word| word.split_once('=')).collect();
     let number = |name: &str| -> Result<f64> { Ok(numbers.get(name).ok_or(format!("no {name}="))?.parse()?) };
+    let pairs = number("pairs")? as u64;
     let settings = Settings {
         dir: dir.into(),
-        pairs: number("pairs")? as u64,
+        pairs,
+        keys: if number("random_keys")? == 0.0 { KeyKind::Numbered } else { KeyKind::random(pairs) },
         memory: number("memory")? as u64,
         cache: number("cache")? as u64,
         warm_up: Duration::try_from_secs_f64(number("warm_up")?)?,
@@ -52,6 +58,7 @@ fn main() -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let mut figures = match (engine.as_str(), phase.as_str()) {
         ("raftmap", "disk") => loads::overwrite_twice(&settings)?,
+        ("raftmap", "few") => loads::overwrite_few(&settings)?,
         ("raftmap", "lock") => turns::lock(&settings)?,
         ("raftmap", "queue") => turns::queue(&settings)?,
         ("raftmap", "overwrite") => loads::overwrite_by_clerks(&settings)?,
