@@ -93,12 +93,13 @@ class Run:
         urls, peers = (
             {id: f"http://{host}:{port + id}" for id, host in hosts.items()} for port in (2370, 2380)
         )
-        with Processes() as processes:
-            for id in HOSTS:
-                processes.start(*machines[id] if machines else [], *etcd_member(id, data, urls, peers))
-            load = [program("etcd-load"), ",".join(urls.values())]
-            lines(*load, "fill", 1, 0, 256)
-            return float(lines(*load, "get-at-follower", 1, 3, 256)[-1]["p50_us"])
+        # After the fill, etcd reads slowly until it is restarted.
+        for operation in ("fill", "get-at-follower"):
+            with Processes() as processes:
+                for id in HOSTS:
+                    processes.start(*machines[id] if machines else [], *etcd_member(id, data, urls, peers))
+                results = lines(program("etcd-load"), ",".join(urls.values()), operation, 1, 3, 256)
+        return float(results[-1]["p50_us"])
 
     def follower(self, row: str, systems: list[str], machines: Machines | None) -> None:
         calls = 200 if machines else 10_000
