@@ -3,14 +3,10 @@
 //! Each flush of the changes in memory adds a table, and a read may have to search all of them. Overwritten and deleted
 //! pairs also stay in the older tables, as *superseded* records. Two kinds of merge keep both costs down:
 //!
-//! - A merge by size takes a *tier*: one table and all newer tables. It is due when the newer tables together are three
-//!   times as large as the first. Tables whose keys do not overlap, as after a load in key order, cost a read almost
-//!   nothing, so they wait until the factor is 24.
+//! - A merge by size takes a [*tier*](super::tiers): one table and all newer tables. It is due when the newer tables
+//!   together are several times as large as the first.
 //! - A *full merge* takes all tables. It is due when the [plan](super::plan) finds enough superseded records, even on
 //!   an idle node.
-//!
-//! For example, with overlapping tables of 100, 10, 10, 10 and 10 MB, oldest first, the last four are a tier that is
-//! due. Their merge leaves tables of 100 and at most 40 MB.
 //!
 //! Only tables up to the *recorded* snapshot, from which a restart would begin, are merged. A second merge may run
 //! beside a long merge, on newer tables. If merges still fall behind, flushes wait for them, which slows the writers.
@@ -42,21 +38,18 @@
 //! A successful full merge clears the requests that it satisfies. The check clears them too if the merge would gain too
 //! little or does not fit, so that no caller waits for ever.
 
-use raftmap_storage::table::{KeySpace, Table, TableName, TombstonePolicy};
+use raftmap_storage::table::{Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
 
 use super::budget::DiskBudget;
 use super::flushes::tables_through;
 use super::jobs::TableJob;
 use super::plan::{Contents, FullMerge, Urgency};
+use super::tiers::due_tiers;
 use super::{ReplicaView, Tables, is_in_map, record_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
 use crate::node::core::backoff::Backoff;
 
-/// A tier is due when its newer tables together are this many times as large as its oldest table.
-const MERGE_TIER_SIZE_RATIO: u64 = 3;
-/// The ratio at which a tier is due even if the keys of its tables do not overlap.
-const DISJOINT_TABLES_MERGE_SIZE_RATIO: u64 = 24;
 /// From this many quarters of the limit on tables, the map is *crowded*, and tiers are due earlier.
 const CROWDED_QUARTERS: usize = 3;
 /// The most merges that run at once: a long merge, and a second that keeps the newer tables few meanwhile.
@@ -387,27 +380,27 @@ impl Tables {
 
     /// Returns the inputs of the next merge by size, or `None` if no tier is both due and fits on the disk.
     fn next_tier<'a>(&self, map: &'a StateMachine, view: ReplicaView) -> Option<&'a [Table]> {
-        // A tier begins after the inputs of the running merges, and has at least two tables.
+        // A tier begins after the inputs of the running merges.
         let tables = self.recorded_tables(map);
         let busy_through = self.merges.running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
         let first_idle = tables.partition_point(|table| table.name().through <= busy_through);
-        let tiers = (first_idle..tables.len().saturating_sub(1)).map(|start| &tables[start..]);
+        let idle = &tables[first_idle..];
 
         // The output must fit on the disk, and a second merge must be short.
         let bound = if self.merges.is_running() { SECOND_CONCURRENT_MERGE_BYTES_MAX } else { u64::MAX };
         let bytes_max = bound.min(self.budget_or_unlimited(map, view).free_beside_flush());
-        let mut fitting = tiers.filter(|tier| unpacked_bytes(tier) <= bytes_max);
+        let fits = |tier: &&[Table]| unpacked_bytes(tier) <= bytes_max;
 
         // Take the largest tier that is due. From three quarters of the limit on tables, tiers are due earlier.
         let table_count = map.tables().len();
         let tables_max = self.sizes().tables_max;
         let is_crowded = table_count >= tables_max / 4 * CROWDED_QUARTERS;
-        if let Some(due) = fitting.clone().find(|tier| is_tier_due(tier, is_crowded)) {
+        if let Some(due) = due_tiers(idle, is_crowded).find(fits) {
             return Some(due);
         }
 
-        // At the limit, merge the smallest tier even though it is not due.
-        if table_count >= tables_max { fitting.next_back() } else { None }
+        // At the limit, merge the two newest tables even though they are not due.
+        if table_count >= tables_max { idle.windows(2).next_back().filter(fits) } else { None }
     }
 
     /// Counts a merge of `inputs` as running, and returns its job, or `None` if there are no inputs. The output will
@@ -466,45 +459,4 @@ impl Tables {
             }
         }
     }
-}
-
-/// Returns whether the oldest table of `tier` is worth merging with the newer tables. `is_crowded` tells whether the
-/// map is close to its limit on the number of tables.
-fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
-    let Some((oldest, newer)) = tier.split_first() else { return false };
-    let oldest_bytes = oldest.unpacked_bytes();
-    let newer_bytes = unpacked_bytes(newer);
-
-    // Many tables of similar size are merged even if their keys do not overlap. But one small table is no reason to
-    // rewrite much larger tables.
-    let similar_bytes_max = oldest_bytes * (MERGE_TIER_SIZE_RATIO + 1);
-    if newer_bytes >= oldest_bytes * DISJOINT_TABLES_MERGE_SIZE_RATIO
-        && newer.iter().all(|table| table.unpacked_bytes() <= similar_bytes_max)
-    {
-        return true;
-    }
-
-    // The usual rule: the newer tables outweigh the oldest, and a read has to search several of them.
-    newer_bytes >= oldest_bytes * MERGE_TIER_SIZE_RATIO && (is_crowded || three_key_ranges_overlap(tier))
-}
-
-/// Returns whether some key lies within three of the key ranges of `tables`, so that a read has to search several
-/// tables. The keys of TTLs count too, because a `touch` changes only those.
-fn three_key_ranges_overlap(tables: &[Table]) -> bool {
-    [KeySpace::Pairs, KeySpace::Expiries].into_iter().any(|space| three_key_ranges_overlap_in(space, tables))
-}
-
-/// Returns whether three key ranges overlap within one key space. Each table has one range for its records, and one for
-/// its tombstones.
-fn three_key_ranges_overlap_in(space: KeySpace, tables: &[Table]) -> bool {
-    let ranges: Vec<_> = tables
-        .iter()
-        .flat_map(|table| [space.records(), space.tombstones()].map(|part| table.key_range(part)))
-        .flatten()
-        .collect();
-
-    // If ranges have any key in common, then the first key of one of them is such a key.
-    ranges
-        .iter()
-        .any(|(key, _)| ranges.iter().filter(|(first, last)| first <= key && key <= last).count() >= 3)
 }

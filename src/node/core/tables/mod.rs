@@ -68,6 +68,7 @@ mod status;
 mod sweeps;
 #[cfg(test)]
 pub(in crate::node) mod tests;
+mod tiers;
 
 use std::time::Duration;
 

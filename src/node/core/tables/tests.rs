@@ -1,6 +1,7 @@
 //! The rules of [`Tables`], on a map and a model disk, without a replica or a cluster.
 
 mod space;
+mod tiers;
 
 use std::collections::BTreeMap;
 use std::path::Path;

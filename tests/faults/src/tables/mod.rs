@@ -49,6 +49,9 @@ pub(crate) struct TablesArgs {
     /// Bytes of memory that the map is given
     #[arg(long, default_value_t = 1 << 20)]
     memory: u64,
+    /// Open the map for each write, so that the cuts fall into opens and closes
+    #[arg(long)]
+    short_runs: bool,
     /// Where evidence of a red cut is kept
     #[arg(long, value_name = "DIR", default_value = "target/faults")]
     keep: PathBuf,
@@ -200,6 +203,7 @@ fn record_load(
         &dir,
         device.open_block_log()?,
         &options,
+        if args.short_runs { load::SHORT_RUNS } else { load::LONG_RUNS },
         lie,
         seed,
         left.map(|left| left.history),

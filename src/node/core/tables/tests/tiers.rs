@@ -1,0 +1,58 @@
+//! Which tables a merge by size takes after a load in key order.
+
+use super::*;
+
+impl Member {
+    /// Keys 0 to 799 are in twenty tables, each of which also has the last `shared_keys` of the table before it.
+    fn loaded_in_key_order(shared_keys: u32) -> Self {
+        let mut member = Self::new();
+        for table in 1..20 {
+            member.put_table(40 * table - shared_keys..40 * (table + 1));
+            assert_eq!(member.run_jobs(), [0; 0]);
+        }
+        member
+    }
+
+    /// Adds a small table whose range of keys spans the whole map, and runs the merges that are then due.
+    fn overwrite_at_both_ends(&mut self, round: u32) -> Vec<usize> {
+        self.put(round..round + 1);
+        self.put_table(799 - round..800 - round);
+        self.run_jobs()
+    }
+
+    fn table_names(&self) -> Vec<raftmap_storage::table::TableName> {
+        self.map.tables().iter().map(Table::name).collect()
+    }
+}
+
+#[test]
+fn scattered_overwrites_are_merged_with_each_other_and_never_with_a_load_in_key_order() {
+    for shared_keys in [0, 2] {
+        let mut member = Member::loaded_in_key_order(shared_keys);
+        let loaded = member.table_names();
+        for round in 0..100 {
+            member.overwrite_at_both_ends(round);
+            assert!(member.table_names().starts_with(&loaded), "round {round}");
+            assert!(member.map.tables().len() <= loaded.len() + 14, "round {round}");
+        }
+    }
+}
+
+#[test]
+fn a_small_table_below_a_large_one_is_no_reason_to_rewrite_that() {
+    let mut member = Member::new();
+    member.put_table(0..800);
+    let loaded = member.table_names();
+    for round in 0..10 {
+        member.overwrite_at_both_ends(round);
+        assert!(member.table_names().starts_with(&loaded), "round {round}");
+    }
+}
+
+#[test]
+fn a_series_is_merged_when_the_tables_near_their_limit() {
+    let member = Member::loaded_in_key_order(0);
+    let largest_due = |is_crowded| super::super::tiers::due_tiers(member.map.tables(), is_crowded).next();
+    assert!(largest_due(false).is_none());
+    assert_eq!(largest_due(true).map(<[Table]>::len), Some(20));
+}
