@@ -73,6 +73,7 @@ pub use self::query::select::{
 pub use self::query::visit::PairRef;
 pub(crate) use self::query::visit::{Visit, VisitEnd};
 pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
+pub use self::read_ahead::KeyLookup;
 pub(crate) use self::read_ahead::ReadAheadKeys;
 pub(crate) use self::snapshot::outline::SnapshotWithoutPairs;
 pub use self::snapshot::read::{SnapshotDecodeError, SnapshotDecoder};

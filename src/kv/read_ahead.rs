@@ -15,11 +15,28 @@ use super::operation::{WriteOperation, WriteRef};
 use super::span::MultiWriteSpan;
 use super::store::ttl::max_keys_expired_by;
 
+/// A key that a background job is about to look up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyLookup {
+    /// The key of the pair.
+    pub key: Bytes,
+    /// Whether the job also looks up the pair's TTL, as a write does.
+    pub(super) needs_ttl: bool,
+}
+
+impl KeyLookup {
+    /// Returns a lookup of the pair alone, as for a get or for the removal of an expired key.
+    pub(crate) fn of_pair(key: Bytes) -> Self {
+        Self { key, needs_ttl: false }
+    }
+}
+
 /// Collects the keys of consecutive entries that `map` is about to apply.
 pub(crate) struct ReadAheadKeys<'a> {
     map: &'a StateMachine,
     /// The keys that the entries write or test.
-    keys: Vec<Bytes>,
+    keys: Vec<KeyLookup>,
     /// The highest log time of the map and the entries. Keys that have expired by this time may be removed.
     log_time: LogTime,
     /// The maximum number of expired keys that the entries remove in total.
@@ -55,7 +72,9 @@ impl<'a> ReadAheadKeys<'a> {
     }
 
     fn add_write(&mut self, at: LogTime, operation: WriteOperation<'_>) {
-        self.keys.extend(operation.keys_read());
+        // No pair has an empty key. A short tick names hundreds of them.
+        let keys = operation.keys_read().filter(|key| !key.is_empty());
+        self.keys.extend(keys.map(|key| KeyLookup { key, needs_ttl: true }));
         self.add_expiry(at, operation.keys_expired_max());
     }
 
@@ -67,9 +86,9 @@ impl<'a> ReadAheadKeys<'a> {
 
     /// Returns the collected keys, followed by the keys that will expire. Finding the latter may wait for the disk. A
     /// read error is ignored, because it occurs again when the entries are applied.
-    pub(crate) fn finish(mut self) -> Vec<Bytes> {
+    pub(crate) fn finish(mut self) -> Vec<KeyLookup> {
         let expired = self.map.pairs.expired_keys(self.log_time, self.expired_max).unwrap_or_default();
-        self.keys.extend(expired);
+        self.keys.extend(expired.into_iter().map(KeyLookup::of_pair));
         self.keys
     }
 }

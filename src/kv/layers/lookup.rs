@@ -15,7 +15,7 @@
 
 use std::borrow::Cow;
 
-use raftmap_storage::table::{self, DiskWaitPolicy, KeySpace, Table};
+use raftmap_storage::table::{self, DiskWaitPolicy, KeySpace, Table, TableSearch};
 
 use super::{ReadResult, StorageLayers};
 use crate::kv::snapshot::format::StoredPair;
@@ -104,17 +104,19 @@ impl StorageLayers {
 
         // Find the newest table with a record, and only then ask the newer tables for a tombstone. An absent key thus
         // costs one Bloom filter per table instead of two.
-        for (position, table) in self.older.tables.iter().enumerate().rev() {
-            let Some(found) = table.get(space.records(), key, self.access)? else { continue };
-            for newer in &self.older.tables[position + 1..] {
-                if newer.get(space.tombstones(), key, self.access)?.is_some() {
-                    return Ok(None);
-                }
-            }
-            return Ok(Some(FoundPair::InTable(table, found, self.access)));
-        }
+        let tables = &self.older.tables;
+        let new_search = TableSearch::default();
+        let search = self.older.searches.get(space, key).unwrap_or(&new_search);
+        let Some((position, found)) = search.find_newest(tables, space.records(), key, self.access)? else {
+            return Ok(None);
+        };
 
-        Ok(None)
+        for newer in &tables[position + 1..] {
+            if newer.get(space.tombstones(), key, self.access)?.is_some() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(FoundPair::InTable(&tables[position], found, self.access)))
     }
 
     /// Accounts for a pair that was just stored in the active tree. `replaced` is the length of the value that the

@@ -53,6 +53,7 @@
 mod clear;
 mod lookup;
 mod scan;
+mod searches;
 
 use std::sync::Arc;
 
@@ -64,7 +65,9 @@ use raftmap_storage::table::{
 
 pub(super) use self::lookup::FoundPair;
 pub(super) use self::scan::{LayeredSpace, MergedScan};
+use self::searches::TableSearches;
 use super::machine::StateMachine;
+use super::read_ahead::KeyLookup;
 use super::store::pairs::PairStore;
 use super::store::tree::PairTree;
 use super::store::ttl::{FLOOR_OF_EMPTY_QUEUE, TtlLayer};
@@ -102,6 +105,8 @@ struct ImmutableLayers {
     /// The highest key of any pair in these layers, and so an upper bound of their keys with a TTL. A higher key needs
     /// no lookup, which speeds up a load in key order.
     last_key: Bytes,
+    /// How far the searches of `tables` have come, for the keys of a background job. Empty in any other map.
+    searches: TableSearches,
 }
 
 /// A former active tree, which stays readable until its table is written.
@@ -138,7 +143,7 @@ impl ImmutableLayers {
             Some(last.key)
         });
         let last_key = Bytes::copy_from_slice(last_of_tables.chain(last_of_frozen).max().unwrap_or_default());
-        Arc::new(Self { frozen, tables, last_key })
+        Arc::new(Self { frozen, tables, last_key, searches: TableSearches::default() })
     }
 }
 
@@ -338,32 +343,26 @@ impl StateMachine {
         }
     }
 
-    /// Asks the disk to begin reading the blocks that a write of `key` will need, without waiting for them. The map
-    /// must have [`DiskWaitPolicy::Announcing`].
+    /// Asks the disk to begin reading the blocks that `lookup` will need, without waiting for them. The map must have
+    /// [`DiskWaitPolicy::Announcing`]. Succeeds if all blocks are in the block cache afterwards.
     ///
     /// # Errors
-    /// Fails if a block is not cached and could not be requested. The caller can then fall back on
+    /// [`TableError::Announced`] if the disk has begun to read. After any other error, the caller can fall back on
     /// [`warm_block_cache`](Self::warm_block_cache).
-    pub fn announce_lookup(&self, key: &[u8]) -> ReadResult<()> {
-        // `Announced` is an error only in that the lookup has no answer yet. Here it is a success: the disk has begun
-        // to read the block. The key may exist, so go on to request the block of its TTL.
-        match self.pairs.find(key) {
-            Ok(None) => return Ok(()),
-            Ok(Some(_)) | Err(TableError::Announced) => {}
-            Err(error) => return Err(error),
+    pub fn announce_lookup(&self, lookup: &KeyLookup) -> ReadResult<()> {
+        let pair = self.pairs.find(&lookup.key);
+        let may_exist = matches!(pair, Ok(Some(_)) | Err(TableError::Announced));
+        if may_exist && lookup.needs_ttl {
+            self.pairs.expiry(&lookup.key)?;
         }
-
-        match self.pairs.expiry(key) {
-            Ok(_) | Err(TableError::Announced) => Ok(()),
-            Err(error) => Err(error),
-        }
+        pair.map(drop)
     }
 
-    /// Reads the blocks that a write of `key` will need into the block cache. Errors are ignored, because the write
-    /// will meet them again.
-    pub fn warm_block_cache(&self, key: &[u8]) {
-        if self.pairs.find(key).is_ok_and(|found| found.is_some()) {
-            let _read_only_for_the_cache = self.pairs.expiry(key);
+    /// Reads the blocks that `lookup` will need into the block cache. Errors are ignored, because the lookup will meet
+    /// them again.
+    pub fn warm_block_cache(&self, lookup: &KeyLookup) {
+        if self.pairs.find(&lookup.key).is_ok_and(|found| found.is_some()) && lookup.needs_ttl {
+            let _read_only_for_the_cache = self.pairs.expiry(&lookup.key);
         }
     }
 

@@ -353,3 +353,37 @@ fn a_clear_leaves_a_hint_that_outlives_a_restart_and_its_trial_leaves_none() {
     assert!(reads < 80, "{reads}");
     assert_eq!((layered.map.len(), layered.map.keys_with_ttl_count()), (1, 1));
 }
+
+#[test]
+fn a_remembered_search_skips_the_tables_that_it_has_ruled_out_but_not_their_tombstones() {
+    let mut layered = LayeredMap::new(Limits::default(), 1 << 20);
+    for table in 0..8 {
+        let keys = (0..100).map(|key| format!("{key:02}/{table}"));
+        layered.commit(keys.fold(Transaction::new(), |transaction, key| transaction.put(key, "value")));
+        if table == 7 {
+            layered.commit(Transaction::new().delete("60/0"));
+        }
+        layered.freeze();
+        layered.flush();
+    }
+    let [present, deleted] = ["50/0", "60/0"].map(Bytes::from);
+    layered.map.remember_searches([&present, &deleted]);
+
+    let index_reads = || {
+        let lookups = layered.dir.cache().lookups();
+        lookups.index_hits + lookups.index_misses
+    };
+    let [first, second] = [(); 2].map(|()| {
+        let before = index_reads();
+        assert!(layered.map.get(&present).unwrap().is_some());
+        assert!(layered.map.get(&deleted).unwrap().is_none());
+        index_reads() - before
+    });
+    assert!(second * 4 < first, "{first} reads of index blocks, and then {second}");
+
+    // A new table voids what was remembered.
+    layered.commit(Transaction::new().put(&deleted, "again"));
+    layered.freeze();
+    layered.flush();
+    assert!(layered.map.get(&deleted).unwrap().is_some());
+}

@@ -24,9 +24,12 @@ pub(in crate::node) struct NodeRuntime(Arc<Runtime>);
 /// Returns the number of worker threads for a node with a network. That is half of the processors, because the log
 /// writer and the background jobs have threads of their own.
 pub(in crate::node) fn worker_thread_count() -> usize {
-    let processors =
-        raftmap_process::without_forks(std::thread::available_parallelism).map_or(1, usize::from);
-    (processors / 2).clamp(1, RUNTIME_WORKER_THREADS_MAX)
+    (processor_count() / 2).clamp(1, RUNTIME_WORKER_THREADS_MAX)
+}
+
+/// Returns the number of processors that this process may use, which is at least 1.
+pub(super) fn processor_count() -> usize {
+    raftmap_process::without_forks(std::thread::available_parallelism).map_or(1, usize::from)
 }
 
 impl NodeRuntime {

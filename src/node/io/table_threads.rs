@@ -6,28 +6,34 @@
 //!
 //! Threads start on demand and end after a second without work, so a map without tables has none.
 //!
-//! Two services for running jobs are here too:
+//! Three services for running jobs are here too:
 //!
 //! - *Reading ahead.* A job that is about to look up many keys first has their blocks read into the cache by several
 //!   threads at once. With 10 keys in chunks of 4, the job's own thread and two *helpers* can take a chunk each.
+//! - *Sharing lookups.* Most of the CPU time of an overwrite goes into finding the old pair. So helpers look up the later
+//!   keys of a batch of writes, while the job looks up and applies the first ones.
 //! - *Pacing.* A merge pauses now and then if the replica asks for that, to leave the disk to the log.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
-use crate::kv::StateMachine;
+use crate::kv::{KeyLookup, StateMachine};
 use crate::node::core::effects::ReplicaInput;
 use crate::node::core::stop::StopReason;
 use crate::node::core::tables::jobs::{TableJob, TableJobContext};
+use crate::node::core::tables::reads::announce_lookups;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::node_state::{SharedNodeState, lock};
+use crate::node::io::runtime::processor_count;
 use crate::node::io::snapshot::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
 
 /// The number of keys that a thread takes at once when it reads ahead. Neighbouring keys often share a block.
 const READ_AHEAD_CHUNK_KEYS: usize = 4;
+/// The fewest lookups of a batch of writes that are worth waking a helper.
+const SHARED_LOOKUP_KEYS_MIN: usize = 24;
 
 /// The number of records after which a merge checks whether it should pause.
 const PACE_STEP_RECORDS: usize = 256;
@@ -64,6 +70,8 @@ struct TableThreadPools {
     long_jobs: TableThreadPool,
     /// The number of further helpers that may read ahead at the moment.
     spare_readers: AtomicUsize,
+    /// The number of processors. Finding it reads several files, so that waits until a job needs it.
+    processors: OnceLock<usize>,
     /// Tells the running jobs to give up.
     is_stopping: AtomicBool,
     /// The replica's request that a merge should pause and leave the disk to the log.
@@ -110,6 +118,7 @@ impl TableThreads {
             page_reads: TableThreadPool::new("raftmap-read", page_read_threads),
             long_jobs: TableThreadPool::new("raftmap-tables", usize::MAX),
             spare_readers: AtomicUsize::new(readers.saturating_sub(1)),
+            processors: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
             pause,
             shared,
@@ -175,7 +184,7 @@ impl TableJobContext for TableThreads {
 
     /// Reads the keys on this thread and on helper threads, which all take chunks from one list. This thread does not
     /// wait for the helpers: at worst, the job repeats a read that a helper has not finished.
-    fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>) {
+    fn read_ahead(&self, map: &StateMachine, keys: Vec<KeyLookup>) {
         // This thread takes one of the chunks itself.
         let helpers = keys.len().div_ceil(READ_AHEAD_CHUNK_KEYS).saturating_sub(1);
         if helpers == 0 {
@@ -195,6 +204,28 @@ impl TableJobContext for TableThreads {
         }
 
         work.read_remaining_chunks();
+    }
+
+    /// Divides the keys equally among the processors. The job keeps the first part, and a helper takes each other.
+    fn share_lookups(&self, map: &StateMachine, keys: &mut Vec<KeyLookup>) {
+        let processors = *self.0.processors.get_or_init(processor_count);
+        let parts = (keys.len() / SHARED_LOOKUP_KEYS_MIN).clamp(1, processors);
+        let part_keys = keys.len() / parts;
+        for _ in 1..parts {
+            let Some(thread) = self.0.reserve_spare_reader() else { return };
+            let part = keys.split_off(keys.len() - part_keys);
+            let map = map.without_sessions();
+            let threads = self.clone();
+            thread.run(move || {
+                let cold = announce_lookups(&map, part);
+                threads.read_ahead(&map, cold.unannounced);
+                for lookup in &cold.announced {
+                    map.warm_block_cache(lookup);
+                }
+                threads.0.release_spare_reader();
+                None
+            });
+        }
     }
 }
 
@@ -220,7 +251,7 @@ impl TableThreadPools {
 /// The keys whose blocks several threads read into the cache together, before a job looks the keys up.
 struct ReadAhead {
     map: StateMachine,
-    keys: Vec<bytes::Bytes>,
+    keys: Vec<KeyLookup>,
     /// The number of the first chunk of `keys` that no thread has taken.
     next_chunk: AtomicUsize,
 }

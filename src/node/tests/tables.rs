@@ -61,7 +61,7 @@ impl TableJobContext for NoReadAhead {
         false
     }
 
-    fn read_ahead(&self, _map: &StateMachine, _keys: Vec<bytes::Bytes>) {}
+    fn read_ahead(&self, _map: &StateMachine, _keys: Vec<crate::kv::KeyLookup>) {}
 }
 
 /// A cluster whose maps have 16 keys in one table, and empty trees.

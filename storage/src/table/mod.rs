@@ -24,6 +24,7 @@
 //! | `parts`      | [`KeySpace`], [`TablePart`] and [`TableFormat`]                    |
 //! | `write`      | [`TableWriter`]: turns sorted records into a durable file          |
 //! | `read`       | [`Table`]: checked reads of blocks, and lookups                    |
+//! | `search`     | [`TableSearch`]: a lookup in several tables that can be resumed    |
 //! | `cursor`     | [`TableCursor`]: the records in order, in either direction         |
 //! | `merge`      | the newest record of each key in several tables                    |
 //! | `block`      | the bytes of a block and of its Bloom filter                       |
@@ -56,6 +57,7 @@ mod read;
 mod removed;
 mod salvage;
 mod scrub;
+mod search;
 mod sort;
 #[cfg(test)]
 mod tests;
@@ -73,6 +75,7 @@ pub use self::parts::{KeySpace, TableFormat, TablePart};
 pub use self::read::{FoundRecord, Table};
 pub use self::removed::ScanSkipHint;
 pub use self::salvage::{SalvagedTableItem, TableSalvageCursor, next_possible_key};
+pub use self::search::TableSearch;
 pub use self::sort::KeySorter;
 pub use self::write::TableWriter;
 use raftmap_process::error::{apply, debug_with_message};

@@ -45,7 +45,7 @@ impl TableJobContext for SimRunner {
         false
     }
 
-    fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>) {
+    fn read_ahead(&self, map: &StateMachine, keys: Vec<raftmap::kv::KeyLookup>) {
         keys.iter().filter(|_| self.reads_ahead).for_each(|key| map.warm_block_cache(key));
     }
 }

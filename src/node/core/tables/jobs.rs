@@ -118,7 +118,11 @@ pub trait TableJobContext {
 
     /// Reads the blocks that lookups of `keys` will need into the cache, several at once. This is only an optimization,
     /// and may do nothing.
-    fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>);
+    fn read_ahead(&self, map: &StateMachine, keys: Vec<kv::KeyLookup>);
+
+    /// May take keys from the end of `keys`, for other threads to look up while the job deals with the first ones. The
+    /// job then finds their blocks in the cache.
+    fn share_lookups(&self, _map: &StateMachine, _keys: &mut Vec<kv::KeyLookup>) {}
 }
 
 impl TableJob {
@@ -128,7 +132,10 @@ impl TableJob {
             Self::Apply(batch) => {
                 // Tell the operating system of the blocks first. The runner reads ahead only those for which that
                 // fails.
-                let read_ahead = |map: &_, keys| runner.read_ahead(map, announce_lookups(map, keys));
+                let read_ahead = |map: &_, mut keys| {
+                    runner.share_lookups(map, &mut keys);
+                    runner.read_ahead(map, announce_lookups(map, keys).unannounced);
+                };
                 TableEvent::Applied(batch.run(read_ahead).into())
             }
             Self::Read { job_id, batch } => {

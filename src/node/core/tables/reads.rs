@@ -9,11 +9,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use raftmap_storage::table::{DiskWaitPolicy, TableError};
 
 use crate::clerk::machine::LentMap;
-use crate::kv::{ReadResult, StateMachine};
+use crate::kv::{KeyLookup, ReadResult, StateMachine};
 use crate::wire::client::{Query, ResponseBody};
 
 /// The total size of answers at which a job leaves its remaining queries to a later job. This bounds the job's memory.
@@ -66,7 +65,7 @@ impl ReadBatch {
     /// skipped.
     ///
     /// `read_ahead` is given the keys whose blocks could not be announced, and may load those blocks in another way.
-    pub fn run(mut self, read_ahead: impl FnOnce(&StateMachine, Vec<Bytes>)) -> Vec<ReadOutcome> {
+    pub fn run(mut self, read_ahead: impl FnOnce(&StateMachine, Vec<KeyLookup>)) -> Vec<ReadOutcome> {
         let mut bytes_left = ANSWER_BYTES_PER_JOB_MAX;
         let mut answers = vec![None; self.queries.len()];
 
@@ -93,8 +92,13 @@ impl ReadBatch {
 
     /// Runs the first pass: fills in the `answers` that need no wait, and announces the blocks of the other queries.
     /// Returns the keys whose blocks could not be announced.
-    fn announce(&mut self, answers: &mut [Option<ResponseBody>], bytes_left: &mut usize) -> Vec<Bytes> {
+    fn announce(&mut self, answers: &mut [Option<ResponseBody>], bytes_left: &mut usize) -> Vec<KeyLookup> {
         let mut unannounced = Vec::new();
+        let keys = self
+            .queries
+            .iter()
+            .filter_map(|query| if let Query::Get { key } = query { Some(key) } else { None });
+        self.state.map.remember_searches(keys);
         self.state.map.set_disk_wait_policy(DiskWaitPolicy::Announcing);
 
         for (query, answer) in self.queries.iter().zip(answers) {
@@ -103,7 +107,9 @@ impl ReadBatch {
             }
             match (serve(&self.state, query, bytes_left), query) {
                 (Ok(served), _) => *answer = served,
-                (Err(TableError::NotCached), Query::Get { key }) => unannounced.push(key.clone()),
+                (Err(TableError::NotCached), Query::Get { key }) => {
+                    unannounced.push(KeyLookup::of_pair(key.clone()))
+                }
                 // The second pass repeats the query, and reports any real error.
                 (Err(_), _) => {}
             }
@@ -128,11 +134,27 @@ fn serve(state: &LentMap, query: &Query, bytes_left: &mut usize) -> ReadResult<O
     Ok(answer)
 }
 
-/// Announces the blocks that writes to `keys` will read when they look up the old values. Returns the keys whose blocks
-/// could not be announced.
-pub fn announce_lookups(map: &StateMachine, mut keys: Vec<Bytes>) -> Vec<Bytes> {
+/// The lookups that still need blocks from the disk after [`announce_lookups`].
+#[derive(Debug, Default)]
+pub struct ColdLookups {
+    /// The disk has begun to read the blocks of these.
+    pub announced: Vec<KeyLookup>,
+    /// The blocks of these could not be announced.
+    pub unannounced: Vec<KeyLookup>,
+}
+
+/// Announces the blocks that `lookups` will read, as far as no cache has them.
+pub fn announce_lookups(map: &StateMachine, lookups: Vec<KeyLookup>) -> ColdLookups {
     let mut map = map.without_sessions();
     map.set_disk_wait_policy(DiskWaitPolicy::Announcing);
-    keys.retain(|key| map.announce_lookup(key).is_err());
-    keys
+
+    let mut cold = ColdLookups::default();
+    for lookup in lookups {
+        match map.announce_lookup(&lookup) {
+            Ok(()) => {}
+            Err(TableError::Announced) => cold.announced.push(lookup),
+            Err(_) => cold.unannounced.push(lookup),
+        }
+    }
+    cold
 }

@@ -13,7 +13,8 @@ use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Entry, Position};
 
 use crate::kv::{
-    ApplyError, ApplyOutcome, ChangeHistory, KeyEffect, MultiWriteSpan, ReadAheadKeys, StateMachine,
+    ApplyError, ApplyOutcome, ChangeHistory, KeyEffect, KeyLookup, MultiWriteSpan, ReadAheadKeys,
+    StateMachine,
 };
 use crate::node::core::stop::StopReason;
 use crate::raft::entry::{self, EntryKind};
@@ -140,7 +141,7 @@ impl ApplyBatch {
     /// See [`ApplyBatchError`].
     pub fn run(
         mut self,
-        read_ahead: impl FnOnce(&StateMachine, Vec<bytes::Bytes>),
+        read_ahead: impl FnOnce(&StateMachine, Vec<KeyLookup>),
     ) -> Result<AppliedEntryBatch, ApplyBatchError> {
         // Collect the keys of as many entries as `keys_max` allows, but of at least one entry.
         let mut keys = ReadAheadKeys::new(&self.map);
@@ -163,7 +164,9 @@ impl ApplyBatch {
         }
         self.entries.truncate(taken);
 
-        read_ahead(&self.map, keys.finish());
+        let keys = keys.finish();
+        self.map.remember_searches(keys.iter().map(|lookup| &lookup.key));
+        read_ahead(&self.map, keys);
         apply_to_clone(self.map, &self.entries, self.tree_bytes_max)
     }
 }
