@@ -41,6 +41,7 @@ mod ends;
 mod following;
 mod found;
 mod leaving;
+mod lending;
 mod members;
 mod private;
 mod quota;
@@ -73,6 +74,8 @@ pub(super) struct RecordingEffects {
     pauses: u32,
     memory: Option<u64>,
     stamp: Option<ReadStamp>,
+    /// The applied index of each lent map, or `None` for a withdrawal, with the length of `submitted` at that moment.
+    loans: Vec<(Option<Index>, usize)>,
     /// Notes that have not arrived yet.
     notes: Vec<(NodeId, PeerNote)>,
     wall_ms: Option<u64>,
@@ -112,6 +115,10 @@ impl ReplicaEffects for RecordingEffects {
         self.stamp = stamp;
     }
 
+    fn lend_map(&mut self, lent: Option<LentMap>) {
+        self.loans.push((lent.map(|lent| lent.map.applied_index()), self.submitted.len()));
+    }
+
     fn request_background_pause(&mut self) {
         self.pauses += 1;
     }
@@ -124,7 +131,6 @@ impl ReplicaEffects for RecordingEffects {
     }
 
     fn reclaim_log_space(&mut self, _step: SpaceReclaimStep) {}
-    fn lend_map(&mut self, _lent: Option<LentMap>) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
     fn record_stale_directory(&mut self, _why: &str) {}

@@ -184,6 +184,8 @@ pub struct Replica {
     read_snapshots: ReadSnapshots,
     /// `Some` while the in-process client holds a clone of the map, which it reads directly.
     map_loan: Option<LentMapState>,
+    /// The log index up to which the map stays lent while a few writes are applied.
+    loan_contended_through: Index,
     /// The stamp last given to the in-process client. A read that carries it spares the leader a round of heartbeats.
     read_stamp: Option<ReadStamp>,
     /// The requests for the member list that wait for the voters to respond.
@@ -292,6 +294,7 @@ impl Replica {
             watches,
             read_snapshots: ReadSnapshots::new(config.read_snapshots),
             map_loan: None,
+            loan_contended_through: Index(0),
             read_stamp: None,
             member_requests: MemberListRequests::default(),
             voter_limits: VoterLimits::new(config.tables),

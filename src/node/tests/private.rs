@@ -9,14 +9,19 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const WALL_MS: u64 = 1 << 41;
 
 /// A sole voter that serves, and is no private map yet.
-fn sole_voter(limits: Limits) -> TestCluster {
+pub(super) fn sole_voter(limits: Limits) -> TestCluster {
+    sole_voter_at(Version::V3, limits)
+}
+
+pub(super) fn sole_voter_at(max_protocol: Version, limits: Limits) -> TestCluster {
     let (disk, voters) = (DiskId([1; 16]), [NodeId(1)].into());
     let addresses = [(NodeId(1), address(NodeId(1)).into())].into();
-    let config = RaftConfig { disk, addresses, max_protocol: Version::V3, ..raft_config(1, None) };
+    let config = RaftConfig { disk, addresses, max_protocol, ..raft_config(1, None) };
     let mut raft = Raft::new(config, PersistedRaftState::default()).expect("valid");
     let bootstrap =
         BootstrapEntry { cluster: ClusterId([9; 16]), voters, limits: limits.encode().unwrap().into() };
     raft.bootstrap(&bootstrap).expect("valid");
+    raft.skip_upgrade_wait(max_protocol);
     let config = replica_config(&StaticMembership { voters: bootstrap.voters }, None);
     TestCluster::from_replicas(vec![replica_from_setup(&NodeSetup::empty(1), raft, limits, config)])
 }
@@ -43,12 +48,12 @@ impl TestCluster {
         self.run_ticks(1);
     }
 
-    fn map(&self) -> &StateMachine {
+    pub(super) fn map(&self) -> &StateMachine {
         self.nodes[0].0.map()
     }
 
     #[track_caller]
-    fn commit(&mut self, session: SessionId, transaction: Transaction) {
+    pub(super) fn commit(&mut self, session: SessionId, transaction: Transaction) {
         let id = RequestId { session, sequence: self.next_request_id, acked_below: self.next_request_id };
         let done = self.call(0, RequestBody::Transact(Transact { id, transaction }));
         assert!(matches!(done, Ok(ResponseBody::Transacted { result: Ok(_), .. })), "{done:?}");

@@ -31,8 +31,8 @@
 //! # The lent map
 //!
 //! The in-process client may read from a clone of the map, the *lent map*. Both ways of applying therefore keep one
-//! order: withdraw the lent map, change the map, lend it again, and only then respond. A client that reads after its
-//! response thus sees its own write.
+//! order: they withdraw or replace the lent map first, and respond afterwards. A client that reads after its response
+//! thus sees its own write.
 //!
 //! `sometimes!` marks a case that the simulation tests must reach. `self.view()` collects the facts about this replica,
 //! such as its role, on which the decisions of `self.tables` depend.
@@ -51,6 +51,7 @@ use self::batch::{
 };
 use self::responses::ResponseBatcher;
 use super::pending::PendingRequests;
+use super::reads::lending::WRITES_APPLIED_BESIDE_LOAN_MAX;
 use super::reads::watches::Watches;
 use super::writes::stages::WriteLatencies;
 use super::{BackgroundJob, Replica, ReplicaEnvironment};
@@ -65,6 +66,8 @@ use crate::wire::client::response_for_outcome;
 /// The number of writes after which the collected responses are sent, so that in-process callers can run while further
 /// writes are applied.
 const APPLIED_INDEXES_PER_RESPONSE_FLUSH: u64 = 64;
+// No response may leave while an older map is still lent.
+const _: () = assert!(WRITES_APPLIED_BESIDE_LOAN_MAX < APPLIED_INDEXES_PER_RESPONSE_FLUSH);
 /// The ticks between a failed read of a table and the next attempt to apply the batch.
 const APPLY_READ_RETRY_TICKS: u32 = 10;
 
@@ -291,7 +294,6 @@ impl Replica {
         }
 
         // Swap the maps, and tell the watches what the batch has changed.
-        self.withdraw_lent_map(effects);
         let old_map = self.map.replace_with_later_clone(applied.map);
         for (index, key, effect) in applied.changes.changes_after(0) {
             self.watches.on_key_changed(index, key, effect);
@@ -320,13 +322,17 @@ impl Replica {
         entries: &[Entry],
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
-        self.withdraw_lent_map(effects);
+        let Some(last) = entries.last() else { return Ok(()) };
+        self.withdraw_loan_unless_contended(last.position.index, effects);
+
         let mut unsent = UnsentResponses::new(effects);
         let applied = entries.iter().try_for_each(|entry| self.apply_entry(now, entry, effects, &mut unsent));
 
         if applied.is_ok() {
             // Lend the map before responding, so that a caller who reads next finds it.
             self.lend_map(effects);
+        } else {
+            self.withdraw_lent_map(effects);
         }
         unsent.send(&mut self.write_latencies, effects);
 

@@ -81,6 +81,8 @@ impl Replica {
         read: ReadWaiter,
         effects: &mut impl ReplicaEnvironment,
     ) {
+        self.note_read_request();
+
         let may_skip_round = !self.backlog.is_empty()
             && self.applied_state_is_linearizable()
             && !self.pending.is_full_of_reads();

@@ -9,15 +9,19 @@
 //!
 //! - leads, and is a quorum by itself;
 //! - has applied an entry of its own term;
-//! - has applied all committed entries. A sole member is exempt for the entries that wait for its disk, because no
-//!   client has seen them.
+//! - has applied all committed entries. A sole member is exempt, because no client can have seen an entry that this
+//!   member has not applied.
 //!
 //! When the conditions of a loan no longer hold, the loan is withdrawn before the node sends, writes or acknowledges
 //! anything.
 //!
-//! The map is also withdrawn while entries are applied. A write to a map that has a clone must copy a page and the
-//! branches above it, which halves the write rate. The replica never waits for a reader: one that still holds the clone
-//! only causes such copies.
+//! The map is also withdrawn while entries are applied to it. A write to a map that has a clone must copy a page and
+//! the branches above it, which halves the write rate. The replica never waits for a reader: one that still holds the
+//! clone only causes such copies.
+//!
+//! But a reader that finds no loan sends a request, which may wait while the replica syncs its next few writes. Once
+//! that has happened, the loan is *contended* for a while. It then outlasts the applying of a few writes, whose copies
+//! cost little beside their sync.
 
 use std::time::Duration;
 
@@ -29,6 +33,11 @@ use crate::kv::StateMachine;
 use crate::node::core::replica::expiry::LOG_CLOCK_STEP_MAX;
 use crate::node::core::replica::{Replica, ReplicaEnvironment};
 use crate::raft::RoleKind;
+
+/// The most writes that are applied together while a contended loan goes on.
+pub(in crate::node::core::replica) const WRITES_APPLIED_BESIDE_LOAN_MAX: u64 = 8;
+/// The number of writes for which a loan stays contended.
+const CONTENDED_WRITES: u64 = 65_536;
 
 /// Describes the current loan. The map is lent anew whenever any of this changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,20 +83,19 @@ impl Replica {
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
-            && (applied.index == self.raft.commit_index() || self.has_unshared_backlog())
+            && (applied.index == self.raft.commit_index() || self.applies_alone())
             && self.membership.why_not_serving(&self.raft).is_none();
         Some(LentMapConditions { applied: applied.index, is_linearizable })
     }
 
-    /// Returns whether committed entries wait for the disk in `self.backlog`, and no other node can have shown them to
-    /// a client. Reads may then ignore those entries.
+    /// Returns whether no other node can have shown a client the committed entries that this node has yet to apply.
+    /// Reads may then ignore those entries.
     ///
     /// It is not enough that this node is the sole member. Say that entry 10 is a put, and entry 11 removes the only
     /// other member. That member may have shown the put to a client, while this node has applied only entry 9. So the
     /// entry with the newest configuration must be applied too.
-    fn has_unshared_backlog(&self) -> bool {
-        !self.backlog.is_empty()
-            && self.is_sole_member()
+    fn applies_alone(&self) -> bool {
+        self.is_sole_member()
             // The first position is that of the newest configuration.
             && self.raft.configuration_positions()[0].index <= self.map.applied_index()
     }
@@ -149,6 +157,29 @@ impl Replica {
         let mut map = self.map.without_sessions();
         map.set_disk_wait_policy(DiskWaitPolicy::PageCached);
         map
+    }
+
+    /// Notes that a read has come as a request. If the loan could have served it, and writes are under way, the loan
+    /// becomes contended.
+    #[inline]
+    pub(super) fn note_read_request(&mut self) {
+        let is_linearizable = self.map_loan.is_some_and(|loan| loan.conditions.is_linearizable);
+        if is_linearizable && self.pending.write_count() + self.rounds.queued_writes() > 0 {
+            self.loan_contended_through = Index(self.map.applied_index().0.saturating_add(CONTENDED_WRITES));
+        }
+    }
+
+    /// Withdraws the loan before the entries up to `last` are applied to the map itself, unless it is contended and they
+    /// are few. The caller must renew or withdraw the loan before it responds to any of them.
+    pub(in crate::node::core::replica) fn withdraw_loan_unless_contended(
+        &mut self,
+        last: Index,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        let writes = last.0.saturating_sub(self.map.applied_index().0);
+        if last > self.loan_contended_through || writes > WRITES_APPLIED_BESIDE_LOAN_MAX {
+            self.withdraw_lent_map(effects);
+        }
     }
 
     /// Ends the loan, if there is one.
