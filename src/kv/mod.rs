@@ -40,6 +40,7 @@ mod prefix;
 mod query;
 mod read_ahead;
 mod session;
+mod short_tick;
 mod snapshot;
 mod span;
 mod store;

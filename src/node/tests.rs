@@ -45,6 +45,7 @@ mod lending;
 mod members;
 mod private;
 mod quota;
+mod removals;
 mod rounds;
 mod snapshots;
 mod stamps;

@@ -38,7 +38,7 @@ use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 
 use super::RestoreError;
 use super::source::OpenedSource;
-use crate::kv::{Limits, Proposal, Request, StateMachine};
+use crate::kv::{Limits, Proposal, StateMachine};
 use crate::node::core::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
 use crate::node::core::membership::id_entry;
 use crate::node::io::state_files::read_cluster_id;
@@ -342,5 +342,5 @@ fn is_write(entry: &Entry) -> bool {
 
     let Some(body) = entry::command_body(&entry.payload) else { return false };
     let Ok(proposal) = Proposal::decode(&body, &Limits::WIDEST) else { return false };
-    matches!(proposal.request, Request::Write { .. } | Request::Transact { .. })
+    proposal.request.is_client_write()
 }

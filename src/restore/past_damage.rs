@@ -178,6 +178,7 @@ fn lost_item<'a>(from: &'a Bytes, below: &'a Bytes) -> ExportedItem<'a> {
 fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
     match request {
         Request::Open { .. } | Request::Close { .. } | Request::Tick => Some(Vec::new()),
+        Request::Transact { .. } if !request.is_client_write() => Some(Vec::new()),
         Request::Write { write, .. } => {
             let (Command::Put { key, .. }
             | Command::Append { key, .. }

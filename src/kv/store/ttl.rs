@@ -68,7 +68,8 @@ pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 
 /// Returns the maximum number of expired keys that the entry of `request` removes. This exceeds the number of TTLs that
-/// the entry can set, so expiry keeps up with any load.
+/// the entry can set, so expiry keeps up with any load. A [short tick](crate::kv::short_tick) relies on the number for
+/// a transaction.
 pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
         Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,

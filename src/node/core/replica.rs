@@ -23,7 +23,7 @@
 //! | the driver's calls | `inputs`, `ready`, `idle` |
 //! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
 //! | disk and memory | `snapshots`, `tables`, `process_share` |
-//! | the expiry of keys and sessions | `expiry` |
+//! | the expiry of keys and sessions | `expiry`, `removals` |
 //! | a private map, which has no network | `private_time`, `wall_clock`, `earlier_runs` |
 //! | giving up leadership | `leaving`, `no_lead` |
 //! | reports to operators | `status`, `members`, `stall`, `descriptors` |
@@ -42,6 +42,7 @@ mod private_time;
 mod process_share;
 mod reads;
 mod ready;
+mod removals;
 mod requests;
 mod snapshots;
 pub(in crate::node) mod stall;
@@ -75,6 +76,7 @@ use self::reads::cold_reads::ColdReads;
 use self::reads::lending::LentMapState;
 use self::reads::watches::Watches;
 pub use self::ready::ReplicaAdvanceOutcome;
+use self::removals::RemovalPace;
 use self::snapshots::SnapshotState;
 use self::snapshots::compaction::CompactionState;
 pub use self::snapshots::log_growth::LogGrowthPolicy;
@@ -164,6 +166,8 @@ pub struct Replica {
     config: ReplicaConfig,
     /// The clock of log time, by which keys and sessions expire.
     expiry: LogClock,
+    /// The pace of the entries that remove expired keys.
+    removals: RemovalPace,
     /// The extra clocks of a private map. `None` on a node with a network.
     private_time: Option<PrivateMapClocks>,
     /// `Some` while a private map removes the sessions and keys that earlier runs have left.
@@ -311,6 +315,7 @@ impl Replica {
             turns: TransactionTurnQueue::default(),
             config,
             expiry,
+            removals: RemovalPace::default(),
             private_time: None,
             cleanup: None,
             snapshot: SnapshotState::new(latest),

@@ -71,6 +71,11 @@ impl Version {
         self >= Self::V5
     }
 
+    /// Returns whether a leader may remove expired keys a few at a time, with entries that look like transactions.
+    pub(crate) fn allows_short_ticks(self) -> bool {
+        self >= Self::V5
+    }
+
     /// Returns the version that clients see in
     /// [`Members::client_visible_version`](crate::Members::client_visible_version). It is capped at 2, because released
     /// programs wait for it to equal 2, and later versions add nothing for them.

@@ -222,6 +222,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a session expired",
     "a session expired with a write in doubt",
     "a session queued for expiry had been used since",
+    "a short tick joined a round of writes",
     "a snapshot arrived under a later leader",
     "a snapshot could not be received",
     "a snapshot for a member could not be written",

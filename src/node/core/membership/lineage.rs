@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::files::{STATE_FILE_BYTES_MAX, append_hash, strip_magic_and_hash};
 use crate::codec;
-use crate::kv::{Limits, Proposal, Request};
+use crate::kv::{Limits, Proposal};
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
@@ -115,10 +115,7 @@ pub fn is_client_write(entry: &Entry, limits: &Limits) -> bool {
         Ok(EntryKind::Command) => {
             // The first byte of the payload is the entry's kind.
             let body = entry.payload.get(1..).unwrap_or_default();
-            match Proposal::decode(body, limits).map(|proposal| proposal.request) {
-                Ok(Request::Open { .. } | Request::Close { .. } | Request::Tick) => false,
-                Ok(Request::Write { .. } | Request::Transact { .. }) | Err(_) => true,
-            }
+            Proposal::decode(body, limits).map_or(true, |proposal| proposal.request.is_client_write())
         }
     }
 }

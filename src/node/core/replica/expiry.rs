@@ -23,18 +23,16 @@
 //!
 //! # Use
 //!
-//! 1. A new leader calls `restart_at` and `forget_removal`.
+//! 1. A new leader calls `restart_at`.
 //! 2. For each write, it calls `log_time_at`, which also advances the clock.
-//! 3. At each tick, it calls `tick`, and then `poll_time_entry`. If it then proposes an entry that removes keys, it
-//!    calls `on_removal_proposed`.
+//! 3. At each tick, it calls `tick`, and then `poll_time_entry`, unless the [removal](super::removals) of expired keys
+//!    is pausing.
 //! 4. A private map sleeps through idle ticks. On waking, it calls `deduct_slept_ticks` before `count_idle_sleep`,
 //!    because the latter overwrites the reading from which both measure the sleep.
 
 use std::time::Duration;
 
-use raftmap_storage::types::Index;
-
-use crate::config::{RAFT_TICK, duration_to_ticks};
+use crate::config::duration_to_ticks;
 use crate::kv::{LogTime, StateMachine};
 
 /// The most time that is counted between two readings of the clock. A leader reads the clock at each tick, so a longer
@@ -51,9 +49,6 @@ const UNLOGGED_TIME_MS_MAX: u64 = 5_000;
 /// The log time, in milliseconds, that may pass without an entry at the start of a term. The allowance doubles up to
 /// [`UNLOGGED_TIME_MS_MAX`], so that at least half of a short term counts towards TTLs.
 const FIRST_UNLOGGED_TIME_MS: u64 = 250;
-
-/// The longest pause between two entries that remove expired keys.
-const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The reasons for which a leader proposes a time entry, besides expired keys.
 #[derive(Clone, Copy, Debug)]
@@ -77,21 +72,7 @@ pub(super) struct LogClock {
     latest: LogTime,
     /// The ticks until the next time entry may be proposed.
     ticks_until_entry: u32,
-    /// Whether the next time entry must wait for an earlier one that removes expired keys.
-    removal: RemovalPace,
     pub(super) policy: TimeEntryPolicy,
-}
-
-/// Paces the time entries that remove expired keys.
-///
-/// Many keys may expire at once, and writes wait behind the entries that remove them. So only one such entry is
-/// unapplied at a time, and it is followed by a pause as long as the entry took.
-#[derive(Clone, Copy, Debug)]
-enum RemovalPace {
-    /// The latest entry, at `index`, is not applied yet.
-    Unapplied { index: Index, proposed_at: Duration },
-    /// The latest entry is applied. Keys that it left behind are removed from this monotonic time on.
-    PausedUntil(Duration),
 }
 
 impl LogClock {
@@ -104,7 +85,6 @@ impl LogClock {
             last_reading: Duration::ZERO,
             latest,
             ticks_until_entry: 0,
-            removal: RemovalPace::PausedUntil(Duration::ZERO),
             policy,
         }
     }
@@ -198,58 +178,27 @@ impl LogClock {
         self.time_entry_due_at(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
     }
 
-    /// Advances the timers by one tick. `applied` is the map's applied index.
-    pub(super) fn tick(&mut self, now: Duration, applied: Index) {
+    /// Advances the wait for the next time entry by one tick.
+    pub(super) fn tick(&mut self) {
         self.ticks_until_entry = self.ticks_until_entry.saturating_sub(1);
-
-        if let RemovalPace::Unapplied { index, proposed_at } = self.removal
-            && index <= applied
-        {
-            // Count only the time beyond one tick. Cap the pause, because the node may have slept since the last
-            // removal.
-            let took = now.saturating_sub(proposed_at).saturating_sub(RAFT_TICK);
-            self.removal = RemovalPace::PausedUntil(now + took.min(REMOVAL_PAUSE_MAX));
-        }
     }
 
-    /// Records that the entry at `index` removes expired keys.
-    pub(super) fn on_removal_proposed(&mut self, now: Duration, index: Index) {
-        self.removal = RemovalPace::Unapplied { index, proposed_at: now };
-    }
-
-    /// Stops waiting for the latest removal. Called at an election, since an entry of an earlier term may never be
-    /// applied.
-    pub(super) fn forget_removal(&mut self) {
-        self.removal = RemovalPace::PausedUntil(Duration::ZERO);
-    }
-
-    /// Returns whether the next time entry must wait for the previous removal. `has_left_keys` says that the map still
-    /// has expired keys.
-    fn is_removal_paced(&self, now: Duration, has_left_keys: bool) -> bool {
-        match self.removal {
-            RemovalPace::Unapplied { .. } => true,
-            RemovalPace::PausedUntil(end) => has_left_keys && now < end,
-        }
-    }
-
-    /// Returns whether the leader should propose a time entry now. If so, the wait for the next one begins.
+    /// Returns whether the leader should propose a time entry, as of the latest reading of the clock. If so, the wait
+    /// for the next one begins.
     ///
-    /// Three conditions must hold:
+    /// Two conditions must hold:
     ///
     /// - An expiry or a checkpoint is due in log time (`time_entry_due_at`).
     /// - The minimum interval since the last time entry has passed (`ticks_until_entry`).
-    /// - The last entry that removed keys is applied, and any pause after it is over (`removal`).
-    pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
-        let is_paced = self.is_removal_paced(now, map.has_expired_keys());
-        let log_time = self.log_time_at(now);
+    pub(super) fn poll_time_entry(&mut self, map: &StateMachine) -> bool {
         let key_expiry = map.next_key_expiry();
-        let is_due = self.time_entry_due_at(map).is_some_and(|due| due <= log_time);
+        let is_due = self.time_entry_due_at(map).is_some_and(|due| due <= self.latest);
 
         // A key may have got its TTL during the longer wait for sessions.
         if key_expiry.is_some() {
             self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }
-        if is_paced || self.ticks_until_entry > 0 || !is_due {
+        if self.ticks_until_entry > 0 || !is_due {
             return false;
         }
 
@@ -301,18 +250,6 @@ mod tests {
         assert_eq!(clock.log_time_at(Duration::from_millis(10_500)), LogTime(500));
         assert_eq!(clock.log_time_at(Duration::from_secs(86_400)), LogTime(1_500));
         assert_eq!(clock.log_time_at(Duration::from_millis(86_400_010)), LogTime(1_510));
-    }
-
-    #[test]
-    fn the_next_removal_waits_until_the_last_is_applied_and_then_as_long_again() {
-        let mut clock = LogClock::new(LogTime(0));
-        let millis = Duration::from_millis;
-        clock.on_removal_proposed(millis(100), Index(7));
-        clock.tick(millis(150), Index(6));
-        assert!(clock.is_removal_paced(millis(9_000), true));
-        clock.tick(millis(160), Index(7));
-        assert!(clock.is_removal_paced(millis(200), true));
-        assert!(!clock.is_removal_paced(millis(210), true));
     }
 
     #[test]

@@ -292,7 +292,7 @@ impl Replica {
         self.watch_for_stall(effects);
 
         // Advance the timeouts.
-        self.expiry.tick(now, self.map.applied_index());
+        self.expiry.tick();
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
 
         // Propose the entry that makes keys and sessions expire. A private map's clock must be up to date first.

@@ -26,6 +26,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Batch, Index};
 
 use super::Replica;
+use super::removals::RemovalPace;
 use crate::node::core::effects::{BackgroundJob, ReplicaEnvironment};
 use crate::node::core::stop::{StopReason, chain};
 use crate::raft::{
@@ -336,7 +337,7 @@ impl Replica {
             // The new leader's clock, by which keys expire, continues from the last applied entry. It no longer waits
             // for an entry of an earlier term to remove expired keys, because that entry may never be applied.
             self.expiry.restart_at(now, self.map.log_time());
-            self.expiry.forget_removal();
+            self.removals = RemovalPace::default();
         } else if was_leader {
             // This node's entries may still commit under the next leader, so its pending writes are `Lost`: their
             // outcome is unknown. Reads are redirected, and so are the transactions that wait for their *turn*, the

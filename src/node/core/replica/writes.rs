@@ -23,7 +23,7 @@
 //! - `append_at_current_time` chooses the log time and calls `append_proposal`. That method encodes the entry and calls
 //!   `append_payload`, which hands it to the Raft core.
 //!
-//! This module also proposes the entries that the replica needs for itself: those that advance log time, and the one
+//! This module also proposes two entries that the replica needs for itself: a leader's final log time, and the entry
 //! that gives an old cluster its id.
 
 pub(super) mod bounds;
@@ -79,6 +79,9 @@ impl Replica {
         }
 
         self.propose_open_span(effects);
+        if log_time.is_ok() {
+            self.add_removal_to_round(now);
+        }
         self.rounds.on_round_started(now, self.raft.last_index());
     }
 
@@ -270,6 +273,7 @@ impl Replica {
             self.bounds.reserve(position.index, reservation);
         }
         self.pending.add_write(position, retry_id, origin);
+        self.removals.on_write(now);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
     }
@@ -400,32 +404,6 @@ impl Replica {
             | ProposeError::LogFull { .. } => Refusal::Busy,
             ProposeError::OwnKind | ProposeError::Kind(_) => Refusal::BadRequest { what: error.to_string() },
         })
-    }
-
-    /// Proposes an entry that only advances log time, if one is due.
-    pub(super) fn maybe_propose_time_entry(&mut self, now: Duration) {
-        // On a full disk no client can use a session or renew a TTL, so nothing may expire.
-        if !self.is_leader() || self.is_disk_full() || self.tables.awaits_repair() {
-            return;
-        }
-        let is_due = self.expiry.poll_time_entry(now, &self.map);
-        if !is_due {
-            return;
-        }
-
-        sometimes!("a leader proposed an entry only to advance log time");
-        let removes_keys = self.is_key_expiry_due();
-
-        // If the entry is refused, it is proposed again after the usual pause.
-        let Ok(position) = self.append_at_current_time(now, kv::Request::Tick) else { return };
-        if removes_keys {
-            self.expiry.on_removal_proposed(now, position.index);
-        }
-    }
-
-    /// Returns whether an entry with the current log time would make a key expire.
-    fn is_key_expiry_due(&self) -> bool {
-        self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest())
     }
 
     /// Writes the current log time to the log, so that the next leader continues from it. Called before a leader stops
