@@ -8,17 +8,21 @@ use std::path::Path;
 use crate::fs::{File, Fs};
 use crate::names::is_data_dir_file_name;
 
+/// A directory of up to one part in this many of the free space is too small to be worth a second measurement.
+const NEGLIGIBLE_DIVISOR: u64 = 10_000;
+
 /// Returns the bytes that the disk has for `dir`: the free space, plus what the directory already occupies. The
 /// directory need not exist yet. Returns `None` if the free space cannot be measured.
 ///
-/// Temporary files, and files that appear or vanish during the call, can only lower the result.
+/// Temporary files, and files that appear or vanish during the call, cannot raise the result by more than a
+/// negligible part.
 #[doc(hidden)]
 pub fn disk_capacity<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
     // Measure the directory before and after the free space, and take the lower value, so that a file which changes in
     // between is not counted twice.
     let before = stored_bytes(fs, dir);
     let free = dir.ancestors().find_map(|path| fs.available_space(path).ok())?;
-    let after = stored_bytes(fs, dir);
+    let after = if before > free / NEGLIGIBLE_DIVISOR { stored_bytes(fs, dir) } else { before };
     Some(free.saturating_add(before.min(after)))
 }
 

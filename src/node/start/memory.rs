@@ -4,11 +4,8 @@
 //! limits leave (see `address_space`), and the `memory` option. A node derives the sizes of its queues and caches from
 //! that figure, and also its *quota*, the size up to which the map may grow.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-
-use raftmap_process::ParentOnly;
 
 use super::address_space;
 use crate::config::MEMBER_MEMORY_MIN;
@@ -114,10 +111,7 @@ pub(super) fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
 
 /// Reads a file in `/proc` or `/sys`. Returns `None` if the file cannot be read.
 pub(super) fn read_proc_file(path: &Path) -> Option<String> {
-    // These files report no length. Without a buffer of some size, they would be read in pieces from 32 bytes up.
-    let mut text = String::with_capacity(4_096);
-    ParentOnly::open(|| std::fs::File::open(path)).ok()?.take(u64::MAX).read_to_string(&mut text).ok()?;
-    Some(text)
+    raftmap_process::read_proc_file(path).ok()
 }
 
 /// Returns the size limit of one queue, in bytes. That is `usual`, or less if the usable `memory` is small. Low memory

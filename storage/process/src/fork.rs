@@ -203,6 +203,18 @@ fn install_handlers() -> io::Result<()> {
 /// Use this directly for a descriptor that `work` both opens and closes, as when reading a file in `/proc`. Calls may
 /// be nested.
 pub fn without_forks<T>(work: impl FnOnce() -> T) -> T {
+    let is_nested = HOLDS_GATE.get();
+    holding_gate(|| {
+        // `work` is about to open descriptors, which must not get the number of a standard stream.
+        if !is_nested {
+            fill_standard_streams();
+        }
+        work()
+    })
+}
+
+/// Runs `work` as [`without_forks`] does, for work that opens no descriptor.
+fn holding_gate<T>(work: impl FnOnce() -> T) -> T {
     /// Clears `HOLDS_GATE` when dropped, even if `work` panics.
     struct GateMark;
 
@@ -220,9 +232,6 @@ pub fn without_forks<T>(work: impl FnOnce() -> T) -> T {
 
     let _mark = GateMark;
     let _gate = REGISTRY.get().gate.read().unwrap_or_else(PoisonError::into_inner);
-
-    // `work` is about to open descriptors, which must not get the number of a standard stream.
-    fill_standard_streams();
     work()
 }
 
@@ -393,7 +402,7 @@ impl<T> Drop for ParentOnly<T> {
         }
 
         self.release_deleted_file();
-        without_forks(|| {
+        holding_gate(|| {
             lock(&REGISTRY.get().descriptors).remove(&self.descriptor);
             self.value = None;
         });

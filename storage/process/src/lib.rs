@@ -17,6 +17,7 @@ mod async_io;
 pub mod error;
 pub mod fork;
 mod peer;
+mod proc_files;
 #[cfg(feature = "runtime")]
 mod reactor;
 #[cfg(feature = "runtime")]
@@ -29,6 +30,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use fork::{ParentOnly, without_forks};
 pub use peer::peer_user;
+pub use proc_files::read_proc_file;
 
 /// Locks `mutex`, ignoring poison. No code of this package leaves a value half changed when it panics.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -70,9 +70,12 @@ pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenErr
     let staging = dir.join(QUARANTINE_STAGING_DIR);
     let damaged = dir.join(DAMAGED);
 
-    // Without staged files, the marker is another program's file.
-    let has_marker = list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE);
-    let is_committed = has_marker && !list_node_data_files(fs, &staging)?.is_empty();
+    // Without staged files there is nothing to resume, and a marker would be another program's file.
+    if list_node_data_files(fs, &staging)?.is_empty() {
+        return Ok(());
+    }
+
+    let is_committed = list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE);
     if is_committed {
         // Steps 3 to 5. The staging directory keeps a link to every file throughout.
         remove_files(fs, dir, &list_node_data_files(fs, dir)?)?;

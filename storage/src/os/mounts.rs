@@ -14,7 +14,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
-use raftmap_process::without_forks;
+use raftmap_process::{read_proc_file, without_forks};
 
 use crate::error::AdvisedIoError;
 
@@ -72,7 +72,7 @@ fn local_locks_reason(locked: &File) -> Option<String> {
 
 /// Returns the kernel's list of mounts, one per line, or `None` if it cannot be read.
 fn read_mount_list() -> Option<String> {
-    without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()
+    read_proc_file("/proc/self/mountinfo").ok()
 }
 
 /// Returns the mount with this `id` from a list of mounts.
@@ -82,7 +82,7 @@ fn find_mount(list: &str, id: u32) -> Option<Mount<'_>> {
 
 /// Returns the kernel's description of an open file, from `/proc/self/fdinfo`.
 fn describe_descriptor(file: &File) -> io::Result<String> {
-    without_forks(|| fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())))
+    read_proc_file(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))
 }
 
 /// Returns the reason why synced files in `dir` may be gone after a power cut, or `None` if no reason is known.
