@@ -12,7 +12,9 @@
 
 use bytes::Bytes;
 
-use super::command::{LogTime, Request, RequestId, SessionId, SessionOwner, Write, WriteFingerprint};
+use super::command::{
+    LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write, WriteFingerprint,
+};
 use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
@@ -26,6 +28,8 @@ const VARINT_BYTES_MAX: usize = 9;
 const WRITE_REQUEST_TAG: u8 = 2;
 /// The bincode tag of [`Request::Transact`].
 const TRANSACT_REQUEST_TAG: u8 = 4;
+/// The tag of [`Request::Close`] in an encoded proposal.
+const CLOSE_REQUEST_TAG: u8 = 1;
 /// The byte that precedes a transaction in a batch or a span. A command begins with its own tag, 0 to 3.
 pub(super) const BATCHED_TRANSACTION_TAG: u8 = 4;
 /// The maximum number of bytes that encoding adds to [`WriteOperation::payload_bytes`]: a tag, two lengths and a
@@ -180,6 +184,15 @@ impl<'a> WriteRef<'a> {
             WriteOperation::Transaction(transaction) => out.extend_from_slice(transaction.bytes),
         }
         out
+    }
+}
+
+impl Proposal {
+    /// Returns whether an encoded proposal is a [`Request::Close`], without decoding all of it.
+    pub(crate) fn is_session_close(bytes: &[u8]) -> bool {
+        // The request's tag follows the log time.
+        let mut rest = ZeroCopyDecoder(bytes);
+        rest.read_varint().is_some() && rest.read_byte_array() == Some([CLOSE_REQUEST_TAG])
     }
 }
 

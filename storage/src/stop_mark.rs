@@ -39,20 +39,32 @@ pub(crate) fn furthest_end(names: &[String], disk: DiskId) -> Option<Lsn> {
     marks.filter(|(marked, _)| *marked == disk).map(|(_, end)| end).max()
 }
 
-/// Durably marks that the log reaches `end`, and removes all other marks. Everything before `end` must be durable.
+/// Marks that the log reaches `end`, and removes all other marks. Everything before `end` must be durable.
 pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, disk: DiskId, end: Lsn) -> Result<(), IoFailure> {
     let name = file_name(disk, end);
     let path = dir.join(&name);
     let names = fs.list(dir).map_err(IoFailure::without_effect("list", dir))?;
 
-    let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
-    temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
-    fs.persist(temp, &path).map_err(IoFailure::on_entry_change("name", &path))?;
+    // Give the latest mark's file the new name too. That needs no sync: whichever of the two names a power cut leaves is
+    // true, and a log opens without any. Some file systems have no hard links.
+    let is_marked = furthest_end(&names, disk)
+        .is_some_and(|marked| marked == end || fs.link(&dir.join(file_name(disk, marked)), &path).is_ok());
+    if !is_marked {
+        create(fs, dir, &path)?;
+    }
 
     // An older mark stays true, so a failure to remove it does no harm.
     for older in names.iter().filter(|other| **other != name && parse_file_name(other).is_some()) {
         let _stays_true = fs.remove(&dir.join(older));
     }
+    Ok(())
+}
+
+/// Durably creates an empty file at `path`, which lies in `dir`.
+fn create<F: Fs>(fs: &F, dir: &Path, path: &Path) -> Result<(), IoFailure> {
+    let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", path))?;
+    temp.sync_data().map_err(IoFailure::without_effect("sync", path))?;
+    fs.persist(temp, path).map_err(IoFailure::on_entry_change("name", path))?;
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))
 }
 

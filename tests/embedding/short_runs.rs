@@ -1,13 +1,14 @@
-//! Background work in a program whose runs are short: it is finished, or not begun.
+//! A program whose runs are short: its syncs are few, and its background work is finished or not begun.
 
 #![cfg(target_os = "linux")]
 
 use std::ops::Range;
 use std::path::Path;
 
-use raftmap::OpenOptions;
 use raftmap::blocking::Map;
 use raftmap::restore::{self, AcceptLostWrites};
+use raftmap::{Node, OpenOptions};
+use raftmap_storage::model::{FsOperation, ModelFs};
 
 use crate::child::run_in_own_process;
 
@@ -79,5 +80,29 @@ fn a_restored_map_is_copied_to_a_table_only_by_its_first_open() {
         Map::open_with(&dir, with_tables()).unwrap().crash();
         assert!(bytes_written_by_reading_run(&dir, with_tables()) < READING_RUN_BYTES_MAX);
         assert!(file_bytes(&dir, "") < LIVE_BYTES * 3 / 2);
+    });
+}
+
+/// Returns the syncs of the second run on a new disk. Creating the directory, which syncs its parent, counts as one.
+async fn syncs_of_open_put_and_close() -> u64 {
+    let disk = ModelFs::new(1);
+    let kinds = [FsOperation::SyncData, FsOperation::SyncDir, FsOperation::CreateDirAll];
+    let mut totals = Vec::<u64>::new();
+    for _ in 0..2 {
+        let node = Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()).await.unwrap();
+        node.put("key", "value").await.unwrap();
+        node.shutdown().await.unwrap();
+        totals.push(kinds.iter().map(|kind| disk.call_count_of(*kind)).sum());
+    }
+    totals[1] - totals[0]
+}
+
+/// A run that the machine holds up syncs more often, so one run with seven syncs is enough.
+#[test]
+fn an_open_a_put_and_a_close_take_seven_syncs() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    support::eventually_blocking("a run with seven syncs", || {
+        let syncs = runtime.block_on(syncs_of_open_put_and_close());
+        if syncs == 7 { Ok(()) } else { Err(syncs) }
     });
 }

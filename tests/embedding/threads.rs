@@ -69,3 +69,31 @@ fn a_blocking_caller_runs_the_replica_unless_it_has_a_deadline() {
         eventually_blocking("calls that wake the task", || wake_ups(&map.with_deadline(DEADLINE)) >= 50);
     });
 }
+
+/// The number of `write` system calls that this thread has made.
+fn own_write_calls() -> u64 {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("syscw: ")).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_blocking_caller_syncs_its_write_itself_after_a_rest_and_the_witness_follows() {
+    let map = Map::temporary().unwrap();
+    let witness_syncs = || map.node().unwrap().metrics().unwrap().counters["log_idle_syncs"];
+
+    // The replica's task may happen to be awake, and then takes the write.
+    eventually_blocking("a put that its caller writes", || {
+        pause_blocking(Duration::from_millis(200));
+        let before = own_write_calls();
+        map.put("key", "value").unwrap();
+        own_write_calls() >= before + 2
+    });
+
+    // The log reports its counters with each write.
+    let before = witness_syncs();
+    eventually_blocking("the sync of a witness", || {
+        pause_blocking(Duration::from_millis(200));
+        map.put("key", "value").unwrap();
+        witness_syncs() > before
+    });
+}

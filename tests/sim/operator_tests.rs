@@ -31,7 +31,7 @@ fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {
         }
     };
     let all = 2 * (RESTORE_WORLDS + OPERATOR_WORLDS + OPERATOR_WORLDS / 2);
-    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { all } else { 3 * RESTORE_WORLDS };
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { all } else { 4 * RESTORE_WORLDS };
     let tally =
         run_seeds("operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes", count, setup);
     tally.print();

@@ -36,7 +36,7 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
         (2_001_800, "a node was fenced because a leader lacked a committed entry"),
         (2_000_962, "a second machine was started under a member's id"),
         (1_000_447, "a node that had bootstrapped again was given a new directory"),
-        (100_205, "a node that had bootstrapped again was given a new directory"),
+        (113_090, "a node that had bootstrapped again was given a new directory"),
         (103_495, "a member removed by an administrator could not rejoin"),
         (100_022, "a damaged directory was quarantined for a rebuild"),
         (52_881_246_096, "a joiner was upgraded to its cluster's version"),

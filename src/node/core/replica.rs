@@ -168,6 +168,8 @@ pub struct Replica {
     expiry: LogClock,
     /// The pace of the entries that remove expired keys.
     removals: RemovalPace,
+    /// Whether a client has just been promised its session, whose entry has not gone to the disk yet.
+    expects_first_write: bool,
     /// The extra clocks of a private map. `None` on a node with a network.
     private_time: Option<PrivateMapClocks>,
     /// `Some` while a private map removes the sessions and keys that earlier runs have left.
@@ -316,6 +318,7 @@ impl Replica {
             config,
             expiry,
             removals: RemovalPace::default(),
+            expects_first_write: false,
             private_time: None,
             cleanup: None,
             snapshot: SnapshotState::new(latest),

@@ -26,10 +26,6 @@ use crate::node::core::stop::StopReason;
 use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Response};
 
-/// The maximum number of iterations that a caller runs inline. The first proposes and syncs the caller's write, and the
-/// second applies the write and responds.
-const INLINE_REPLICA_ITERATIONS_MAX: usize = 2;
-
 /// Owns a replica, its effects and its clock, and runs the replica on a task or on a caller's thread.
 pub struct ReplicaDriver<E> {
     shared: Arc<SharedNodeState>,
@@ -110,11 +106,16 @@ impl<E: ReplicaEnvironment> ReplicaDriver<E> {
         let Ok(mut guard) = self.state.try_lock() else { return false };
         let Some(state) = guard.as_mut() else { return false };
 
-        for _ in 0..INLINE_REPLICA_ITERATIONS_MAX {
-            if self.shared.inbox.has_inputs() {
-                state.run_iteration(&self.shared);
-            }
+        // Propose and sync the caller's write. If it is the client's first, one iteration only opens the session.
+        self.shared.is_run_by_caller.store(true, Ordering::Relaxed);
+        state.run_iteration_for_inputs(&self.shared);
+        if matches!(state.next, ReplicaDriverAction::RunAgain) {
+            state.run_iteration_for_inputs(&self.shared);
         }
+        self.shared.is_run_by_caller.store(false, Ordering::Relaxed);
+
+        // Apply the write, and respond.
+        state.run_iteration_for_inputs(&self.shared);
 
         if !matches!(state.next, ReplicaDriverAction::Sleep) {
             return false;
@@ -142,6 +143,13 @@ impl<E: ReplicaEnvironment + Send> CallerThreadReplica for ReplicaDriver<E> {
 }
 
 impl<E: ReplicaEnvironment> ReplicaDriverState<E> {
+    /// Runs an iteration, unless the inbox is empty.
+    fn run_iteration_for_inputs(&mut self, shared: &SharedNodeState) {
+        if shared.inbox.has_inputs() {
+            self.run_iteration(shared);
+        }
+    }
+
     /// Passes all inputs and the ticks that are due to the replica, lets the replica advance, and sets `next`.
     fn run_iteration(&mut self, shared: &SharedNodeState) {
         if matches!(self.next, ReplicaDriverAction::End(_)) {

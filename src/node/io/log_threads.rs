@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
-use raftmap_storage::{SpaceReclaimStep, StoreError, Wal, WalMaintenanceJob};
+use raftmap_storage::{SpaceReclaimStep, StoreError, WalMaintenanceJob};
 
 use crate::node::core::log::writer::{LogWriter, LogWriterAction, LogWriterCommand, LogWriterOutput};
 use crate::node::core::replica::ReplicaInput;
@@ -61,8 +61,8 @@ impl<F: Fs> LogWriterHandle<F> {
         let _stopped = self.messages.send(LogWriterMessage::Command(LogWriterCommand::Reclaim(step)));
     }
 
-    /// Writes and syncs a batch on the calling thread if the log is idle and its disk is fast. Otherwise queues the
-    /// batch.
+    /// Writes and syncs a batch on the calling thread if the log is idle, and that thread can afford to wait for the
+    /// disk. Otherwise queues the batch.
     pub fn submit_inline(&mut self, number: BatchNumber, batch: Batch) {
         // The lock is free only while the log thread sleeps.
         let writer = self.writer.upgrade();
@@ -71,12 +71,18 @@ impl<F: Fs> LogWriterHandle<F> {
         let Some(mut writer) = idle else { return self.submit(number, batch) };
 
         self.last_submitted = Some(number);
-        match writer.write_inline(number, batch) {
-            Ok(LogWriterAction::Wait(_)) => {}
-            // The log thread must do the rest of the work, or end with the error.
-            unfinished => {
-                let _stopped = self.messages.send(LogWriterMessage::Resume(unfinished.map(drop)));
-            }
+        let next = writer.write_inline(number, batch);
+        let may_sleep_on = matches!(next, Ok(LogWriterAction::Wait(until)) if writer.wakes_up_by(until));
+
+        // Release the writer first, or the log thread would wake up only to wait for it. But that thread must find an
+        // error before it uses the writer again.
+        if next.is_ok() {
+            drop(writer);
+        }
+
+        // The log thread must set its timer for the witness, do the rest of the work, or end with the error.
+        if !may_sleep_on {
+            let _stopped = self.messages.send(LogWriterMessage::Resume(next.map(drop)));
         }
     }
 }
@@ -104,7 +110,7 @@ pub struct LogWriterThreads<F: Fs> {
 /// Starts the log thread and the maintenance thread. `threading` applies only to the maintenance thread. If the node
 /// crashes, both end without a last sync.
 pub fn start_log_writer<F: Fs>(
-    wal: Wal<F>,
+    log: LogWriter<F>,
     shared: Arc<SharedNodeState>,
     threading: ThreadStartPolicy,
 ) -> std::io::Result<(LogWriterHandle<F>, LogWriterThreads<F>)> {
@@ -121,7 +127,6 @@ pub fn start_log_writer<F: Fs>(
                 job_results.send(LogWriterMessage::Command(LogWriterCommand::MaintenanceJobDone(job.run())));
         })?;
 
-    let log = LogWriter::new(wal);
     let node_guard = NodeGuard(shared.clone());
     let writer = Arc::new(Mutex::new(LogWriterState {
         log,
@@ -129,6 +134,7 @@ pub fn start_log_writer<F: Fs>(
         last_taken: None,
         maintenance,
         started: Instant::now(),
+        wake_at: Duration::ZERO,
     }));
     let handle =
         LogWriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
@@ -166,7 +172,8 @@ fn run_log_thread<F: Fs>(
             LogWriterAction::SyncWitness => writer.log.sync_last_durability_witness()?,
             LogWriterAction::End => return writer.log.close(),
             LogWriterAction::Wait(until) => {
-                let timeout = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
+                writer.wake_at = until.unwrap_or(Duration::MAX);
+                let timeout = writer.wake_at.saturating_sub(writer.now());
                 // Release the writer while sleeping, so that the replica can write inline.
                 drop(writer);
                 let message = match messages.recv_timeout(timeout) {
@@ -192,6 +199,8 @@ struct LogWriterState<F: Fs> {
     maintenance: WorkSender<WalMaintenanceJob<F>>,
     /// The origin of the times that `log` is given.
     started: Instant,
+    /// When the sleeping log thread will wake up by itself, or `Duration::MAX` if it will not.
+    wake_at: Duration,
 }
 
 impl<F: Fs> LogWriterState<F> {
@@ -219,11 +228,18 @@ impl<F: Fs> LogWriterState<F> {
         step
     }
 
-    /// Returns whether a batch may be written inline. The disk must be fast, and the batch must not overtake a queued
-    /// batch, so the writer must have taken everything up to `last_submitted`.
+    /// Returns whether a batch may be written inline. It must not overtake a queued batch, so the writer must have taken
+    /// everything up to `last_submitted`.
     #[inline]
     fn is_ready_for_inline_write(&self, last_submitted: Option<BatchNumber>) -> bool {
-        self.last_taken == last_submitted && self.log.can_sync_inline()
+        // A caller that runs the replica would wait for this sync anyway, however slow the disk is.
+        let may_wait = self.log.is_disk_fast() || self.shared.is_run_by_caller.load(Ordering::Relaxed);
+        may_wait && self.last_taken == last_submitted && self.log.is_ready_for_batch()
+    }
+
+    /// Returns whether the sleeping log thread will wake up in time for work that is `due`, if any is.
+    fn wakes_up_by(&self, due: Option<Duration>) -> bool {
+        due.is_none_or(|due| self.wake_at <= due)
     }
 
     /// Takes one batch, and syncs at most once. Returns the action that is left for the log thread.
@@ -274,7 +290,8 @@ mod tests {
             raftmap_storage::open(fs.clone(), Path::new("/log"), identity, options)
         };
         let (wal, _) = open().unwrap();
-        let started = start_log_writer(wal, Arc::default(), ThreadStartPolicy::Permanent).unwrap();
+        let started =
+            start_log_writer(LogWriter::new(wal), Arc::default(), ThreadStartPolicy::Permanent).unwrap();
         assert!(open().is_err(), "in use");
         drop(started);
         let end = Instant::now() + Duration::from_secs(60);

@@ -35,6 +35,8 @@ pub struct SharedNodeState {
     pub connected_peers: Mutex<BTreeMap<NodeId, ConnectedPeer>>,
     /// Whether the node must end as if it were killed: nothing is flushed, and no peer or client is notified.
     pub crashed: AtomicBool,
+    /// Whether a blocking caller is running the replica on its own thread, to propose its own write.
+    pub(in crate::node) is_run_by_caller: AtomicBool,
     /// Whether a graceful stop has begun.
     pub is_stopping: AtomicBool,
     /// The part of the node's description that its start has found: why the old log was set aside, if it was.

@@ -35,6 +35,7 @@ use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::core::cluster_view::ClusterView;
+use crate::node::core::log::writer::LogWriter;
 use crate::node::core::membership::SiblingWait;
 use crate::node::core::replica::Replica;
 use crate::node::core::stop::StopReason;
@@ -240,8 +241,9 @@ fn start_replica<F: Fs>(
     let receive_progress = links.snapshot_receiver.progress();
 
     // 3. The threads for the log and for slow jobs.
+    let log = if options.private.is_some() { LogWriter::for_private_map(wal) } else { LogWriter::new(wal) };
     let (writer, writer_threads) =
-        log_threads::start_log_writer(wal, shared.clone(), threading).map_err(io_error)?;
+        log_threads::start_log_writer(log, shared.clone(), threading).map_err(io_error)?;
     let job_resources = JobResources {
         fs,
         dir: options.config.dir.clone(),

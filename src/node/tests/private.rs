@@ -309,3 +309,45 @@ fn wall_clock_ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
     // One store for each open.
     assert_eq!((cluster.map().len(), cluster.nodes[0].1.anchors.len()), (0, 1_001));
 }
+
+#[test]
+fn a_private_maps_session_shares_the_sync_of_its_first_write() {
+    let mut cluster = private_map(None);
+    let (replica, effects) = &mut cluster.nodes[0];
+    let request = Request { id: 0, body: RequestBody::Open };
+    replica.step(cluster.now, ReplicaInput::Client { client: CLIENT, owner: OWNER, request }, effects);
+    assert_eq!(replica.advance(cluster.now, effects).unwrap(), ReplicaAdvanceOutcome::MoreWork);
+    let Some(Ok(ResponseBody::Opened { session })) = cluster.take_response(0, 0) else {
+        panic!("no session")
+    };
+
+    let write = cluster.send_request(0, append_request(session, 1, "a"));
+    assert_eq!(cluster.nodes[0].1.submitted.len(), 1);
+    assert_eq!(cluster.take_response(0, write), None);
+    cluster.run_until_idle();
+    assert!(matches!(cluster.take_response(0, write), Some(Ok(ResponseBody::Written { .. }))));
+    assert_eq!(cluster.nodes[0].1.replies, []);
+}
+
+#[test]
+fn no_session_is_promised_to_a_client_that_may_outlive_the_node() {
+    let mut shared = private_map(None);
+    shared.nodes[0].0.share_private_map(true);
+    shared.run_ticks(1);
+    for mut cluster in [shared, sole_voter(Limits::default())] {
+        let open = cluster.send_request(0, RequestBody::Open);
+        assert_eq!(cluster.take_response(0, open), None);
+    }
+}
+
+#[test]
+fn no_session_is_promised_beyond_the_limit() {
+    let mut cluster = sole_voter(Limits { sessions: 1, ..Limits::default() });
+    cluster.begin_next_run(None);
+    cluster.send_request(0, RequestBody::Open);
+
+    // The first of these requests finds the only session unapplied, and the second finds it applied.
+    for _ in 0..2 {
+        assert_eq!(cluster.call(0, RequestBody::Open), Err(Refusal::SessionTableFull));
+    }
+}

@@ -45,21 +45,22 @@ const FIRST_OPEN_RECORD: SegmentOpenRecord = SegmentOpenRecord {
 /// The offset in a segment at which its OPEN frame ends.
 const OPEN_FRAME_END: u64 = SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN;
 
-/// Creates the first segment and NODE, unless the directory already has a log. Returns whether it created them.
+/// Creates the first segment and NODE, unless the directory, which has the files `names`, already has a log.
+/// Returns whether it created them.
 pub(super) fn create_if_absent<F: Fs>(
     fs: &F,
     dir: &Path,
+    names: &[String],
     identity: DataDirIdentity,
     options: &WalOptions,
 ) -> Result<bool, OpenError> {
-    let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let disk = if names.iter().any(|name| name == node_file::NODE_FILE_NAME) {
-        match incomplete_directory_id(fs, dir, identity, &names)? {
+        match incomplete_directory_id(fs, dir, identity, names)? {
             Some(disk) => disk,
             None => return Ok(false),
         }
     } else {
-        check_directory_is_unused(fs, dir, &names)?;
+        check_directory_is_unused(fs, dir, names)?;
         DiskId(fs.entropy().map_err(OpenError::io("generate an id for", dir))?)
     };
 

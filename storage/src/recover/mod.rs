@@ -8,11 +8,12 @@
 //!
 //! 1. Lock the directory, and [`create`] a log if there is none.
 //! 2. Read the identity file NODE and all segment headers ([`survey_data_dir`]), and delete leftover temporary files.
-//! 3. Sync the files before relying on them, because a killed process leaves bytes that are visible but not durable.
-//! 4. Walk the frames from the log's start to the first offset without a valid frame ([`walk_log`]), and [`replay`]
+//! 3. Walk the frames from the log's start to the first offset without a valid frame ([`walk_log`]), and [`replay`]
 //!    them.
-//! 5. Look after that offset for a *witness*, a frame that proves that the offset was synced. This tells damage from a
+//! 4. Look after that offset for a *witness*, a frame that proves that the offset was synced. This tells damage from a
 //!    torn tail ([`cases`]).
+//! 5. Sync the files before relying on them, because a killed process leaves bytes that are visible but not durable.
+//!    The last segment is left to step 7.
 //! 6. Sync the snapshot and verify it.
 //! 7. Copy the files that are linked from elsewhere ([`detach`]). Then rewrite the tail, zero the rest of the segment,
 //!    and write a witness ([`repair`]).
@@ -159,18 +160,21 @@ pub fn open_checking<F: Fs>(
     // A node leaves the marker file FORGOT when a peer remembers votes or entries that this log lacks. Refuse such a
     // directory.
     forgot::refuse_if_marked_stale(&fs, dir)?;
-    let fresh = create::create_if_absent(&fs, dir, identity, &options)?;
+    let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
+    let fresh = create::create_if_absent(&fs, dir, &names, identity, &options)?;
 
-    // Take an inventory of the files, and make what is visible durable.
-    let mut survey = survey_data_dir(&fs, dir)?;
+    // Take an inventory of the files.
+    let mut survey = if fresh { survey_data_dir(&fs, dir)? } else { survey::survey_files(&fs, dir, names)? };
     survey.check_identity(identity)?;
     survey.remove_temp_files(&fs)?;
-    survey.sync(&fs)?;
 
-    // Read the log, and choose the witness frame that will end it (`ending`). Verify the log's snapshot, which yields
-    // the snapshot's encoded cluster configuration (`roster`).
+    // Read the log, and choose the witness frame that will end it.
     let walked = walk_log(&fs, &survey, keep)?;
     let ending = cases::decide_tail_repair(&walked)?;
+
+    // Make what is visible durable. Verify the log's snapshot, which yields the snapshot's encoded cluster
+    // configuration (`roster`).
+    survey.sync_all_but(&fs, walked.tail.id)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
     check.run(&survey, &walked, &roster)?;

@@ -67,6 +67,15 @@ impl SurveyedSegment {
 /// Lists the directory, and reads NODE and the header and first frame of every segment. Changes nothing.
 pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey, OpenError> {
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
+    survey_files(fs, dir, names)
+}
+
+/// Does the work of [`survey_data_dir`] for a directory that has just been listed, and has the files `names`.
+pub(super) fn survey_files<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    names: Vec<String>,
+) -> Result<DataDirSurvey, OpenError> {
     if !names.iter().any(|name| name == node_file::NODE_FILE_NAME) {
         super::create::check_directory_is_unused(fs, dir, &names)?;
         return Err(OpenError::Empty { path: dir.to_owned() });
@@ -157,9 +166,12 @@ impl DataDirSurvey {
 
     /// Syncs the segments, NODE and the directory before recovery relies on their content. A killed process leaves
     /// bytes in the page cache that are not durable. So does copying or restoring a directory, which affects NODE too.
-    pub(super) fn sync<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
+    ///
+    /// The segment `tail`, in which the log ends, is left out, because the repair always syncs it.
+    pub(super) fn sync_all_but<F: Fs>(&self, fs: &F, tail: SegmentId) -> Result<(), OpenError> {
         let node = self.dir.join(node_file::NODE_FILE_NAME);
-        for path in self.segments.values().map(|segment| &segment.path).chain([&node]) {
+        let segments = self.segments.values().filter(|segment| segment.header.id != tail);
+        for path in segments.map(|segment| &segment.path).chain([&node]) {
             sync_file(fs, path)?;
         }
         fs.sync_dir(&self.dir).map_err(OpenError::io("sync", &self.dir))

@@ -1,6 +1,7 @@
 //! The stop mark, and files that another program deletes under an open log.
 
 use super::*;
+use crate::model::FsOperation;
 use crate::table::{BlockCache, TableDir, TableName};
 
 fn path_of(name: &str) -> PathBuf {
@@ -46,6 +47,34 @@ fn a_log_that_ends_before_its_stop_mark_is_refused() {
     );
     assert_eq!(crate::verify(fs.clone(), Path::new(DIR), drop).unwrap_err().to_string(), refusal);
     assert!(crate::salvage(fs.clone(), Path::new(DIR), KEEP).unwrap().may_have_lost_tail_entries());
+}
+
+#[test]
+fn a_later_stop_moves_the_mark_without_a_sync_and_any_power_cut_leaves_the_log_whole() {
+    let fs = ModelFs::new(1);
+    let mut log = open_model(&fs).unwrap();
+    log.hard_state(1, None);
+    log.sync_all();
+    log.wal.close().unwrap();
+    drop(log);
+    let earlier = fs.peek(&segment(1)).unwrap();
+
+    let mut log = open_model(&fs).unwrap();
+    log.entries(1, 1, 60);
+    log.sync_all();
+    log.wal.waive_last_witness();
+    let syncs = || fs.call_count_of(FsOperation::SyncData) + fs.call_count_of(FsOperation::SyncDir);
+    let syncs_before = syncs();
+    log.wal.close().unwrap();
+    drop(log);
+    assert_eq!(syncs(), syncs_before);
+
+    assert!(fs.power_cut_outcome_count() > 1);
+    for after in fs.power_cut_outcomes(200, 1) {
+        assert_eq!(open_model(&after).unwrap().all(), entries(1..=1, 1, 60));
+    }
+    fs.put(&segment(1), earlier);
+    assert!(matches!(open_model(&fs), Err(OpenError::Damaged(_))));
 }
 
 #[test]

@@ -163,6 +163,13 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
+    /// Lets [`Wal::close`] leave the last witness unsynced. After a power cut, damage to the last write may then be
+    /// taken for a torn tail, so that write must hold nothing that matters. The writes before it keep their witnesses.
+    #[doc(hidden)]
+    pub fn waive_last_witness(&mut self) {
+        self.unsynced_witness = false;
+    }
+
     /// An alias of [`Self::sync_last_witness`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn idle(&mut self) -> Result<(), StoreError> {

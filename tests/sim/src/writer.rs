@@ -70,7 +70,7 @@ impl SimLogWriter {
     }
 
     pub fn can_sync_inline(&self) -> bool {
-        !self.is_syncing() && !self.has_orders() && self.log.can_sync_inline()
+        !self.is_syncing() && !self.has_orders() && self.log.is_ready_for_batch() && self.log.is_disk_fast()
     }
 
     pub fn is_syncing(&self) -> bool {

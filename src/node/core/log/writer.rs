@@ -14,7 +14,7 @@
 //!
 //! After each sync the log appends a *witness*, a small record which proves that everything before it was durable.
 //! Recovery uses witnesses to tell corruption from a torn write. A witness is synced with the next batch, or by itself
-//! once the log is idle.
+//! once the log is idle. The only exception is the end of a private map's run: see [`LogWriter::for_private_map`].
 
 use std::time::Duration;
 
@@ -24,8 +24,10 @@ use raftmap_storage::{
     SpaceReclaimStep, StoreError, Wal, WalMaintenanceJob, WalMaintenanceOutcome, WalSyncOutcome,
 };
 
+use crate::kv::Proposal;
 use crate::node::core::effects::{LogSyncReport, ReplicaInput};
 use crate::raft::BatchNumber;
+use crate::raft::entry::COMMAND_ENTRY_TAG;
 
 /// The time without a batch after which the witness of the last batch is synced by itself.
 const IDLE_LOG_SYNC_DELAY: Duration = Duration::from_millis(50);
@@ -105,6 +107,10 @@ pub struct LogWriter<F: Fs> {
     fast_syncs: u32,
     /// Whether [`LogWriterCommand::Stop`] has arrived.
     stopping: bool,
+    /// Whether the log is that of a private map, a map without a network.
+    is_private: bool,
+    /// Whether the latest batch only closes a private map's session, and shares its sync with no other batch.
+    ends_with_session_close: bool,
 }
 
 impl<F: Fs> LogWriter<F> {
@@ -121,7 +127,17 @@ impl<F: Fs> LogWriter<F> {
             sync_started_at: Duration::ZERO,
             fast_syncs: 0,
             stopping: false,
+            is_private: false,
+            ends_with_session_close: false,
         }
+    }
+
+    /// Creates a writer for the log of a private map, which saves a sync when it stops.
+    ///
+    /// Such a map's last entry usually closes its client's session. The sync of that entry has made the witnesses of all
+    /// writes durable. Its own witness needs no sync, because the next run closes any session that it finds.
+    pub fn for_private_map(wal: Wal<F>) -> Self {
+        Self { is_private: true, ..Self::new(wal) }
     }
 
     /// Accepts a command. Must not be called while a sync is running.
@@ -135,6 +151,9 @@ impl<F: Fs> LogWriter<F> {
                 // limits only after it has opened the log.
                 let largest = batch.entries.iter().map(|entry| entry.payload.len()).max().unwrap_or(0);
                 self.wal.raise_payload_limit(u32::try_from(largest).unwrap_or(u32::MAX));
+
+                self.ends_with_session_close =
+                    self.is_private && !self.wal.queued() && only_closes_session(&batch);
                 self.wal.push(number.0, batch)
             }
             LogWriterCommand::MaintenanceJobDone(done) => self.on_maintenance_job_done(done?, now),
@@ -168,17 +187,14 @@ impl<F: Fs> LogWriter<F> {
         Ok(())
     }
 
-    /// Returns whether a batch would be durable almost at once, so that the replica may sync the batch on its own
-    /// thread. That needs an empty queue and a fast disk.
-    ///
-    /// The last witness must also still be unsynced. The driver is then waiting with a timeout, so it will wake up by
-    /// itself and sync the new batch's witness.
-    pub fn can_sync_inline(&self) -> bool {
-        self.fast_syncs >= FAST_SYNCS_BEFORE_INLINE_SYNC
-            && self.idle_sync_at.is_some()
-            && !self.wal.queued()
-            && !self.wal.no_space()
-            && !self.stopping
+    /// Returns whether a new batch would be written at once, with no other batch before it.
+    pub fn is_ready_for_batch(&self) -> bool {
+        !self.wal.queued() && !self.wal.no_space() && !self.stopping
+    }
+
+    /// Returns whether the latest syncs were fast, and the last of them was only a moment ago.
+    pub fn is_disk_fast(&self) -> bool {
+        self.fast_syncs >= FAST_SYNCS_BEFORE_INLINE_SYNC && self.idle_sync_at.is_some()
     }
 
     /// Runs the timers that are due, and decides the next step. Call this after all queued commands have been handled.
@@ -244,6 +260,10 @@ impl<F: Fs> LogWriter<F> {
         if is_batch_due || rewrite_at.is_some_and(|at| at <= now) {
             self.sync_started_at = now;
             return LogWriterAction::Sync;
+        }
+
+        if self.stopping && self.ends_with_session_close && !self.wal.queued() {
+            self.wal.waive_last_witness();
         }
 
         // Sync the last witness once the log has been idle for a while, and before the writer ends.
@@ -325,6 +345,13 @@ impl<F: Fs> LogWriter<F> {
         self.idle_sync_at = None;
         self.wal.sync_last_witness()
     }
+}
+
+/// Returns whether `batch` consists of one entry that closes a session.
+fn only_closes_session(batch: &Batch) -> bool {
+    let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
+    let [only] = entries.as_slice() else { return false };
+    only.payload.strip_prefix(&[COMMAND_ENTRY_TAG]).is_some_and(Proposal::is_session_close)
 }
 
 #[cfg(test)]

@@ -86,6 +86,12 @@ impl Replica {
         self.cleanup = Some(StartupCleanup { keeps_clients, ..StartupCleanup::default() });
     }
 
+    /// Returns whether no client can outlive this node: the map is private, and not shared. Only such a map's sessions
+    /// need not expire.
+    pub(super) fn clients_end_with_node(&self) -> bool {
+        !self.expiry.policy.expires_sessions
+    }
+
     /// Begins to remove the keys that have expired by now, before any further request is served. A cleanup that is
     /// under way starts over with the new log time.
     pub(super) fn begin_cleanup_of_expired_keys(&mut self) {

@@ -182,7 +182,7 @@ impl Replica {
     /// renewals carry the log times 30, 60 and 90 minutes.
     pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
         // There is nothing to do where sessions may expire: in a cluster, and in a map that several processes share.
-        if self.expiry.policy.expires_sessions {
+        if !self.clients_end_with_node() {
             return Ok(());
         }
         let Some(clocks) = &self.private_time else { return Ok(()) };

@@ -97,6 +97,11 @@ impl Replica {
         self.transfer_leadership_if_stopping(now);
         self.submit_queued_requests(now, effects);
 
+        // Let the first write of a session that was just promised arrive, so that both go to the disk together.
+        if std::mem::take(&mut self.expects_first_write) {
+            return Ok(ReplicaAdvanceOutcome::MoreWork);
+        }
+
         while self.raft.has_ready() {
             let ready =
                 self.raft.ready(&mut self.evicted).map_err(|error| StopReason::Storage(chain(&error)))?;

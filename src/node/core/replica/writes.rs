@@ -45,12 +45,12 @@ use self::bounds::Verdict;
 use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaEnvironment};
-use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteOperation, WriteRef};
+use crate::kv::{self, FootprintGrowth, LogTime, Proposal, SessionId, WriteBatch, WriteOperation, WriteRef};
 use crate::node::core::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::raft::membership::request::AdminError;
 use crate::raft::{ProposeError, Version};
-use crate::wire::client::Refusal;
+use crate::wire::client::{Refusal, ResponseBody};
 
 impl Replica {
     /// Proposes or refuses each write that has been queued for this round.
@@ -301,9 +301,29 @@ impl Replica {
     ) -> Result<(), Refusal> {
         self.check_resources_for_write()?;
         let position = self.append_entry(self.encode_proposal(&proposal)?, effects)?;
+
+        // A session's id is the index of the entry that opens it.
+        if matches!(proposal.request, kv::Request::Open { .. }) && self.may_promise_session(position) {
+            let session = SessionId(position.index.0);
+            origin.requester.reply(Ok(ResponseBody::Opened { session }), effects);
+            self.expects_first_write = true;
+            return Ok(());
+        }
+
         self.pending.add_write(position, None, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
+    }
+
+    /// Returns whether a client may use the session that the entry at `position` opens, before that entry is durable. The
+    /// session and the client's first write then share a sync.
+    ///
+    /// The entry is sure to open the session if all earlier entries are applied, and they have left room for it. Only a
+    /// crash can lose the entry, and the client that knows the session's id must not outlive that crash.
+    fn may_promise_session(&self, position: Position) -> bool {
+        self.clients_end_with_node()
+            && position.index == self.map.applied_index().next()
+            && self.map.sessions_len() < self.map.limits().sessions as usize
     }
 
     /// Checks that the cluster version allows a *wide* transaction, which has many conditions and steps. The client is

@@ -15,7 +15,10 @@ use crate::ledger::BlockLogPosition;
 use crate::skipped_syncs::{SkippedSync, SyncSkippingFs};
 
 /// For each run of the map: the writes of each writer, and the percentage of their changes that are deletes.
-const RUNS: [(usize, u64); 4] = [(250, 15), (150, 30), (100, 85), (200, 15)];
+type Runs = &'static [(usize, u64)];
+pub(super) const LONG_RUNS: Runs = &[(250, 15), (150, 30), (100, 85), (200, 15)];
+/// With these, most of the device's writes belong to an open, a run's first write, or a close.
+pub(super) const SHORT_RUNS: Runs = &[(1, 15); 300];
 /// The longest value that a table stores next to its key. Longer values are stored separately.
 const INLINE_VALUE_MAX: u64 = 2048;
 
@@ -59,6 +62,7 @@ pub(super) async fn run(
     dir: &Path,
     log: File,
     options: &OpenOptions,
+    runs: Runs,
     lie: Option<SkippedSync>,
     seed: u64,
     inherited: Option<WriteHistory>,
@@ -71,7 +75,7 @@ pub(super) async fn run(
         begin = recorder.now()?;
     }
     let (mut history, mut random, mut opens) = (inherited.unwrap_or_default(), SplitMix64(seed), Vec::new());
-    for (writes, deletes) in RUNS {
+    for &(writes, deletes) in runs {
         opens.push(recorder.now()?);
         let node = open(dir, options, lie).await?;
         recorder.list_tables()?;

@@ -8,6 +8,7 @@ use raftmap_storage::types::{ClusterId, Entry, HardState, NodeId, Position, Snap
 use raftmap_storage::{DataDirIdentity, RecoveredLog, WalOptions, snapshot};
 
 use super::*;
+use crate::kv::{Limits, LogTime, Request, SessionId, SessionOwner};
 
 const DIR: &str = "/log";
 const CLUSTER: ClusterId = ClusterId([1; 16]);
@@ -457,4 +458,37 @@ fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
     let disk = fixture.fs.fork_after_power_cut(model::PowerCutEffect::LoseAll);
     let (_, recovered) = open(&disk, OPTIONS);
     assert_eq!(recovered.last.index.0, fixture.entries);
+}
+
+/// Syncs each of `rounds` in turn, with a batch for each request. Returns whether the stop then syncs the last witness.
+fn stop_syncs_witness(is_private: bool, rounds: &[&[&Request]]) -> bool {
+    let mut fixture = WriterFixture::idle();
+    fixture.writer.is_private = is_private;
+    for round in rounds {
+        for &request in *round {
+            let mut payload = vec![COMMAND_ENTRY_TAG];
+            let proposal = Proposal { at: LogTime(70_000), request: request.clone() };
+            proposal.encode_into(&mut payload, &Limits::default()).unwrap();
+            fixture.entries += 1;
+            let entry = Entry::new(Position::new(fixture.entries, 1), Bytes::from(payload));
+            fixture.submit(Batch { entries: vec![entry], ..Batch::default() });
+        }
+        fixture.run_until_idle();
+    }
+
+    fixture.send_command(LogWriterCommand::Stop);
+    fixture.run_until_idle();
+    fixture.writer.close().unwrap();
+    let is_segment = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
+    fixture.fs.unsynced_bytes_per_file(is_segment).iter().all(Vec::is_empty)
+}
+
+#[test]
+fn the_last_witness_stays_unsynced_only_if_the_last_sync_just_closed_a_private_maps_session() {
+    let close = &Request::Close { owner: SessionOwner::default(), session: SessionId(1) };
+    let other = &Request::Tick;
+    assert!(!stop_syncs_witness(true, &[&[other], &[close]]));
+    assert!(stop_syncs_witness(false, &[&[other], &[close]]));
+    assert!(stop_syncs_witness(true, &[&[other, close]]));
+    assert!(stop_syncs_witness(true, &[&[close], &[other]]));
 }
