@@ -29,7 +29,8 @@ REPOSITORY = Path(__file__).resolve().parent.parent
 CRATE = REPOSITORY / "benches/others/private-load"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or REPOSITORY / "target/others").resolve()
 ENGINES = ("raftmap", "fjall", "redb")
-ROWS = ("load", "scan", "zipfian", "uniform", "few", "overwrite", "restart", "disk", "random", "lock", "queue")
+READ_ROWS = ("scan", "zipfian", "uniform")
+ROWS = ("load", *READ_ROWS, "few", "overwrite", "restart", "disk", "random", "lock", "queue")
 KEY_BYTES, VALUE_BYTES = 16, 256
 # Release 0.3.0 keeps its map in memory, and needs this much for a million pairs and their files.
 BASELINE_COMMIT, BASELINE_MEMORY = "c817ea6e", 4 << 30
@@ -155,9 +156,9 @@ class Run:
         """Runs `large-load`. `label` names the result, if that is not the phase."""
         options, directory = self.options, self.work / engine
         share = {"fjall": options.fjall_cache, "redb": options.redb_cache}.get(engine, 0)
-        numbers = {"pairs": options.data // VALUE_BYTES, "memory": options.memory, "count": 0, "random_keys": 0}
+        numbers = {"pairs": options.data // VALUE_BYTES, "memory": options.memory, "count": 0}
         numbers |= {"cache": options.memory * share, "warm_up": options.warm_up, "seconds": options.seconds}
-        numbers |= changes
+        numbers |= {"random_keys": 0, **changes}
         arguments = [engine, directory, phase, *(f"{name}={number}" for name, number in numbers.items())]
         with (
             self.limited(engine, label or phase, turn, directory, numbers["memory"]) as path,
@@ -222,7 +223,7 @@ class Run:
         options = self.options
         for engine in in_turn(options.engines, turns[0]):
             self.load(engine, turns[0])
-        for row in ("scan", "zipfian", "uniform"):
+        for row in READ_ROWS:
             if row in options.rows:
                 self.rounds(row, turns)
         if "few" in options.rows and "raftmap" in self.loaded:
