@@ -89,11 +89,12 @@ fn a_blocking_caller_syncs_its_write_itself_after_a_rest_and_the_witness_follows
         own_write_calls() >= before + 2
     });
 
-    // The log reports its counters with each write.
-    let before = witness_syncs();
-    eventually_blocking("the sync of a witness", || {
+    // The log reports its counters with each write. Other work wakes its thread now and then, so one witness proves nothing.
+    let follows_a_synced_witness = |_| {
+        let before = witness_syncs();
         pause_blocking(Duration::from_millis(200));
         map.put("key", "value").unwrap();
         witness_syncs() > before
-    });
+    };
+    eventually_blocking("four synced witnesses in a row", || (0..4).all(follows_a_synced_witness));
 }
