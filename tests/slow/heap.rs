@@ -46,6 +46,15 @@ fn the_heap_of_a_cluster_returns_to_its_baseline_after_a_load() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         // Without real syncs: the nodes write thousands of snapshots.
         let mut nodes = start_nodes_on(&SlowFs::default(), 3, 16 << 10, TIMING).await;
+        // A member's client takes 13 MB for a socket when it first calls another member, as after an election.
+        for (leader, follower) in [(2, 1), (1, 2)] {
+            eventually("a change of leader", async || {
+                nodes[follower].transfer_leadership(Some(leader)).await
+            })
+            .await;
+            nodes[follower].put("key-0", "").await.unwrap();
+        }
+
         // The first two fill the history of changes.
         for _ in 0..2 {
             write_burst_with_outage(&mut nodes).await;
