@@ -17,6 +17,7 @@ use std::time::Duration;
 use super::Map;
 use super::runtime::{BlockingRuntime, NodeStopMode};
 use crate::admin::{InitError, Initialized};
+use crate::clerk::connection::inline;
 use crate::cluster::Fault;
 use crate::errors::{ConnectError, StartError};
 use crate::member::NO_LIST_OF_MEMBERS;
@@ -63,7 +64,10 @@ impl Map {
 
     /// Implements [`Self::open_with`] without generics.
     fn open_private(dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
-        Self::from_node_future(dir.clone(), pin!(Node::open_with(dir, options)))
+        // The open of a shared map has timeouts, so it must leave the disk to other threads.
+        let is_shared = options.is_shared;
+        let open = || Self::from_node_future(dir.clone(), pin!(Node::open_with(dir, options)));
+        if is_shared { open() } else { inline::run_as_blocking_caller(open) }
     }
 
     /// Runs a member of a cluster in this process, and returns once it runs, perhaps before it has a leader or has

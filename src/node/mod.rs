@@ -34,6 +34,7 @@ pub mod start;
 mod tests;
 
 use std::ops::Deref;
+use std::panic::{self, AssertUnwindSafe};
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -69,6 +70,7 @@ use self::start::preflight;
 use self::start::repair;
 use self::start::restored;
 use crate::clerk::Clerk;
+use crate::clerk::connection::inline;
 use crate::clerk::error::{Error, Result};
 use crate::raft::SoftState;
 use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
@@ -599,6 +601,15 @@ async fn open_on_blocking_thread<F: Fs>(
     options: &NodeOptions,
     cluster: ClusterId,
 ) -> Result<OpenedNode<F>, StartError> {
+    // The thread of a blocking open may block itself. `StartError::Panicked` holds a task's error, so a panic is passed
+    // through a task.
+    if inline::take_block_permission() {
+        return match panic::catch_unwind(AssertUnwindSafe(|| open::open_node(fs, options, cluster))) {
+            Ok(opened) => opened,
+            Err(cause) => spawn_blocking(|| panic::resume_unwind(cause)).await.map_err(open_task_error)?,
+        };
+    }
+
     let fs = fs.clone();
     let options = options.clone();
     spawn_blocking(move || open::open_node(&fs, &options, cluster)).await.map_err(open_task_error)?

@@ -46,7 +46,7 @@ pub struct OpenOptions {
     /// How long the open waits for the directory. `None` for the default.
     pub(super) lock_timeout: Option<Duration>,
     pub(super) is_read_only: bool,
-    pub(super) is_shared: bool,
+    pub(crate) is_shared: bool,
     /// Whether this process may only be a guest of a shared map.
     pub(super) never_hosts: bool,
     /// Whether the sessions and leases in the map must be kept, because other running processes may hold them. The open

@@ -45,6 +45,6 @@ pub(in crate::clerk) fn may_block() -> bool {
 }
 
 /// Uses up this thread's permission to block, and returns whether it had that permission.
-pub(super) fn take_block_permission() -> bool {
+pub(crate) fn take_block_permission() -> bool {
     MAY_BLOCK.take()
 }

@@ -281,7 +281,7 @@ fn start_replica<F: Fs>(
         memory_at_start: memory.into(),
         registration,
     };
-    let replica_task = spawn_replica(replica, replica_effects, options, clerk, shared, runtime.handle());
+    let replica_task = spawn_replica(*replica, replica_effects, options, clerk, shared, runtime.handle());
 
     let threads = NodeThreads { replica: replica_task, writer: writer_threads, jobs: job_workers };
     Ok(RunningReplica { threads, views })

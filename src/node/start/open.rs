@@ -64,8 +64,9 @@ use crate::wire::hello::MemberHello;
 pub struct OpenedNode<F: Fs> {
     /// The write-ahead log, which holds the lock on the data directory.
     pub wal: Wal<F>,
-    /// The replica, which contains the Raft core and the map.
-    pub replica: Replica,
+    /// The replica, which contains the Raft core and the map. It is boxed because it has several KB, of which an open
+    /// would keep more than a dozen copies on its caller's stack.
+    pub replica: Box<Replica>,
     /// The first message that this node sends on each connection to a peer.
     pub hello: MemberHello,
     /// The small state files beside the log.

@@ -303,7 +303,7 @@ impl SharingWorld {
         let options = host_options(Path::new("/map"), options, opening);
         let opened = open_node(&self.disk, &options, CLUSTER).unwrap();
         self.node = Some(HostNode {
-            replica: opened.replica,
+            replica: *opened.replica,
             ticker: Ticker::new(Duration::ZERO),
             effects: Effects::new(opened.wal, opened.files, self.read_clocks()),
             started_at: now,

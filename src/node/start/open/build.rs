@@ -123,7 +123,7 @@ impl<F: Fs> NodeOpener<'_, F> {
 
         Ok(OpenedNode {
             wal,
-            replica,
+            replica: Box::new(replica),
             hello,
             files,
             memory: sizes.memory,

@@ -82,7 +82,7 @@ impl SimNode {
             lent_linearizable_index: None,
             read_stamp: None,
             applied: opened.replica.map().applied_index(),
-            replica: opened.replica,
+            replica: *opened.replica,
             writer: SimLogWriter::new(opened.wal),
             disk_call_starts: DiskCallStarts::default(),
             inbox: Inbox::new(self.inbox_bounds),

@@ -53,7 +53,7 @@ impl WallClockWorld {
         let opened =
             open_node(&self.disk, &host_options(Path::new("/map"), options, opening), CLUSTER).unwrap();
         self.run = Some(Run {
-            replica: opened.replica,
+            replica: *opened.replica,
             ticker: Ticker::new(Duration::ZERO),
             effects: Effects::new(opened.wal, opened.files, self.read_clocks()),
             awake: Duration::ZERO,
