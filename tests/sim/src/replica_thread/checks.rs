@@ -91,16 +91,12 @@ impl World {
         let Some(model) = &mut self.model else { return };
         model.apply_committed(self.checker.committed());
 
-        // An entry must be visible once it is committed, unless a single node has yet to apply it from its tables.
+        // An entry must be visible once it is committed. A sole member acknowledges nothing before it has applied it, and
+        // lends its map until then.
         let visible_through = match &self.nodes[node_index].process {
-            Some(process) if self.setup.tables.is_some() => {
-                if process.is_alone() {
-                    process.replica.map().applied_index().0
-                } else {
-                    committed.0
-                }
-            }
-            _ => model.last_index(),
+            Some(process) if process.is_alone() => process.replica.map().applied_index().0,
+            Some(_) => committed.0,
+            None => model.last_index(),
         };
         model.mark_visible_through(self.now, visible_through);
     }
