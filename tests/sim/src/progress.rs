@@ -57,7 +57,14 @@ pub struct JobStreaks {
 }
 
 impl JobStreaks {
-    fn on_begun(&mut self, now: Duration, kind: JobKind, state: String) -> Result<(), String> {
+    /// Notes that a job begins in `state`. If the job repeats there, it must leave `pause` between its beginnings, on average.
+    fn on_begun(
+        &mut self,
+        now: Duration,
+        kind: JobKind,
+        state: String,
+        pause: Duration,
+    ) -> Result<(), String> {
         self.heavy_jobs +=
             u64::from(matches!(kind, JobKind::Snapshot | JobKind::Transfer(_) | JobKind::Merge));
         let Some(streak) = self.streaks.get_mut(&kind).filter(|streak| streak.state == state) else {
@@ -71,9 +78,12 @@ impl JobStreaks {
             return Err(format!("a job {kind:?} has ended with the state that made it due: {state}"));
         }
         let pauses = streak.beginnings.saturating_sub(REPEATS_WITHOUT_PAUSE_MAX);
-        let pause = if kind == JobKind::Sweep { SWEEP_PAUSE_MIN } else { PAUSE_MIN };
         if now - streak.since < pause * pauses {
-            return Err(format!("a job {kind:?} repeats without a pause, in the state {state}"));
+            return Err(format!(
+                "a job {kind:?} repeats without a pause, {} times in {:?}, in the state {state}",
+                streak.beginnings,
+                now - streak.since
+            ));
         }
         Ok(())
     }
@@ -146,14 +156,25 @@ impl World {
             | BackgroundJob::Digest { .. } => return,
         };
 
+        let pause = self.shortest_pause(kind);
         let node = &mut self.nodes[node_index];
         let id = node.id();
         // A pause is measured by the node's own clock, which may run fast or jump.
         let now = node.monotonic_time(self.now);
         if let Some(Err(error)) =
-            node.process.as_mut().map(|process| process.job_streaks.on_begun(now, kind, state))
+            node.process.as_mut().map(|process| process.job_streaks.on_begun(now, kind, state, pause))
         {
             panic!("{id}: {error}");
+        }
+    }
+
+    /// The shortest average pause with which a job may repeat in one state.
+    fn shortest_pause(&self, kind: JobKind) -> Duration {
+        match kind {
+            JobKind::Sweep => SWEEP_PAUSE_MIN,
+            // A leader offers a follower with a full log its next entries once per heartbeat, and reads them back each time.
+            JobKind::ReadEvicted => PAUSE_MIN.min(self.setup.timing.heartbeat / 2),
+            _ => PAUSE_MIN,
         }
     }
 
