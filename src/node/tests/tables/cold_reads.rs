@@ -1,6 +1,8 @@
 //! Cold reads, which need a block that is not in the cache and so run as jobs.
 
 use super::*;
+use crate::kv::KeyLookup;
+use crate::node::io::table_threads::TableThreads;
 
 #[test]
 fn a_cold_read_that_hangs_delays_no_heartbeat_no_commit_and_no_other_read() {
@@ -112,4 +114,22 @@ fn a_stopping_node_refuses_its_running_and_queued_cold_reads() {
     assert_eq!(reads.map(|read| cluster.take_response(read)), [const { Some(Err(Refusal::Stopping)) }; 2]);
     cluster.run_job(0, out);
     assert_eq!(cluster.cluster.nodes[0].1.replies, []);
+}
+
+#[test]
+fn a_helper_takes_the_later_half_of_a_batch_and_reads_its_blocks_into_the_cache() {
+    let cluster = TableCluster::of_three();
+    let map = cluster.replica(cluster.leader).map();
+    let [cached, uncached] = [CACHED_KEY, UNCACHED_KEY].map(|key| KeyLookup::of_pair(key.into()));
+    assert!(map.announce_lookup(&uncached).is_err());
+
+    let threads = TableThreads::new(Default::default(), 2, Default::default());
+    let mut keys = [vec![cached; 24], vec![uncached.clone(); 24]].concat();
+    threads.share_lookups(&map.clone_allowing_blocking_reads(), &mut keys);
+    assert!(!threads.join_all());
+
+    // With one processor, a helper would only take turns with the job.
+    let has_helper = std::thread::available_parallelism().unwrap().get() > 1;
+    assert_eq!(keys.len(), if has_helper { 24 } else { 48 });
+    assert_eq!(map.announce_lookup(&uncached).is_ok(), has_helper);
 }

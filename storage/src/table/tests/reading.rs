@@ -82,3 +82,27 @@ fn a_growing_range_keeps_its_four_newest_hints_and_those_of_other_ranges() {
         others.map(Some)
     );
 }
+
+#[test]
+fn a_search_finds_the_newest_record_and_asks_no_table_twice_in_vain() {
+    let dir = directory(64);
+    let tables = [
+        write(&dir, range(0, 1), &short_records(&[(5, 1)], &[])),
+        write(&dir, range(1, 2), &short_records(&[(5, 2)], &[])),
+        write(&dir, range(2, 3), &short_records(&[(1, 3), (9, 3)], &[])),
+    ];
+    let find = |search: &TableSearch, key| {
+        let found = search.find_newest(&tables, Pairs, &[key], DiskWaitPolicy::Blocking).unwrap();
+        found.map(|(position, record)| (position, record.version))
+    };
+    assert_eq!(find(&TableSearch::default(), 4), None);
+
+    let search = TableSearch::default();
+    assert_eq!(find(&search, 5), Some((1, 2)));
+
+    // A search that went back to the newest table would find this record.
+    let newest = write(&dir, range(2, 4), &short_records(&[(5, 4)], &[]));
+    let swapped = [tables[0].clone(), tables[1].clone(), newest];
+    let found = search.find_newest(&swapped, Pairs, &[5], DiskWaitPolicy::Blocking).unwrap();
+    assert_eq!(found.map(|(position, _)| position), Some(1));
+}
