@@ -322,7 +322,7 @@ async fn serve_connection(
         keep_alive(&stream)?;
         let own_address = server.advertised.clone().unwrap_or(stream.local_addr()?.into());
         let stream: Pin<Box<dyn connection::ClientStream>> = match &server.access.tls {
-            Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(stream)).await??),
+            Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept_stream(stream)).await??),
             None => Box::pin(stream),
         };
 

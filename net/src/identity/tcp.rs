@@ -77,7 +77,15 @@ impl TcpTls {
     ///
     /// # Errors
     /// Fails if the client disconnected or was rejected.
-    pub async fn accept<S: AsyncRead + AsyncWrite + Send + Unpin>(
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<>> {
+        self.accept_stream(stream).await
+    }
+
+    /// Like [`accept`](Self::accept), for any kind of stream.
+    ///
+    /// # Errors
+    /// Fails if the client disconnected or was rejected.
+    pub async fn accept_stream<S: AsyncRead + AsyncWrite + Send + Unpin>(
         &self,
         stream: S,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<S>> {
