@@ -1,6 +1,6 @@
 //! `raftmap._native`, the part of the Python package that calls the Rust library. It uses only the public API.
 //!
-//! Every operation that may wait returns a [`call::Call`], which holds the operation's future. Python then either blocks
+//! Every operation that may wait returns a `call::Call`, which holds the operation's future. Python then either blocks
 //! on the call or polls it from asyncio. In both cases the caller's own thread polls the future, and no thread of Rust
 //! ever takes the GIL.
 //!
