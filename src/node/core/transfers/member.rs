@@ -30,8 +30,8 @@ use crate::wire::table_report::MemberTableReport;
 /// open, so their disk space cannot be freed even after a merge has replaced them.
 const RESUME_TIMEOUT_TICKS: u32 = 6_000;
 
-/// The most ticks for which the next transfer waits for a member to report the stream that it has received: five
-/// seconds.
+/// The most ticks for which a transfer waits for a member's report, after a connection has begun or a stream has
+/// arrived: five seconds.
 pub(super) const REPORT_TIMEOUT_TICKS: u32 = 500;
 
 /// The most ticks after a transfer for which the leader keeps the tombstones or the log that the member needs next: ten
@@ -57,8 +57,8 @@ pub(super) struct MemberRecord {
 pub(super) struct ConnectionState {
     /// The member's latest report, if it has sent any.
     pub(super) report: Option<MemberTableReport>,
-    /// Whether the member's first report is still expected, and no transfer has waited for that report yet.
-    pub(super) expects_report: bool,
+    /// The ticks for which transfers still wait for the member's first report.
+    first_report_ticks_left: u32,
     /// The stream that the member has received, but has not yet confirmed in a report.
     delivery: Option<Delivery>,
     /// Set while the member has received a snapshot, but is still behind the leader's latest snapshot.
@@ -216,10 +216,13 @@ impl MemberRecord {
 impl ConnectionState {
     /// Returns the state of a connection that has just begun or ended.
     pub(super) fn new(expects_report: bool) -> Self {
-        Self { expects_report, ..Self::default() }
+        let first_report_ticks_left = if expects_report { REPORT_TIMEOUT_TICKS } else { 0 };
+        Self { first_report_ticks_left, ..Self::default() }
     }
 
     fn tick(&mut self) {
+        self.first_report_ticks_left = self.first_report_ticks_left.saturating_sub(1);
+
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.elapsed_ticks += 1;
             if catch_up.elapsed_ticks >= CATCH_UP_TIMEOUT_TICKS {
@@ -239,7 +242,7 @@ impl ConnectionState {
 
     fn is_empty(&self) -> bool {
         self.report.is_none()
-            && !self.expects_report
+            && !self.awaits_first_report()
             && self.delivery.is_none()
             && self.catch_up.is_none()
             && !self.file_backoff.has_attempts()
@@ -249,7 +252,7 @@ impl ConnectionState {
     pub(super) fn on_report(&mut self, report: MemberTableReport) {
         self.delivery.take_if(|delivery| report.base >= delivery.index.0);
         self.report = Some(report);
-        self.expects_report = false;
+        self.first_report_ticks_left = 0;
     }
 
     /// Records that the member has received a stream of the snapshot at `index`.
@@ -267,6 +270,11 @@ impl ConnectionState {
     /// Returns the applied index at which the member awaits repair, or `None` if it has reported no damage.
     pub(super) fn damaged_at(&self) -> Option<Index> {
         self.report?.damaged_at.map(Index)
+    }
+
+    /// Returns whether the member's first report on this connection is still expected.
+    pub(super) fn awaits_first_report(&self) -> bool {
+        self.first_report_ticks_left > 0
     }
 
     /// Returns whether the member has received a stream that its latest report does not reflect yet.

@@ -203,9 +203,9 @@ impl Transfers {
     ) -> Option<Transfer> {
         let member = self.members.entry(to.peer.id).or_default();
 
-        // The member's report may allow a smaller transfer. Wait for that report once per connection.
-        if source.is_some() && member.connection.expects_report {
-            member.connection.expects_report = false;
+        // The member's report may allow a smaller transfer. A new connection can make the Raft core ask several times
+        // before that report arrives.
+        if source.is_some() && member.connection.awaits_first_report() {
             return None;
         }
 

@@ -64,10 +64,18 @@ fn a_member_is_sent_changes_a_whole_stream_or_a_file_by_its_report() {
 }
 
 #[test]
-fn a_transfer_waits_once_for_the_first_report_on_a_connection() {
+fn transfers_wait_for_the_first_report_on_a_connection_until_it_comes_or_is_overdue() {
     let mut leader = Leader::new();
     leader.transfers.on_connection_changed(PEER, true);
-    assert!(leader.begin().is_none());
+    assert!(leader.begin().is_none() && leader.begin().is_none());
+    leader.report(0, Some(0));
+    assert!(leader.begin().is_some());
+
+    leader.transfers.on_connection_changed(PEER, true);
+    for _ in 0..REPORT_TIMEOUT_TICKS {
+        assert!(leader.begin().is_none());
+        leader.transfers.tick();
+    }
     assert!(leader.begin().is_some());
 }
 
