@@ -61,6 +61,8 @@ pub(super) async fn replace_members_with_the_other_build(mut upgrade: Upgrade) {
     let mut bulk = BulkPairs::default();
     bulk.put(&upgrade.cluster.clerk(), 0..PAIRS).await;
 
+    // While node 3 is replaced, no member runs the release. Without this limit the cluster version could rise, and bar that node.
+    upgrade.limited = Some(2);
     for (switched, replaced, program) in [(None, 2, &new), (Some(1), 3, &old)] {
         if let Some(id) = switched {
             upgrade.switch_program(id, &new).await;
