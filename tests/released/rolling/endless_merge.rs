@@ -30,17 +30,15 @@ const REPEATS: usize = 1_000;
 const BATCH: u64 = 20;
 /// The tombstones of so many long keys are a tenth of the map: 0.5.0 finds a sixteenth worth a merge, and keeps up to an eighth.
 const DELETED_KEYS: u64 = 3_000;
+const LONG_KEY_PADDING: usize = 400;
+/// The most clusters that are started to get one into the loop.
+const CLUSTERS_MAX: u32 = 8;
 /// A member is in the loop once so many merges in a row have changed nothing.
 const FRUITLESS_MERGES: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_0_5_has_left_in_its_endless_merge_recovers_when_it_is_upgraded() {
-    let mut cluster = Cluster::prepare(3, &SETTINGS);
-    start_all(&mut cluster, &V0_5.server(), &[]).await;
-    let clerk = cluster.clerk();
-    let overwritten = write_tables_with_tombstones(&cluster, &clerk).await;
-    let in_doubt = overwrite_until_all_merge_in_vain(&cluster, overwritten).await;
-
+    let (mut cluster, clerk, in_doubt) = start_cluster_in_endless_merge().await;
     for id in cluster.ids() {
         stop(&mut cluster, id).await;
         cluster.spawn_as(id, &Program::current(), &[]);
@@ -58,6 +56,27 @@ async fn a_cluster_that_0_5_has_left_in_its_endless_merge_recovers_when_it_is_up
     stop_all(&mut cluster).await;
 }
 
+/// Returns a cluster of the release whose members are all in the loop, its client, and the documents of the write that hangs.
+///
+/// A member that gains a file just before it measures its disk is short of room by both formulas. It drops its tombstones, and can
+/// never enter the loop, so another cluster is needed.
+async fn start_cluster_in_endless_merge() -> (Cluster, Clerk, Range<u64>) {
+    for _ in 0..CLUSTERS_MAX {
+        let mut cluster = Cluster::prepare(3, &SETTINGS);
+        start_all(&mut cluster, &V0_5.server(), &[]).await;
+        let clerk = cluster.clerk();
+        let overwritten = write_tables_with_tombstones(&cluster, &clerk).await;
+        if let Some(in_doubt) = overwrite_until_all_merge_in_vain(&cluster, overwritten).await {
+            return (cluster, clerk, in_doubt);
+        }
+    }
+    panic!("in each cluster, a member of the release has dropped its tombstones")
+}
+
+fn has_dropped_tombstones(tables: &TableStatus) -> bool {
+    tables.superseded_bytes < DELETED_KEYS * LONG_KEY_PADDING as u64
+}
+
 /// Writes all documents, and keys that it deletes again. Then overwrites the first documents until each member has the tombstones
 /// in a table, and returns the number of those documents.
 async fn write_tables_with_tombstones(cluster: &Cluster, clerk: &Clerk) -> u64 {
@@ -66,7 +85,7 @@ async fn write_tables_with_tombstones(cluster: &Cluster, clerk: &Clerk) -> u64 {
     eventually("the quota to follow the disks", follows_disk).await;
     clerk.put_many(documents(0..DOCUMENTS, old_value())).await.unwrap();
 
-    let long_key = |number| (format!("queue/{number:04}/{}", "k".repeat(400)), "");
+    let long_key = |number| (format!("queue/{number:04}/{}", "k".repeat(LONG_KEY_PADDING)), "");
     clerk.put_many((0..DELETED_KEYS).map(long_key)).await.unwrap();
     assert_eq!(clerk.delete_all(Keys::prefix("queue/")).await.unwrap(), DELETED_KEYS);
     let deleted_at = clerk.read_index().await.unwrap();
@@ -110,19 +129,23 @@ fn log_file_bytes(cluster: &Cluster, id: u64) -> u64 {
 }
 
 /// Overwrites the documents from `first` on until a write stays without an answer while all members are in the loop. Returns the
-/// documents of that write.
-async fn overwrite_until_all_merge_in_vain(cluster: &Cluster, first: u64) -> Range<u64> {
+/// documents of that write, or `None` if a member has dropped its tombstones.
+async fn overwrite_until_all_merge_in_vain(cluster: &Cluster, first: u64) -> Option<Range<u64>> {
     let clerk = cluster.clerk();
     for start in (first..DOCUMENTS - BATCH).step_by(BATCH as usize) {
         // The log's files come and go, and the range between the two formulas is narrow.
         for id in cluster.ids() {
-            fill_disk(cluster, id, &read_table_status(cluster, id).await.unwrap());
+            let tables = read_table_status(cluster, id).await.unwrap();
+            if has_dropped_tombstones(&tables) {
+                return None;
+            }
+            fill_disk(cluster, id, &tables);
         }
 
         let batch = start..start + BATCH;
         tokio::select! {
             written = clerk.put_many(documents(batch.clone(), new_value())) => drop(written.unwrap()),
-            () = wait_until_all_merge_in_vain(cluster) => return batch,
+            are_in_loop = wait_until_all_merge_in_vain(cluster) => return are_in_loop.then_some(batch),
         }
     }
     panic!("the release has applied all overwrites, so it is not in its endless merge")
@@ -135,8 +158,9 @@ struct Standing {
     superseded_bytes: u64,
 }
 
-/// Keeps the disks filled, and returns once each member has made [`FRUITLESS_MERGES`] without a change of its [`Standing`].
-async fn wait_until_all_merge_in_vain(cluster: &Cluster) {
+/// Keeps the disks filled, and returns `true` once each member has made [`FRUITLESS_MERGES`] without a change of its [`Standing`].
+/// Returns `false` once a member has dropped its tombstones.
+async fn wait_until_all_merge_in_vain(cluster: &Cluster) -> bool {
     // For each member: its standing, and its count of merges when that standing was first seen.
     let mut first_seen = BTreeMap::new();
     let are_all_in_loop = async || {
@@ -146,6 +170,9 @@ async fn wait_until_all_merge_in_vain(cluster: &Cluster) {
         let mut fruitless = Vec::new();
         for id in cluster.ids() {
             let tables = read_table_status(cluster, id).await.unwrap();
+            if has_dropped_tombstones(&tables) {
+                return Ok(false);
+            }
             fill_disk(cluster, id, &tables);
 
             let applied_index = cluster.status(id).await.applied.0;
@@ -156,9 +183,13 @@ async fn wait_until_all_merge_in_vain(cluster: &Cluster) {
             first_seen.insert(id, (standing, merges_before));
             fruitless.push((tables.merges - merges_before, tables));
         }
-        if fruitless.iter().all(|(merges, _)| *merges >= FRUITLESS_MERGES) { Ok(()) } else { Err(fruitless) }
+        if fruitless.iter().all(|(merges, _)| *merges >= FRUITLESS_MERGES) {
+            Ok(true)
+        } else {
+            Err(fruitless)
+        }
     };
-    eventually("all members to merge in vain", are_all_in_loop).await;
+    eventually("all members to merge in vain", are_all_in_loop).await
 }
 
 /// The map has exactly the documents `numbers`. Those before `in_doubt` have the new value, and those after it the old one.
