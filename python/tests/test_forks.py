@@ -258,7 +258,7 @@ def test_a_daemon_that_closes_all_descriptors_uses_the_map_and_keeps_its_own_fil
         if os.fork() == 0:
             # The daemon's own files get the numbers that the parent's map had.
             os.closerange(3, highest + 1)
-            files = [os.memfd_create("own") for _ in range(3, highest + 1)]
+            files = [os.open(f"{path}-{own}", os.O_RDWR | os.O_CREAT) for own in range(3, highest + 1)]
             inodes = [os.fstat(file).st_ino for file in files]
 
             assert m.incr("n") == 2
@@ -274,7 +274,7 @@ def test_a_daemon_that_closes_all_descriptors_uses_the_map_and_keeps_its_own_fil
 
         assert m.incr("n") == 5
 
-    run(program, tmp_path)
+    run(program, tmp_path / "map")
 
 
 def test_an_idle_child_does_not_keep_others_from_replacing_its_killed_parent(tmp_path):
