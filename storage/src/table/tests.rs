@@ -1,5 +1,6 @@
 //! Tables against a plain map. `tests/crash` has the cuts and the flipped bits.
 
+mod caching;
 mod damage;
 mod files;
 mod reading;

@@ -102,3 +102,15 @@ fn a_quarantine_marker_without_staged_files_leaves_the_log_in_place() {
     assert_eq!(open_model(&fs).unwrap().all(), entries(1..=3, 1, 60));
     assert_eq!(fs.peek(&marker).unwrap(), b"some text\n");
 }
+
+#[test]
+fn a_stop_mark_or_a_boot_counter_with_its_checksum_shows_a_data_directory() {
+    let mark = crate::stop_mark::file_name(crate::types::DiskId([7; 16]), SegmentId(1).at(4096));
+    assert_conflict(&directory_with(&[(&mark, b"")]), None, "a stop mark");
+
+    let fs = directory_with(&[("notes", b"")]);
+    crate::boots::increment_boot_count(&fs, Path::new(DIR)).unwrap();
+    assert_conflict(&fs, None, "a boot counter");
+    assert!(fs.flip(&Path::new(DIR).join("BOOT"), 0, 1));
+    assert_conflict(&fs, Some("BOOT"), "a wrong checksum");
+}

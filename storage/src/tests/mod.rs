@@ -7,6 +7,7 @@ mod failed_writes;
 mod foreign;
 mod forged;
 mod os;
+mod pinned;
 mod purging;
 mod rebinding;
 mod reclaim;
@@ -14,11 +15,13 @@ mod recovery;
 mod recycling;
 mod sealed;
 mod segment_sizes;
+mod sharing;
 mod shortages;
 mod spans;
 mod spares;
 mod threads;
 mod upkeep;
+mod usage;
 mod verifying;
 mod writing;
 
@@ -29,7 +32,7 @@ use bytes::Bytes;
 
 use crate::fs::Fs;
 use crate::lsn::SegmentId;
-use crate::model::ModelFs;
+use crate::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use crate::snapshot;
 use crate::types::{
     Batch, ClusterId, Entry, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, StaticMembership,
@@ -191,4 +194,9 @@ fn frames(fs: &ModelFs) -> Vec<(u64, u64, &'static str, crate::Lsn)> {
     })
     .unwrap();
     frames
+}
+
+/// Makes the next call of this kind fail.
+fn fail_next(fs: &ModelFs, operation: FsOperation, effect: FaultEffect) {
+    fs.schedule_fault(ScheduledFsFault { on: Some(operation), after: 0, effect, lasting: false });
 }

@@ -1,12 +1,8 @@
 //! Giving disk space back on request, and the room that a log promises.
 
 use super::*;
-use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
+use crate::model::{FaultEffect, FsOperation};
 use crate::{SpaceReclaimOutcome, SpaceReclaimStep};
-
-fn fail_next(fs: &ModelFs, op: FsOperation, effect: FaultEffect) {
-    fs.schedule_fault(ScheduledFsFault { on: Some(op), after: 0, effect, lasting: false });
-}
 
 /// A log with three durable entries, and no spare.
 fn short_log(options: WalOptions) -> Log<ModelFs> {

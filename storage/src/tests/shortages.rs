@@ -25,7 +25,7 @@ impl RefusingFs {
         Self { inner: ModelFs::new(1), refusal: Arc::default(), open_refusal: None, is_volatile: false }
     }
 
-    /// Schedules `errno` for the next call of `method`: `temp`, `retire` or `sync_dir`.
+    /// Schedules `errno` for the next call of `method`: `open`, `temp`, `retire` or `sync_dir`.
     fn refuse(&self, method: &'static str, errno: Errno) {
         *self.refusal.lock().unwrap() = Some((method, errno));
     }
@@ -48,6 +48,7 @@ impl Fs for RefusingFs {
         self.inner.list(dir)
     }
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
+        self.fail_if_due("open")?;
         self.open_refusal.map_or_else(|| self.inner.open(path, writable), |errno| Err(errno.into()))
     }
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
@@ -201,4 +202,45 @@ fn a_refused_temporary_file_for_the_marker_of_dropped_tables_is_retryable() {
 fn a_directory_quota_passes_on_the_hidden_quota_of_its_file_system() {
     let fs = crate::quota::QuotaFs::new(RefusingFs::new(), 100);
     assert_eq!(fs.hidden_quota(Path::new(DIR)).as_deref(), Some("the user has a quota"));
+}
+
+#[test]
+fn a_lack_of_descriptors_refuses_writes_only_while_a_file_is_known_to_be_lost() {
+    let (fs, mut log) = new_log();
+    log.wal.hold_files(&[]);
+    let mut refuses_writes_after_failed = |method| {
+        fs.refuse(method, Errno::MFILE);
+        log.wal.rewrite_missing_files().unwrap();
+        log.wal.no_space()
+    };
+    assert!(!refuses_writes_after_failed("open"));
+    fs.remove(&segment(1)).unwrap();
+    assert!(refuses_writes_after_failed("temp"));
+    assert!(refuses_writes_after_failed("open"));
+
+    log.wal.rewrite_missing_files().unwrap();
+    assert!(!log.wal.no_space());
+    assert_eq!(segments(&fs.inner), [1]);
+}
+
+#[test]
+fn a_change_of_cluster_that_meets_a_shortage_changes_nothing_and_can_be_repeated() {
+    let other = ClusterId([0xC2; 16]);
+    for errno in [Errno::NOSPC, Errno::MFILE] {
+        let (fs, log) = new_log();
+        let cluster = || crate::read_data_dir_identity(&fs, Path::new(DIR)).unwrap().cluster;
+        fs.refuse("temp", errno);
+        assert_eq!((log.wal.guard().set_cluster(other).unwrap(), cluster()), (false, CLUSTER), "{errno}");
+        assert_eq!((log.wal.guard().set_cluster(other).unwrap(), cluster()), (true, other), "{errno}");
+    }
+}
+
+#[test]
+fn a_change_of_cluster_fails_on_a_disk_error_and_on_a_shortage_after_its_rename() {
+    for (method, errno) in [("temp", Errno::IO), ("sync_dir", Errno::MFILE)] {
+        let (fs, log) = new_log();
+        fs.refuse(method, errno);
+        let error = log.wal.guard().set_cluster(ClusterId([0xC2; 16])).unwrap_err();
+        assert_eq!(Errno::from_io_error(&error), Some(errno));
+    }
 }

@@ -208,3 +208,95 @@ fn a_table_that_a_listing_has_skipped_is_neither_missing_nor_written_again() {
     held.rewrite(&fs, Path::new(DIR), &held.names()).unwrap();
     assert_eq!(fs.call_count_of(crate::model::FsOperation::Persist), renames);
 }
+
+#[test]
+fn a_node_file_that_is_damaged_or_of_another_directory_fails_the_log_and_is_not_overwritten() {
+    let (other, node) = (ModelFs::new(2), path_of("NODE"));
+    open_model(&other).unwrap();
+    for content in [other.peek(&node).unwrap(), b"RAFTNODE".to_vec()] {
+        let fs = ModelFs::new(1);
+        let (mut log, _tables) = log_with_every_kind_of_file(&fs);
+        fs.put(&node, content.clone());
+        assert!(log.wal.rewrite_missing_files().is_err() && log.sync().is_err());
+        assert_eq!(fs.peek(&node), Some(content));
+    }
+}
+
+#[test]
+fn a_replaced_snapshot_file_is_written_again_only_once() {
+    use crate::fs::File;
+    use crate::os::OsFs;
+
+    let temp = tempfile::tempdir().unwrap();
+    let mut log = Log::open(&OsFs, temp.path(), options()).unwrap();
+    log.wal.hold_files(&[]);
+    log.hard_state(1, None);
+    let path = temp.path().join(snapshot::file_name(log.snapshot(5, 1, true).position));
+    log.sync_all();
+    let content = std::fs::read(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    std::fs::write(&path, "another file").unwrap();
+
+    log.wal.rewrite_missing_files().unwrap();
+    assert_eq!(std::fs::read(&path).unwrap(), content);
+    let rewritten = OsFs.open(&path, false).unwrap();
+    log.wal.rewrite_missing_files().unwrap();
+    assert_eq!(OsFs.open(&path, false).unwrap().inode(), rewritten.inode());
+}
+
+#[test]
+fn a_snapshot_that_could_not_be_opened_is_held_after_the_next_write() {
+    let fs = ModelFs::new(1);
+    let (mut log, _tables) = log_with_every_kind_of_file(&fs);
+    let path = path_of(&snapshot::file_name(log.snapshot(6, 1, false).position));
+    fail_next(&fs, FsOperation::Open, FaultEffect::Eio);
+    let _ = log.sync().unwrap();
+    assert_eq!(fs.take_injected_faults().len(), 1);
+    log.entries(1, 1, 60);
+    log.sync_all();
+
+    let content = fs.peek(&path);
+    fs.remove(&path).unwrap();
+    log.wal.rewrite_missing_files().unwrap();
+    assert_eq!(fs.peek(&path), content);
+}
+
+#[test]
+fn a_log_whose_end_cannot_be_marked_still_closes_with_all_its_entries() {
+    let fs = ModelFs::new(1);
+    let (mut log, _tables) = log_with_every_kind_of_file(&fs);
+    fail_next(&fs, FsOperation::Temp, FaultEffect::Enospc);
+    log.wal.close().unwrap();
+    assert_eq!(fs.take_injected_faults().len(), 1);
+    let after = fs.fork_after_power_cut(crate::model::PowerCutEffect::Some(1));
+    assert_eq!(open_model(&after).unwrap().all(), entries(6..=110, 1, 60));
+}
+
+#[test]
+fn salvage_suspects_no_lost_tail_in_a_damaged_log_that_reaches_its_stop_mark() {
+    let fs = ModelFs::new(1);
+    log_with_every_kind_of_file(&fs).0.wal.close().unwrap();
+    fs.delete(&segment(2));
+    let found = crate::salvage(fs, Path::new(DIR), KEEP).unwrap();
+    assert!(found.damage().is_some() && !found.may_have_lost_tail_entries());
+}
+
+#[test]
+fn no_table_is_unlinked_until_its_deleted_replacement_is_written_again() {
+    for effect in [FaultEffect::Enospc, FaultEffect::Eio] {
+        let fs = ModelFs::new(1);
+        let (_log, tables) = log_with_every_kind_of_file(&fs);
+        let [old, new] = [5, 9].map(|through| TableName { after: 0, through });
+        tables.create(new, 0).unwrap().publish().unwrap();
+        fs.remove(&path_of(&new.to_string())).unwrap();
+
+        fail_next(&fs, FsOperation::WriteAt, effect);
+        let error = tables.unlink_obsolete(9, true).unwrap_err();
+        let lacks_space = matches!(error, snapshot::SnapshotError::NoSpace { .. });
+        assert_eq!(lacks_space, effect == FaultEffect::Enospc, "{error}");
+        assert!(tables.open(old).is_ok());
+
+        assert!(tables.unlink_obsolete(9, true).unwrap());
+        assert!(tables.open(old).is_err() && tables.open(new).is_ok());
+    }
+}

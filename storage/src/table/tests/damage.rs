@@ -16,13 +16,7 @@ type Block<'a> = &'a [(u8, u64)];
 fn append_block(builder: &mut BlockBuilder, file: &mut Vec<u8>) -> BlockHandle {
     let start = file.len();
     builder.finish(0, &[], file);
-    let bytes = &file[start..];
-    BlockHandle {
-        offset: start as u64,
-        length: bytes.len() as u32,
-        crc: crc32fast::hash(bytes),
-        unpacked_length: 0,
-    }
+    handle_of(&file[start..], start)
 }
 
 /// A file with these data blocks, and a root that lists them in `order`.
@@ -190,4 +184,80 @@ fn a_passing_read_error_ends_a_salvage_and_declares_no_key_lost() {
     dir.fs.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Eio, lasting: false });
     assert!(!cursor.next().unwrap().unwrap_err().is_damage());
     assert!(cursor.next().is_none());
+}
+
+#[test]
+fn a_footer_with_impossible_savings_or_a_hint_about_its_own_table_is_damage() {
+    let open = |saved_bytes, hinted: TableName| {
+        // The hinted table, the key space, the index, and the first and last key with their lengths.
+        let hint = [hinted.after as u8, hinted.through as u8, 0, 5, 1, b'a', 1, b'z'];
+        open_forged(forge(&[&[(1, 4)]], &[0], |footer| {
+            footer.format = TableFormat::Second;
+            footer.saved_bytes = saved_bytes;
+            footer.hints.push(removed::StoredHint::take(&mut &hint[..]).unwrap());
+        }))
+    };
+    open(100, range(0, 3)).unwrap();
+    assert_damaged(open(1 << 40, range(0, 3)), "the footer is malformed");
+    assert_damaged(open(100, FORGED), "the footer is malformed");
+}
+
+#[test]
+fn a_footer_with_another_first_key_than_its_block_stops_a_cursor() {
+    let file = forge(&[&[(2, 4)]], &[0], |footer| pairs_of(footer).first_key = Bytes::from_static(&[1]));
+    assert_damaged(open_forged(file).unwrap().verify(), "the footer names another key");
+}
+
+#[test]
+fn a_lookup_in_an_index_without_a_filter_reports_damage_instead_of_an_absent_key() {
+    let table = open_forged(forge(&[&[(1, 4)]], &[0], |_| {})).unwrap();
+    let found = table.get(Pairs, &[1], DiskWaitPolicy::Blocking);
+    assert_damaged(found.map_err(Into::into), "a block is malformed");
+}
+
+fn handle_of(bytes: &[u8], offset: usize) -> BlockHandle {
+    let (offset, length) = (offset as u64, bytes.len() as u32);
+    BlockHandle { offset, length, crc: crc32fast::hash(bytes), unpacked_length: 0 }
+}
+
+/// Looks up the key 1 in a table whose only data block is `data`, under a valid checksum.
+fn find_in_forged_block(data: &[u8]) -> Result<(Table, FoundRecord), SnapshotError> {
+    let (mut builder, mut index) = (BlockBuilder::default(), Vec::new());
+    handle_of(data, TABLE_MAGIC.len()).put(builder.begin_entry(&[]));
+    builder.finish(2, &[block::bloom_hash(&[1])], &mut index);
+
+    let (root, last_key) = (handle_of(&index, TABLE_MAGIC.len() + data.len()), Bytes::from_static(&[1]));
+    let mut footer = TableFooter::new(TableFormat::Second, DiskId([7; 16]), FORGED, 0);
+    footer.parts[0] = Some(PartFooter { records: 1, levels: 1, root, last_key, ..PartFooter::default() });
+    let mut file = [&TABLE_MAGIC, data, &index].concat();
+    footer.put(&mut file);
+
+    let table = open_forged(file).unwrap();
+    let found = table.get(Pairs, &[1], DiskWaitPolicy::Blocking)?.unwrap();
+    Ok((table, found))
+}
+
+#[test]
+fn a_block_without_entries_or_with_a_key_longer_than_its_entry_is_damage() {
+    // One entry, its offset, the offset of its end, and the count.
+    let block = |key_length, count| [[key_length, 1, 4, 0], [0; 4], [4, 0, 0, 0], [count, 0, 0, 0]].concat();
+    assert_eq!(find_in_forged_block(&block(1, 1)).unwrap().1.version, 4);
+    assert_damaged(find_in_forged_block(&block(1, 0)), "a block is malformed");
+    assert_damaged(find_in_forged_block(&block(100, 1)), "a block is malformed");
+}
+
+#[test]
+fn a_value_that_does_not_unpack_is_damage_and_an_impossible_length_fails_before_the_read() {
+    // The file's magic serves as the stored value.
+    let find = |unpacked_length| {
+        let (mut builder, mut data) = (BlockBuilder::default(), Vec::new());
+        let payload = builder.begin_entry(&[1]);
+        payload.extend([4, block::OUT_OF_LINE_VALUE_TAG]);
+        BlockHandle { unpacked_length, ..handle_of(&TABLE_MAGIC, 0) }.put(payload);
+        builder.finish(0, &[], &mut data);
+        find_in_forged_block(&data)
+    };
+    let (table, found) = find(100).unwrap();
+    assert_damaged(table.value(&found, DiskWaitPolicy::Blocking).map_err(Into::into), "a block is malformed");
+    assert_damaged(find(1 << 20), "a block is malformed");
 }

@@ -1,7 +1,7 @@
 //! The names of tables, the limits of the writer, and the files of a directory.
 
 use super::*;
-use crate::model::FsOperation;
+use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
 
 fn pair<'a>(key: &'a [u8], value: &'a [u8]) -> TableRecord<'a> {
     TableRecord { part: TablePart::Pairs, key, value, version: 1 }
@@ -126,4 +126,35 @@ fn a_renamed_table_and_one_of_another_directory_are_damage() {
     assert_damaged(dir.open(other_name), "it is another table, renamed");
     let other_dir = TableDir::new(dir.fs.clone(), &dir.path, DiskId([8; 16]), BlockCache::new(0));
     assert_damaged(other_dir.open(name), "it was written for another data directory");
+}
+
+#[test]
+fn a_drop_that_lacks_the_space_to_unlink_is_finished_later_without_a_second_marker() {
+    let dir = directory(64);
+    write(&dir, range(0, 8), &Records::new());
+    let on = Some(FsOperation::Remove);
+    dir.fs.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Enospc, lasting: false });
+    assert!(!dir.drop_tables(8).unwrap());
+    assert_eq!(sorted_names(&dir), [range(0, 8)]);
+
+    let created = dir.fs.call_count_of(FsOperation::Temp);
+    assert!(dir.drop_tables(8).unwrap() && dir.has_dropped_tables());
+    assert_eq!(sorted_names(&dir), []);
+    assert_eq!(dir.fs.call_count_of(FsOperation::Temp), created);
+}
+
+#[test]
+fn an_obsolete_table_that_vanishes_before_its_unlink_is_no_error() {
+    let dir = directory(64);
+    for name in [range(0, 4), range(4, 8), range(0, 8)] {
+        write(&dir, name, &Records::new());
+    }
+    let (fs, path) = (dir.fs.clone(), dir.path_of(range(0, 4)));
+    dir.fs.after_each_call(move |operation| {
+        if operation == FsOperation::SyncDir {
+            fs.delete(&path);
+        }
+    });
+    assert!(dir.unlink_obsolete(8, true).unwrap());
+    assert_eq!(sorted_names(&dir), [range(0, 8)]);
 }

@@ -133,3 +133,27 @@ fn the_sort_merges_runs_of_several_levels_and_leaves_no_file() {
         assert!(sorted == keys && dir.fs.files().len() == 1);
     }
 }
+
+#[test]
+fn a_table_with_room_for_few_hints_stores_the_latest() {
+    let dir = directory(64);
+    let older = write(&dir, range(0, 1), &even_pairs());
+    (0..1_000).for_each(|number| older.add_scan_skip_hint(KeySpace::Pairs, hint(number, 5)));
+    let newer: Records = (0..200).map(|key| (vec![key], (None, 5))).collect();
+    write_in_format(&dir, range(1, 5), &newer, TableFormat::Second);
+    let restarted = TableDir::new(dir.fs.clone(), &dir.path, dir.disk, BlockCache::new(0));
+    let tables = restarted.recover(5).unwrap();
+    assert_eq!([0, 999].map(|number| has_hint(&tables[0], number)), [false, true]);
+}
+
+#[test]
+fn a_hinted_range_that_grows_downwards_hides_no_further_key_from_an_older_reader() {
+    let table = write(&directory(64), range(0, 1), &even_pairs());
+    let from = |first: &'static str, index| ScanSkipHint { first: first.into(), last: "z".into(), index };
+    table.add_scan_skip_hint(KeySpace::Pairs, from("m", 10));
+    table.add_scan_skip_hint(KeySpace::Pairs, from("a", 20));
+    let seen_at =
+        |index| [b"c", b"p"].map(|key| table.scan_skip_hint_containing(KeySpace::Pairs, key, index));
+    assert_eq!(seen_at(15), [None, Some(from("m", 10))]);
+    assert_eq!(seen_at(21), [Some(from("a", 20)), Some(from("a", 20))]);
+}

@@ -31,3 +31,13 @@ fn salvage_suspects_lost_entries_only_after_damage_at_the_end_of_the_log() {
         assert_eq!(found.may_have_lost_tail_entries(), is_suspected, "{case}");
     }
 }
+
+#[test]
+fn salvage_takes_no_entry_from_a_segment_under_the_name_of_another() {
+    let fs = directory(&[ForgedSegment::first().then(&state(1, None)).entries(1..=2, 20).synced()]);
+    fs.put(&segment(2), fs.peek(&segment(1)).unwrap());
+    fs.delete(&segment(1));
+    let found = crate::salvage(fs, Path::new(DIR), KEEP).unwrap();
+    assert!(found.damage().is_some());
+    assert_eq!(found.indexes(), []);
+}
