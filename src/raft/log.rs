@@ -449,10 +449,11 @@ impl RaftLog {
         let last_within_count = Index(from.0.saturating_add(count_max as u64).saturating_sub(1));
         let through = through.min(last_within_count).max(self.ceil_entry_end(from));
 
-        // A single call reads either from disk or from memory.
+        // A single call reads either from disk or from memory. A read from disk goes on into the tail's sealed entries,
+        // because new entries evict those meanwhile. A reader that stopped before the tail might never reach it.
         let tail_start = self.first_in_memory_index();
         if from < tail_start {
-            return self.read_evicted(from, through.min(tail_start.prev()), bytes_max, evicted);
+            return self.read_evicted(from, through.min(self.sealed), bytes_max, evicted);
         }
 
         let mut bytes = 0;

@@ -55,13 +55,26 @@ fn the_log_evicts_only_sealed_or_compacted_entries() {
     log.check_invariants();
     assert!(read(&log, 2, &mut NoStore).is_err());
     assert_eq!(read(&log, 3, &mut NoStore).unwrap(), [3, 4, 5]);
-    // One read never returns both evicted entries and entries in memory.
+    // A read from the disk ends with the sealed entries.
     assert_eq!(read(&log, 1, &mut store).unwrap(), [1, 2]);
     // Entries below the snapshot are dropped for good.
     log.compact(Index(4), 0);
     log.check_invariants();
     assert_eq!(log.base(), Position::new(3, 1));
     assert_eq!(log.term_at(Index(2)), None);
+}
+
+#[test]
+fn a_reader_reaches_the_tail_although_an_entry_is_evicted_during_its_read() {
+    let mut log = log(&[1, 1, 1, 1, 1], 30);
+    log.mark_evictable_through(Index(4));
+    let mut store = Store((1..=4).map(|index| entry_of_size(index, 1, 10)).collect());
+    let from_disk = log.read(Index(1), Index(5), limits(9, 1000), &mut store).unwrap().unwrap();
+
+    log.append(entry_of_size(6, 1, 10));
+    let next = from_disk.last().unwrap().position.index.next();
+    let from_memory = log.read(next, Index(6), limits(9, 1000), &mut NoStore).unwrap().unwrap();
+    assert_eq!(indexes(&[from_disk, from_memory].concat()), [1, 2, 3, 4, 5, 6]);
 }
 
 #[test]
