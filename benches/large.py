@@ -325,6 +325,15 @@ def shown(figure: float) -> str:
     return f"{figure:,.0f}" if figure >= 100 else f"{figure:.2f}"
 
 
+def ratio_row(text: str, ours: list[float], against: str, theirs: list[float]) -> str:
+    """A row of Markdown: both medians, and the median, least and greatest of the rounds' ratios."""
+    ratios = sorted(one / other for one, other in zip(ours, theirs, strict=True))
+    spread = f" ({ratios[0]:.2f} to {ratios[-1]:.2f})" * (len(ratios) > 1)
+    ratio = f"{statistics.median(ratios):.2f}{spread}"
+    cells = text, shown(statistics.median(ours)), against, shown(statistics.median(theirs)), ratio
+    return f"| {' | '.join(cells)} |"
+
+
 def as_markdown(options: argparse.Namespace, results: list[Result]) -> str:
     lines = ["| | raftmap | against | | ratio |", "|---|---|---|---|---|"]
     for row in summary(options, results):

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reads at a follower and from tables, and a member's disk bytes, beside release 0.4.0 and etcd.
+"""Reads at a follower and from tables, and a member's disk bytes, beside the last release and etcd.
 
 benches/README.md has the method. Needs Linux, root, iproute2, etcd, protoc and 10 GB of disk.
 Prints Markdown. Progress goes to stderr."""
@@ -9,7 +9,6 @@ import json
 import os
 import select
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -19,12 +18,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from common import Processes, etcd_member, lines
-from large import CRATE, REPOSITORY, build, program, shown, some_of
+from large import CRATE, REPOSITORY, build, program, ratio_row, some_of
 from machines import HOSTS, Machines, connected
-from size import build_release
+from size import RELEASE, build_release
 
 ROWS = ("follower", "far", "tables", "bytes")
-PROGRAMS = {"raftmap": "reads-load", "release 0.4.0": "reads-release"}
+PROGRAMS = {"raftmap": "reads-load", RELEASE: "reads-release"}
 FAR_ROUND_TRIP_SECONDS = 0.01
 PAIRS, FEW_PAIRS, TASKS = 1_000_000, 100_000, 256
 EVICTION_INTERVAL_SECONDS = 0.1
@@ -160,10 +159,7 @@ class Run:
         for row, systems in self.figures.items():
             ours = systems.pop("raftmap")
             for system, theirs in systems.items():
-                ratios = sorted(one / other for one, other in zip(ours, theirs, strict=True))
-                ratio = f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-                cells = row, shown(statistics.median(ours)), system, shown(statistics.median(theirs)), ratio
-                yield f"| {' | '.join(cells)} |"
+                yield ratio_row(row, ours, system, theirs)
 
 
 def main() -> None:
@@ -173,7 +169,9 @@ def main() -> None:
     parser.add_argument(
         "--rows", type=some_of(ROWS), default=ROWS, help=f"what to measure [{','.join(ROWS)}]"
     )
-    parser.add_argument("--rounds", type=int, default=3, help="of each row [3]")
+    parser.add_argument(
+        "--rounds", type=int, help="of each row [3, and 7 in tables, where figures vary more]"
+    )
     parser.add_argument("--apart", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if not options.apart:
@@ -188,7 +186,7 @@ def main() -> None:
         run = Run(options, Path(work))
         run.issue_identities()
         for row in options.rows:
-            for turn in range(options.rounds):
+            for turn in range(options.rounds or (7 if row == "tables" else 3)):
                 run.measure(row, list(PROGRAMS)[:: -1 if turn % 2 else 1])
     print("\n".join(run.table()))
 

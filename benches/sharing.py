@@ -4,12 +4,11 @@
 benches/README.md has the method. Needs libsqlite3-dev. Prints Markdown."""
 
 import argparse
-import statistics
 import subprocess
 import tempfile
 from pathlib import Path
 
-from large import REPOSITORY, build, program, shown
+from large import REPOSITORY, build, program, ratio_row
 
 # The row's text, its name in `shared-load`, and the other system there and in the table.
 ROWS = (
@@ -41,10 +40,7 @@ def main() -> None:
         for turn in range(options.rounds):
             for system in list(figures)[:: -1 if turn % 2 else 1]:
                 figures[system].append(measure(row, system, options.dir))
-        ratios = sorted(ours / theirs for ours, theirs in zip(*figures.values(), strict=True))
-        ratio = f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-        ours, theirs = (shown(statistics.median(each)) for each in figures.values())
-        print(f"| {text} | {ours} | {other_text} | {theirs} | {ratio} |", flush=True)
+        print(ratio_row(text, figures["shared"], other_text, figures[other]), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,25 +1,26 @@
 #!/usr/bin/env python3
-"""TTLs on disk, compression and deletes, beside redb, fjall and release 0.4.0. benches/README.md has the method.
+"""TTLs on disk, compression and deletes, beside redb, fjall and the last release. benches/README.md has the method.
 
 Needs Linux, the right to make a memory cgroup, 12 GB of disk, and `apt-cache` for the documents.
-Prints each figure's median, least and greatest value. Progress goes to stderr."""
+Prints Markdown. Progress goes to stderr."""
 
 import argparse
 import json
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
 from collections import defaultdict
+from collections.abc import Iterator
 from email.parser import HeaderParser
 from pathlib import Path
 
-from large import CRATE, REPOSITORY, TARGET, build, program, some_of
+from large import CRATE, REPOSITORY, TARGET, build, program, ratio_row, some_of
 from limited import Process, drop_cached, group, parent_group
 
 ROWS = ("sessions", "documents", "delete_all", "heads", "cost")
-RELEASE_COMMIT = "aaeb39ba"
+MEMORY_MIB = 512
+RELEASE, RELEASE_COMMIT = "release 0.5.0", "da24bd95"
 RELEASE_MANIFEST = """[package]
 name = "size-release"
 edition = "2024"
@@ -41,7 +42,7 @@ exclude = ["raftmap"]
 
 
 def build_release(load: str) -> None:
-    """Builds the source of `size-load` or `reads-load` against the library of release 0.4.0."""
+    """Builds the source of `size-load` or `reads-load` against the library of the last release."""
     crate = TARGET / f"size-release-{RELEASE_COMMIT}"
     if not (crate / "Cargo.toml").exists():
         (crate / "raftmap").mkdir(parents=True, exist_ok=True)
@@ -70,10 +71,10 @@ class Run:
         self.options, self.work = options, work
         self.figures: dict[tuple[str, str, str], list[float]] = defaultdict(list)
 
-    def phase(self, label: str, phase: str, *arguments: object, memory: int = 512 << 20) -> None:
-        """`label` is an engine, `plain` for raftmap without TTLs, or `0.4.0`."""
+    def phase(self, label: str, phase: str, *arguments: object, memory: int = MEMORY_MIB << 20) -> None:
+        """`label` is an engine, `plain` for raftmap without TTLs, or `RELEASE`."""
         engine = label if label in ("redb", "fjall") else "raftmap"
-        command = program("size-release" if label == "0.4.0" else "size-load")
+        command = program("size-release" if label == RELEASE else "size-load")
         with (
             group(self.options.cgroup, memory) as path,
             Process(path, 3_600, command, engine, self.work / label, phase, *arguments) as process,
@@ -107,10 +108,45 @@ class Run:
             self.sessions()
         elif row == "documents":
             write_documents(self.work / "documents")
-            self.on_new_directories(("raftmap", "0.4.0", "fjall"), row, 0, self.work / "documents")
+            self.on_new_directories(("raftmap", "fjall"), row, 0, self.work / "documents")
         else:
             count = {"delete_all": 1_000_000, "heads": 4_000, "cost": 300_000}[row]
-            self.on_new_directories(("raftmap", "0.4.0") * self.options.rounds, row, count)
+            labels = ("raftmap",) if row == "heads" else ("raftmap", RELEASE)
+            self.on_new_directories(labels * self.options.rounds, row, count)
+
+    def table(self) -> Iterator[str]:
+        """The rows that were measured."""
+
+        def of(phase: str, name: str, label: str = "raftmap") -> list[float]:
+            return self.figures[phase, name, label]
+
+        def beside(label: str, phase: str, name: str) -> tuple[list[float], str, list[float]]:
+            against = {"plain": "the same map without TTLs", "fjall": "fjall with LZ4"}.get(label, label)
+            return of(phase, name), against, of(phase, name, label)
+
+        def heads(name: str) -> tuple[list[float], str, list[float]]:
+            return of("heads", f"trimmed_{name}"), "an untrimmed one", of("heads", f"untrimmed_{name}")
+
+        resident = of("load-ttl", "resident_mib"), "the limit", [float(MEMORY_MIB)]
+        rows = {
+            f"peak resident memory with {self.options.keys:,} TTLs, MiB": resident,
+            "loading them in key order, s": beside("redb", "load-ttl", "seconds"),
+            "from `kill -9` to the first read, s": beside("plain", "first-read", "first_read_s"),
+            "cold `put_for`, a second": beside("redb", "put_for", "per_second"),
+            "cold `touch`, a second": beside("redb", "touch", "per_second"),
+            "tables of JSON with two indexes, MB": beside("fjall", "documents", "disk_mb"),
+            "`delete_all`, µs of CPU a key": beside(RELEASE, "delete_all", "cpu_us"),
+            "the head of one of 200 trimmed queues, µs of CPU": heads("us"),
+            "the first such head after a restart": heads("first_us"),
+            "in memory: a put, µs of CPU": beside(RELEASE, "cost", "put_us"),
+            "a `put_for`": beside(RELEASE, "cost", "put_for_us"),
+            "a get": beside(RELEASE, "cost", "get_us"),
+            "a get from tables": beside(RELEASE, "cost", "table_get_us"),
+        }
+        yield "| | raftmap | against | | ratio |\n|---|---|---|---|---|"
+        for text, (ours, against, theirs) in rows.items():
+            if ours:
+                yield ratio_row(text, ours, against, theirs)
 
 
 def main() -> None:
@@ -130,9 +166,7 @@ def main() -> None:
         run = Run(options, Path(work))
         for row in options.rows:
             run.measure(row)
-    for (phase, name, label), values in sorted(run.figures.items()):
-        spread = f"{min(values):.2f} to {max(values):.2f}"
-        print(f"{phase:11} {name:19} {label:8} {statistics.median(values):12.2f}  ({spread})")
+    print("\n".join(run.table()))
 
 
 if __name__ == "__main__":
