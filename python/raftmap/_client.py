@@ -201,5 +201,19 @@ def _close_all() -> None:
         client.close_unasked(max(0.0, end - time.monotonic()))
 
 
+class _AfterExitHandlers:
+    """Acts when `atexit` drops its handlers, after the last has run. A handler may join a daemon thread."""
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self) -> None:
+        # A child of `multiprocessing` drops the handlers without exiting.
+        if _errors.exiting.is_set():
+            _native.hold_other_threads()
+
+
+os.register_at_fork(after_in_child=_native.forget_other_threads)
 os.register_at_fork(after_in_child=_forget_parent)
+atexit.register(_AfterExitHandlers())
 atexit.register(_close_all)

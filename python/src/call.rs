@@ -19,6 +19,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use raftmap::Error;
 
+use crate::exit::without_gil;
 use crate::failure::Failure;
 use crate::locked;
 use crate::runtime::{ParentOnly, Runtime, SLOW_CALL};
@@ -128,7 +129,7 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
     let began = Instant::now();
     let mut may_warn = length == Length::Short;
     loop {
-        if let Some(ended) = py.detach(|| poll_for(SIGNAL_CHECK_INTERVAL, &mut poll)) {
+        if let Some(ended) = without_gil(py, || poll_for(SIGNAL_CHECK_INTERVAL, &mut poll)) {
             return ended.map_err(|failure| failure.after(began.elapsed()).into_exception(py));
         }
 

@@ -16,6 +16,7 @@ use raftmap::{Address, ConnectOptions, NodeOptions, OpenOptions};
 
 use crate::arguments::Seconds;
 use crate::call::{Call, Length};
+use crate::exit::without_gil;
 use crate::failure::Failure;
 use crate::handle::Handle;
 use crate::runtime::{Runtime, on_thread, with_sockets};
@@ -26,7 +27,7 @@ const CLUSTER_RESOLVE_TIME: Duration = Duration::from_secs(30);
 /// Creates the secret of a new cluster in `dir`.
 #[pyfunction]
 pub(crate) fn new_secret(py: Python<'_>, dir: PathBuf) -> PyResult<()> {
-    let created = py.detach(|| raftmap::net::identity::new_cluster(&dir));
+    let created = without_gil(py, || raftmap::net::identity::new_cluster(&dir));
     created.map(drop).map_err(|error| Failure::from(error).into_exception(py))
 }
 

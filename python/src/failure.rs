@@ -5,6 +5,8 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use raftmap::Error;
 
+use crate::exit::call_python;
+
 /// An exception that is yet to be raised. It holds no Python object, so a future can create it without the GIL.
 pub(crate) struct Failure {
     /// The name of the exception's class.
@@ -69,7 +71,7 @@ impl Failure {
     /// Creates the exception.
     pub(crate) fn into_exception(self, py: Python<'_>) -> PyErr {
         let arguments = (self.class, self.message, self.is_retryable);
-        match py.import("raftmap._errors").and_then(|errors| errors.call_method1("from_rust", arguments)) {
+        match call_python(py, || py.import("raftmap._errors")?.call_method1("from_rust", arguments)) {
             Ok(exception) => PyErr::from_value(exception),
             Err(error) => error,
         }

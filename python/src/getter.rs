@@ -8,6 +8,7 @@ use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
 
+use crate::exit::call_python;
 use crate::handle::Handle;
 
 type Object<'py> = Bound<'py, PyAny>;
@@ -44,7 +45,7 @@ fn read<'py>(scope: &Object<'py>, key: &Object<'py>) -> PyResult<Option<Object<'
     let py = scope.py();
     let mut handle = scope.getattr(intern!(py, "_client"))?.getattr(intern!(py, "handle"))?;
     if handle.is_none() || scope.getattr(intern!(py, "_prefix"))?.is_truthy()? {
-        handle = scope.call_method0(intern!(py, "_reader"))?;
+        handle = call_python(py, || scope.call_method0(intern!(py, "_reader")))?;
     }
 
     let Some(data) = handle.cast::<Handle>()?.get().get_blocking(py, key)? else { return Ok(None) };
@@ -52,5 +53,5 @@ fn read<'py>(scope: &Object<'py>, key: &Object<'py>) -> PyResult<Option<Object<'
     if scope.getattr(intern!(py, "_has_bytes"))?.is_truthy()? {
         return Ok(Some(data));
     }
-    scope.call_method1(intern!(py, "_decode"), (key, data)).map(Some)
+    call_python(py, || scope.call_method1(intern!(py, "_decode"), (key, data))).map(Some)
 }

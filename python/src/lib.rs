@@ -10,6 +10,7 @@
 mod arguments;
 mod call;
 mod connection;
+mod exit;
 mod failure;
 mod getter;
 mod handle;
@@ -27,6 +28,8 @@ mod _native {
     use crate::call::{Call, Wakeups};
     #[pymodule_export]
     use crate::connection::{Connection, Connector, Options, new_secret};
+    #[pymodule_export]
+    use crate::exit::{forget_other_threads, hold_other_threads};
     #[pymodule_export]
     use crate::getter::Getter;
     #[pymodule_export]

@@ -15,6 +15,7 @@ use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
+use crate::exit::without_gil;
 use crate::locked;
 
 /// The most records that wait for Python. Further ones are dropped, and a warning later says how many.
@@ -71,7 +72,7 @@ impl LogReader {
 
     /// Waits for a record, and returns its level and text. Returns `None` once the reader is stopped and no record is left.
     fn next(&self, py: Python<'_>) -> Option<(u8, String)> {
-        py.detach(|| {
+        without_gil(py, || {
             let is_idle = |records: &mut Records| {
                 records.waiting.is_empty() && records.dropped == 0 && !self.is_stopped.load(Ordering::Relaxed)
             };

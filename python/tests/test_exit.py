@@ -5,6 +5,7 @@ import atexit
 import logging
 import os
 import signal
+import sys
 import threading
 import time
 from contextlib import nullcontext
@@ -70,6 +71,30 @@ def exit_while_busy(path):
 
 def test_an_exit_while_daemon_threads_are_calling_prints_nothing(tmp_path):
     run(exit_while_busy, tmp_path)
+
+
+def test_an_exit_while_a_daemon_thread_decodes_a_value_does_not_crash(tmp_path):
+    def program(path):
+        m = raftmap.open(path)
+        m["key"] = 1
+        is_decoding = threading.Event()
+
+        def decode_until_the_exit(*_):
+            is_decoding.set()
+            raftmap._errors.exiting.wait()
+            time.sleep(0.1)
+
+        class SlowToFree:
+            def __del__(self, sleep=time.sleep):
+                sleep(0.3)
+
+        # The interpreter frees this once it ends every thread that asks for the GIL.
+        sys.modules["slow to free"] = SlowToFree()
+        raftmap.Map._decode = decode_until_the_exit
+        threading.Thread(target=m.get, args=["key"], daemon=True).start()
+        is_decoding.wait()
+
+    run(program, tmp_path)
 
 
 def test_a_daemon_thread_that_leaves_a_locks_block_during_the_exit_prints_nothing(tmp_path):
