@@ -7,6 +7,7 @@ import re
 
 import pytest
 from conftest import LONG, PATIENCE, free_ports, started_members
+from programs import wait_until
 
 import raftmap
 
@@ -245,10 +246,15 @@ def test_a_call_before_init_times_out_and_may_be_retried(unbegun, face):
 
 
 def test_wait_ready_before_init_names_that_call_once(unbegun, face):
-    with pytest.raises(raftmap.NotDone) as raised:
-        face(unbegun).wait_ready(0.05)
-    assert raised.value.retryable is True
-    assert str(raised.value).count("`raftmap.init`") == 1, raised.value
+    def answer():
+        with pytest.raises(raftmap.NotDone) as raised:
+            face(unbegun).wait_ready(0.05)
+        # On a busy machine, the member may not answer so soon.
+        return None if "no answer within" in str(raised.value) else raised.value
+
+    error = wait_until(answer)
+    assert error.retryable is True
+    assert str(error).count("`raftmap.init`") == 1, error
 
 
 def unknown_outcome(hasty, key):
