@@ -42,7 +42,7 @@ pub(super) fn due_tiers(tables: &[Table], is_crowded: bool) -> impl Iterator<Ite
         for (place, oldest) in series.iter().enumerate() {
             let newer = &tier[1..];
             let is_due = (place == 0 && are_series_due(&series_bytes[number..]))
-                || (is_newest_series && are_many_and_similar(oldest, newer))
+                || (is_newest_series && are_many_and_similar(oldest, newer) && !ends_with_overwrites(tier))
                 || (is_crowded && unpacked_bytes(newer) >= oldest.unpacked_bytes() * TIER_SIZE_RATIO);
             if is_due && !newer.is_empty() {
                 due.push(tier);
@@ -66,6 +66,14 @@ fn are_many_and_similar(oldest: &Table, newer: &[Table]) -> bool {
     let similar_bytes_max = oldest.unpacked_bytes() * (TIER_SIZE_RATIO + 1);
     unpacked_bytes(newer) >= oldest.unpacked_bytes() * TIER_SIZE_RATIO_WITHIN_SERIES
         && newer.iter().all(|table| table.unpacked_bytes() <= similar_bytes_max)
+}
+
+/// Returns whether the newest table of `tier` reaches back into the keys of its oldest. The first table of overwrites
+/// still joins the series of a load, but it shows that the load has ended.
+fn ends_with_overwrites(tier: &[Table]) -> bool {
+    let key_range = |at: usize| tier.get(at)?.key_range(KeySpace::Pairs.records());
+    let Some((oldest_first, oldest_last)) = key_range(0) else { return false };
+    key_range(tier.len() - 1).is_some_and(|(first, last)| first <= oldest_last && oldest_first <= last)
 }
 
 /// Splits `tables` into series, oldest first. Each series takes as many tables as it can.

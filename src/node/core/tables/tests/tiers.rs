@@ -39,6 +39,23 @@ fn scattered_overwrites_are_merged_with_each_other_and_never_with_a_load_in_key_
 }
 
 #[test]
+fn overwrites_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
+    for tables in 22..=26 {
+        let mut member = Member::new();
+        for table in 1..tables {
+            member.put_table(40 * table..40 * (table + 1));
+            member.run_jobs();
+        }
+        let loaded = member.table_names();
+
+        member.put(0..30);
+        member.put_table(40 * tables - 30..40 * tables);
+        member.run_jobs();
+        assert!(member.table_names().starts_with(&loaded), "after {tables} tables");
+    }
+}
+
+#[test]
 fn a_small_table_below_a_large_one_is_no_reason_to_rewrite_that() {
     let mut member = Member::new();
     member.put_table(0..800);
