@@ -454,6 +454,16 @@ impl Cluster {
         }
     }
 
+    /// Checks that a member uses the newest configuration of its log, also after a leader has truncated that log.
+    fn check_configuration(&self, id: NodeId) {
+        let member = &self.members[&id];
+        let Some(raft) = &member.raft else { return };
+        // The disk shows the log only when every batch is durable, and an empty log has no configuration.
+        if member.queue.is_empty() && member.disk.last() != Position::ZERO {
+            assert_eq!(*raft.configuration(), self.newest_on_disk(id), "n{id} uses another configuration");
+        }
+    }
+
     /// A committed entry of a member, wherever it has it.
     fn entry_at(&self, id: NodeId, index: Index) -> Entry {
         let member = &self.members[&id];
@@ -509,6 +519,7 @@ impl Cluster {
             raft.step(envelope.from, envelope.message);
         }
         self.process_ready(envelope.to);
+        self.check_configuration(envelope.to);
     }
 
     pub(in crate::raft::tests) fn tick(&mut self, id: NodeId) {
