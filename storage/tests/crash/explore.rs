@@ -296,6 +296,21 @@ fn crashes_during_reopening_lose_no_acknowledged_state() {
     );
 }
 
+/// The first close creates the stop mark, and each later one moves it without a sync.
+#[test]
+fn crashes_during_short_runs_lose_no_acknowledged_state() {
+    let runs: [&[LogStep]; 6] = [
+        &[Append(1, 100), Sync, CloseWithoutWitness],
+        &[Vote, Append(1, 100), Sync, CloseWithoutWitness],
+        &[CloseWithoutWitness],
+        &[Append(1, 100), Sync, Close],
+        // The last writes of these runs begin a new segment.
+        &[Append(6, 600), Sync, CloseWithoutWitness],
+        &[Maintenance, Snapshot(0), Sync, CloseWithoutWitness],
+    ];
+    explore("crashes_during_short_runs_lose_no_acknowledged_state", &runs.concat());
+}
+
 #[test]
 fn repeated_kills_with_unsynced_writes_lose_no_acknowledged_state() {
     let script = [

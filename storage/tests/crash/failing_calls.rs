@@ -30,6 +30,10 @@ const SCRIPT: &[LogStep] = &[
     Append(2, 300),
     Sync,
     Maintenance,
+    Close,
+    Vote,
+    Sync,
+    CloseWithoutWitness,
 ];
 
 const EFFECTS: [FaultEffect; 6] = [
@@ -77,7 +81,7 @@ fn check_failure_is_permanent(world: &mut World, act: LogStep, nth: u64, effect:
             assert!(all, "{effect:?} at call {nth}: {act:?} failed, and the log goes on");
         }
         Append(..) | Span(..) | Vote | Overwrite(_) | Truncate(_) | Snapshot(_) | Install(_) => {}
-        TakeMaintenanceJob | Reopen | Kill | PowerCut(_) => {}
+        TakeMaintenanceJob | Reopen | Close | CloseWithoutWitness | Kill | PowerCut(_) => {}
     }
 }
 

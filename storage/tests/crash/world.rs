@@ -65,8 +65,12 @@ pub(crate) enum LogStep {
     GiveBack(SpaceReclaimStep),
     /// The last witness is made durable.
     Idle,
-    /// Clean stop, and opened again.
+    /// The last witness is made durable, and the log is opened again without a new stop mark.
     Reopen,
+    /// The log is closed with a stop mark, and opened again.
+    Close,
+    /// The same without a sync of the last witness, as a private map does it.
+    CloseWithoutWitness,
     /// Killed, and opened again.
     Kill,
     /// The power is cut, and it is opened again.
@@ -317,6 +321,11 @@ impl World {
             LogStep::Reopen => {
                 self.wal().sync_last_witness().map_err(text).and_then(|()| self.recover_on(self.fs.clone()))
             }
+            LogStep::Close => self.close_and_open(),
+            LogStep::CloseWithoutWitness => {
+                self.wal().waive_last_witness();
+                self.close_and_open()
+            }
             LogStep::Kill => self.recover_on(self.fs.fork_after_process_kill()),
             LogStep::PowerCut(seed) => {
                 self.recover_on(self.fs.fork_after_power_cut(PowerCutEffect::Some(seed)))
@@ -444,6 +453,11 @@ impl World {
             self.wal().sync_last_witness().map_err(text)?;
         }
         Err(format!("{step:?} does not end"))
+    }
+
+    fn close_and_open(&mut self) -> Result<(), String> {
+        self.wal().close().map_err(text)?;
+        self.recover_on(self.fs.clone())
     }
 
     /// The log has been idle for a while.
