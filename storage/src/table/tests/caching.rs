@@ -17,7 +17,7 @@ fn a_cache_only_read_tries_the_page_cache_only_while_that_is_allowed() {
     let name = table_with_value(&dir, 1).name();
     for is_allowed in [false, true, true, false] {
         dir.cache().try_page_cache_by_default(is_allowed);
-        // A table that is opened anew has nothing in the block cache.
+        // A table that is opened again has nothing in the block cache.
         match dir.open(name).unwrap().get(Pairs, b"a", Cached) {
             Ok(found) => assert!(is_allowed && found.is_some()),
             Err(error) => assert!(!is_allowed && matches!(error, TableError::NotCached)),
@@ -79,7 +79,8 @@ fn a_long_scan_that_must_not_wait_gives_up_instead_of_reading_the_disk() {
 
 #[test]
 fn a_cursor_reads_a_value_that_is_too_long_for_the_cache_only_once() {
-    let (dir, length) = (directory(64), 100_000);
+    let dir = directory(64);
+    let length = 100_000;
     let mut cursor = TableCursor::new(table_with_value(&dir, length), Pairs, Direction::Ascending, Blocking);
     let [first, second] = [(); 2].map(|()| {
         assert!(*cursor.record().unwrap().value == vec![7; length]);

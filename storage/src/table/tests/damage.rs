@@ -216,17 +216,19 @@ fn a_lookup_in_an_index_without_a_filter_reports_damage_instead_of_an_absent_key
 }
 
 fn handle_of(bytes: &[u8], offset: usize) -> BlockHandle {
-    let (offset, length) = (offset as u64, bytes.len() as u32);
-    BlockHandle { offset, length, crc: crc32fast::hash(bytes), unpacked_length: 0 }
+    let length = bytes.len() as u32;
+    BlockHandle { offset: offset as u64, length, crc: crc32fast::hash(bytes), unpacked_length: 0 }
 }
 
 /// Looks up the key 1 in a table whose only data block is `data`, under a valid checksum.
 fn find_in_forged_block(data: &[u8]) -> Result<(Table, FoundRecord), SnapshotError> {
-    let (mut builder, mut index) = (BlockBuilder::default(), Vec::new());
+    let mut builder = BlockBuilder::default();
+    let mut index = Vec::new();
     handle_of(data, TABLE_MAGIC.len()).put(builder.begin_entry(&[]));
     builder.finish(2, &[block::bloom_hash(&[1])], &mut index);
 
-    let (root, last_key) = (handle_of(&index, TABLE_MAGIC.len() + data.len()), Bytes::from_static(&[1]));
+    let root = handle_of(&index, TABLE_MAGIC.len() + data.len());
+    let last_key = Bytes::from_static(&[1]);
     let mut footer = TableFooter::new(TableFormat::Second, DiskId([7; 16]), FORGED, 0);
     footer.parts[0] = Some(PartFooter { records: 1, levels: 1, root, last_key, ..PartFooter::default() });
     let mut file = [&TABLE_MAGIC, data, &index].concat();
@@ -250,7 +252,8 @@ fn a_block_without_entries_or_with_a_key_longer_than_its_entry_is_damage() {
 fn a_value_that_does_not_unpack_is_damage_and_an_impossible_length_fails_before_the_read() {
     // The file's magic serves as the stored value.
     let find = |unpacked_length| {
-        let (mut builder, mut data) = (BlockBuilder::default(), Vec::new());
+        let mut builder = BlockBuilder::default();
+        let mut data = Vec::new();
         let payload = builder.begin_entry(&[1]);
         payload.extend([4, block::OUT_OF_LINE_VALUE_TAG]);
         BlockHandle { unpacked_length, ..handle_of(&TABLE_MAGIC, 0) }.put(payload);

@@ -149,7 +149,8 @@ fn an_obsolete_table_that_vanishes_before_its_unlink_is_no_error() {
     for name in [range(0, 4), range(4, 8), range(0, 8)] {
         write(&dir, name, &Records::new());
     }
-    let (fs, path) = (dir.fs.clone(), dir.path_of(range(0, 4)));
+    let fs = dir.fs.clone();
+    let path = dir.path_of(range(0, 4));
     dir.fs.after_each_call(move |operation| {
         if operation == FsOperation::SyncDir {
             fs.delete(&path);
