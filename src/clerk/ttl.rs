@@ -54,7 +54,8 @@ impl Clerk {
     /// has a leader. Time without a leader does not count toward the TTL.
     ///
     /// A log entry removes the key, so all members agree and reads need no clock. A leader change can add up to 5 s.
-    /// Many keys that expire together take longer: up to 100,000 go in a second, or about 25,000 beside other writes.
+    /// Many keys that expire together take longer: at most 100,000 go in a second, or 25,000 beside other writes.
+    /// Fewer go if a write takes more than 10 ms.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -44,7 +44,8 @@ pub(in crate::clerk) fn may_block() -> bool {
     MAY_BLOCK.get()
 }
 
-/// Uses up this thread's permission to block, and returns whether it had that permission.
+/// Uses up this thread's permission to block, and returns whether it had that permission. A call's first request
+/// does so, and so does an open, which then recovers the map on this thread.
 pub(crate) fn take_block_permission() -> bool {
     MAY_BLOCK.take()
 }

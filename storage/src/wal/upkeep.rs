@@ -171,13 +171,13 @@ impl<F: Fs> Wal<F> {
         self.held.rewrite(&self.fs, &self.dir, &lost_names)
     }
 
-    /// Closes the log in order. This syncs the last frame, and marks where the log ends, so that no later open mistakes
-    /// a part of the log for the whole.
+    /// Closes the log in order. This marks where its durable part ends, so that no later open mistakes a part of the
+    /// log for the whole.
     ///
     /// # Errors
     /// The errors of [`Wal::sync`], or [`StoreError::Io`] if a deleted file cannot be written again.
     pub fn close(&mut self) -> Result<(), StoreError> {
-        // Sync the frame that records the last sync, so that the log is durable to its very end.
+        // Sync the frame that records the last sync. If the caller has waived that, the mark lies before this frame.
         self.sync_last_witness()?;
 
         self.rewrite_missing_files()?;

@@ -135,7 +135,8 @@ impl<F: Fs> LogWriter<F> {
     /// Creates a writer for the log of a private map, which saves a sync when it stops.
     ///
     /// Such a map's last entry usually closes its client's session. The sync of that entry has made the witnesses of all
-    /// writes durable. Its own witness needs no sync, because the next run closes any session that it finds.
+    /// writes durable. Its own witness needs no sync, because the next run closes any session that it finds. After a
+    /// takeover of a shared map, such a session expires instead.
     pub fn for_private_map(wal: Wal<F>) -> Self {
         Self { is_private: true, ..Self::new(wal) }
     }
