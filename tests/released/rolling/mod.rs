@@ -2,6 +2,7 @@
 
 mod endless_merge;
 mod growth;
+mod short_ticks;
 mod tables;
 mod upgrade;
 mod v0_1;
