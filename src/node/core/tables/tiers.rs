@@ -18,6 +18,7 @@
 //! - While a load in key order goes on, about 25 tables of similar size are merged into one.
 //! - Close to the limit, the map is *crowded*. Each table then counts alone, even within a series.
 
+use bytes::Bytes;
 use raftmap_storage::table::{KeySpace, Table};
 
 use super::unpacked_bytes;
@@ -29,6 +30,8 @@ const TIER_SIZE_RATIO_WITHIN_SERIES: u64 = 24;
 /// A series ends before a key would lie within this many key ranges. Two are allowed, because the tables of a load from
 /// several clients overlap at their edges.
 const OVERLAPPING_RANGES: usize = 3;
+/// The key spaces whose ranges are compared. The keys of TTLs count too, because a `touch` changes only those.
+const SEARCHED_SPACES: [KeySpace; 2] = [KeySpace::Pairs, KeySpace::Expiries];
 
 /// Returns the tiers of `tables` that are due, the largest first. Each has at least two tables.
 pub(super) fn due_tiers(tables: &[Table], is_crowded: bool) -> impl Iterator<Item = &[Table]> {
@@ -68,12 +71,16 @@ fn are_many_and_similar(oldest: &Table, newer: &[Table]) -> bool {
         && newer.iter().all(|table| table.unpacked_bytes() <= similar_bytes_max)
 }
 
-/// Returns whether the newest table of `tier` reaches back into the keys of its oldest. The first table of overwrites
-/// still joins the series of a load, but it shows that the load has ended.
+/// Returns whether the newest table of `tier` reaches back into the keys of any table but its neighbour. The first table
+/// of overwrites or deletes still joins the series of a load, but it shows that the load has ended.
 fn ends_with_overwrites(tier: &[Table]) -> bool {
-    let key_range = |at: usize| tier.get(at)?.key_range(KeySpace::Pairs.records());
-    let Some((oldest_first, oldest_last)) = key_range(0) else { return false };
-    key_range(tier.len() - 1).is_some_and(|(first, last)| first <= oldest_last && oldest_first <= last)
+    let [loaded @ .., _neighbour, newest] = tier else { return false };
+    SEARCHED_SPACES.into_iter().any(|space| {
+        let mut loaded_ranges = loaded.iter().flat_map(|table| key_ranges(table, space));
+        loaded_ranges.any(|(loaded_first, loaded_last)| {
+            key_ranges(newest, space).any(|(first, last)| first <= loaded_last && loaded_first <= last)
+        })
+    })
 }
 
 /// Splits `tables` into series, oldest first. Each series takes as many tables as it can.
@@ -91,23 +98,23 @@ fn split_into_series(mut tables: &[Table]) -> Vec<&[Table]> {
     all_series
 }
 
-/// Returns whether some key lies within [`OVERLAPPING_RANGES`] of the key ranges of `tables`. The keys of TTLs count
-/// too, because a `touch` changes only those.
+/// Returns whether some key lies within [`OVERLAPPING_RANGES`] of the key ranges of `tables`.
 fn key_ranges_overlap(tables: &[Table]) -> bool {
-    [KeySpace::Pairs, KeySpace::Expiries].into_iter().any(|space| key_ranges_overlap_in(space, tables))
+    SEARCHED_SPACES.into_iter().any(|space| key_ranges_overlap_in(space, tables))
 }
 
-/// Does the work of [`key_ranges_overlap`] for one key space. Each table has one range for its records, and one for its
-/// tombstones.
+/// Does the work of [`key_ranges_overlap`] for one key space.
 fn key_ranges_overlap_in(space: KeySpace, tables: &[Table]) -> bool {
-    let (mut first_keys, mut last_keys): (Vec<_>, Vec<_>) = tables
-        .iter()
-        .flat_map(|table| [space.records(), space.tombstones()].map(|part| table.key_range(part)))
-        .flatten()
-        .unzip();
+    let (mut first_keys, mut last_keys): (Vec<_>, Vec<_>) =
+        tables.iter().flat_map(|table| key_ranges(table, space)).unzip();
     first_keys.sort_unstable();
     last_keys.sort_unstable();
 
     // Three ranges overlap if the third begins before any has ended, or the fourth before two have ended, and so on.
     first_keys.iter().skip(OVERLAPPING_RANGES - 1).zip(&last_keys).any(|(first, last)| first <= last)
+}
+
+/// Returns the first and the last key of the records of `table` in `space`, and the same for its tombstones.
+fn key_ranges(table: &Table, space: KeySpace) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+    [space.records(), space.tombstones()].into_iter().filter_map(|part| table.key_range(part))
 }

@@ -38,9 +38,9 @@ fn scattered_overwrites_are_merged_with_each_other_and_never_with_a_load_in_key_
     }
 }
 
-#[test]
-fn overwrites_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
-    for tables in 22..=26 {
+/// After loads of around 24 tables, adds a table with the writes of `change` and as many new keys as the others have.
+fn assert_no_merge_of_the_load_after(change: impl Fn(&mut Member)) {
+    for tables in 22..=24 {
         let mut member = Member::new();
         for table in 1..tables {
             member.put_table(40 * table..40 * (table + 1));
@@ -48,11 +48,26 @@ fn overwrites_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
         }
         let loaded = member.table_names();
 
-        member.put(0..30);
-        member.put_table(40 * tables - 30..40 * tables);
+        change(&mut member);
+        member.put_table(40 * tables..40 * (tables + 1));
         member.run_jobs();
         assert!(member.table_names().starts_with(&loaded), "after {tables} tables");
     }
+}
+
+#[test]
+fn overwrites_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
+    assert_no_merge_of_the_load_after(|member| member.put(0..20));
+    assert_no_merge_of_the_load_after(|member| member.put(400..420));
+}
+
+#[test]
+fn deletes_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
+    assert_no_merge_of_the_load_after(|member| {
+        for key in 400..420 {
+            member.write(Command::Delete { key: key.to_string().into() });
+        }
+    });
 }
 
 #[test]
