@@ -124,7 +124,7 @@ struct Registration {
     socket: Weak<dyn Close>,
     readiness: Arc<SocketReadiness>,
     /// Whether the queue also reports that the socket is writable. It would do so after nearly every send, so these
-    /// events are requested only once a send has found the buffer full.
+    /// events come only once a send has found the buffer full, or the socket's owner has asked for them.
     reports_writable: bool,
 }
 

@@ -227,6 +227,21 @@ impl<T: Send + Sync> AsyncSocket<T> {
         }
     }
 
+    /// Makes the thread that watches this Unix socket wake up each time the peer has read from it. Tokio's driver always
+    /// does that.
+    ///
+    /// A peer that has read a response often sends its next request at once. Waking an idle processor takes several
+    /// microseconds, and this way they pass while the peer prepares that request.
+    ///
+    /// # Errors
+    /// The event queue has refused the change. The socket then works as before.
+    pub fn wake_when_peer_reads(&self) -> io::Result<()> {
+        match self.watcher() {
+            Watcher::Tokio(_) => Ok(()),
+            Watcher::Own { reactor, token, .. } => reactor.report_writable(*token),
+        }
+    }
+
     /// Counts a call, and yields if there have been too many in a row. Tokio's own cooperative budget does not apply on
     /// the reactor's thread.
     async fn yield_if_busy(&self) {
@@ -367,6 +382,7 @@ impl Wake for SocketTask {
 mod tests {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
+    use std::time::Duration;
 
     use tokio::runtime::Builder;
 
@@ -415,6 +431,24 @@ mod tests {
                 }
             });
             assert!(received == sent, "{driver:?}");
+        }
+    }
+
+    #[test]
+    fn on_request_each_read_of_the_peer_wakes_the_socket_thread() {
+        let runtime = start_runtime(IoDriver::Own);
+        let (ours, mut theirs) = connect(&runtime);
+        let Watcher::Own { readiness, .. } = ours.watcher() else { panic!("the runtime has a reactor") };
+        ours.wake_when_peer_reads().unwrap();
+
+        for _ in 0..10 {
+            // Only an event clears this mark.
+            readiness.write.try_io::<()>(|| Err(io::ErrorKind::WouldBlock.into())).unwrap_err();
+            ours.with(|mut socket| socket.write_all(b"x")).unwrap();
+            theirs.read_exact(&mut [0]).unwrap();
+
+            let event = async { tokio::time::timeout(Duration::from_secs(60), ours.writable()).await };
+            runtime.handle().block_on(event).expect("no event came").unwrap();
         }
     }
 
