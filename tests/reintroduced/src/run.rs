@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use crate::suites::{BuiltSuites, Suite};
 
 /// The time limit of one run. A run that exceeds it has not detected the bug, because a hang identifies no defect.
-const TIME_LIMIT: Duration = Duration::from_secs(420);
+/// The longest suite computes for several minutes, and `.ci/full` runs it at a low priority beside other tests.
+const TIME_LIMIT: Duration = Duration::from_secs(3_600);
 
 /// The outcome of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
