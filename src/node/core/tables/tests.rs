@@ -202,7 +202,9 @@ fn tables_whose_keys_do_not_overlap_wait_for_24_times_the_size_of_the_oldest() {
         member.put_table(40 * table..40 * (table + 1));
         assert_eq!(member.run_jobs(), [0; 0], "table {table}");
     }
-    member.put_table(960..1_010);
+    // Keys are compared as text, so those from 1000 on would lie in an earlier table's range.
+    member.put(9_990..10_000);
+    member.put_table(960..1_000);
     assert_eq!(member.run_jobs(), [25]);
 }
 
