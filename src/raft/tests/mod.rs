@@ -14,6 +14,7 @@ mod repair;
 mod scripts;
 mod space;
 mod spans;
+mod stamps;
 mod terms;
 mod tolerance;
 mod units;
