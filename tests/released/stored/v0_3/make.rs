@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::Clerk;
-use support::{Cluster, Program, eventually};
+use support::{Cluster, CommandOutput, Program, eventually};
 
 use super::super::fixtures::contents::{self, Contents};
 use super::super::fixtures::v0_3::{FILLER_BYTES, LEARNER, PRIVATE_MAP_DIR, VOTERS};
@@ -69,7 +69,13 @@ async fn write_before_snapshot(
     call(cluster, program, &["init", "--peers", &peers]);
     cluster.spawn_as(LEARNER, program, &[]);
     wait_for_membership(cluster).await;
-    call(cluster, program, &["quota", "32MiB"]);
+
+    // Release 0.3.0 refuses a quota until its leader has learnt the new member's version.
+    let set_quota = async || {
+        let output = CommandOutput::run(cluster.operator_command(program).args(["quota", "32MiB"]));
+        if output.code == Some(0) { Ok(()) } else { Err(output) }
+    };
+    eventually("the quota to be accepted", set_quota).await;
 
     let clerk = cluster.clerk();
     steps::write_basics(&clerk).await;
