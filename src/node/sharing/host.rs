@@ -162,7 +162,7 @@ impl Host {
             directory: self.dir.device_and_inode(),
         })));
 
-        // A guest's gets in a row take a tenth less time this way.
+        // Wake up early for the guest's next request. If that cannot be arranged, the guest is only served more slowly.
         let _only_slower = stream.socket.wake_when_peer_reads();
 
         // Serve the guest until receiving or sending fails.
