@@ -52,6 +52,16 @@ pub(crate) fn call(cluster: &Cluster, program: &Program, args: &[&str]) -> Comma
         .expect_code(0)
 }
 
+/// Sets the quota with `program`. The call is repeated, because a leader may refuse a quota until it has learnt the
+/// versions of new members.
+pub(crate) async fn set_quota(cluster: &Cluster, program: &Program, size: &str) {
+    let is_accepted = async || {
+        let output = CommandOutput::run(cluster.operator_command(program).args(["quota", size]));
+        if output.code == Some(0) { Ok(()) } else { Err(output) }
+    };
+    eventually("the quota to be accepted", is_accepted).await;
+}
+
 /// Waits until the members are exactly the cluster's nodes, each in its role and with the data directory that it runs on.
 pub(crate) async fn wait_for_membership(cluster: &Cluster) -> Members {
     let (clerk, ids) = (cluster.clerk(), cluster.ids());

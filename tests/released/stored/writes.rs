@@ -15,7 +15,8 @@ use super::fixtures::v0_4::{
 };
 use super::fixtures::{self, FixtureCluster};
 use super::operate::{
-    call, read_all_pairs, read_ttls, start_all, wait_for_membership, wait_until_applied, with_membership,
+    call, read_all_pairs, read_ttls, set_quota, start_all, wait_for_membership, wait_until_applied,
+    with_membership,
 };
 use super::steps;
 
@@ -51,7 +52,7 @@ pub(super) async fn start_cluster(
     }
     start_all(&mut cluster, server, &NO_SCRUB_STEP).await;
     wait_for_membership(&cluster).await;
-    call(&cluster, server, &["quota", "64MiB"]);
+    set_quota(&cluster, server, "64MiB").await;
     cluster
 }
 

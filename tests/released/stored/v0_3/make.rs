@@ -13,13 +13,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::Clerk;
-use support::{Cluster, CommandOutput, Program, eventually};
+use support::{Cluster, Program, eventually};
 
 use super::super::fixtures::contents::{self, Contents};
 use super::super::fixtures::v0_3::{FILLER_BYTES, LEARNER, PRIVATE_MAP_DIR, VOTERS};
 use super::super::fixtures::{self, v0_3};
 use super::super::operate::{
-    call, read_all_pairs, read_ttls, wait_for_membership, wait_until_applied, with_membership,
+    call, read_all_pairs, read_ttls, set_quota, wait_for_membership, wait_until_applied, with_membership,
 };
 use super::super::release::V0_3;
 use super::super::steps;
@@ -69,13 +69,7 @@ async fn write_before_snapshot(
     call(cluster, program, &["init", "--peers", &peers]);
     cluster.spawn_as(LEARNER, program, &[]);
     wait_for_membership(cluster).await;
-
-    // Release 0.3.0 refuses a quota until its leader has learnt the new member's version.
-    let set_quota = async || {
-        let output = CommandOutput::run(cluster.operator_command(program).args(["quota", "32MiB"]));
-        if output.code == Some(0) { Ok(()) } else { Err(output) }
-    };
-    eventually("the quota to be accepted", set_quota).await;
+    set_quota(cluster, program, "32MiB").await;
 
     let clerk = cluster.clerk();
     steps::write_basics(&clerk).await;
