@@ -74,15 +74,19 @@ impl Member {
         self.map.apply(position, Proposal { at: LogTime(0), request }).unwrap();
     }
 
-    fn write(&mut self, command: Command) {
+    fn next_request_id(&self) -> RequestId {
         let sequence = self.map.applied_index().0;
-        let id = RequestId { session: SessionId(1), sequence, acked_below: sequence };
+        RequestId { session: SessionId(1), sequence, acked_below: sequence }
+    }
+
+    fn write(&mut self, command: Command) {
+        let id = self.next_request_id();
         self.apply(Request::Write { owner: OWNER, write: Write { id, command } });
     }
 
     fn put(&mut self, keys: std::ops::Range<u32>) {
         for key in keys {
-            self.write(Command::Put { key: format!("{key:03}").into(), value: vec![7; 200].into() });
+            self.write(Command::Put { key: format!("{key:04}").into(), value: vec![7; 200].into() });
         }
     }
 
@@ -202,9 +206,7 @@ fn tables_whose_keys_do_not_overlap_wait_for_24_times_the_size_of_the_oldest() {
         member.put_table(40 * table..40 * (table + 1));
         assert_eq!(member.run_jobs(), [0; 0], "table {table}");
     }
-    // Keys are compared as text, so those from 1000 on would lie in an earlier table's range.
-    member.put(9_990..10_000);
-    member.put_table(960..1_000);
+    member.put_table(960..1_010);
     assert_eq!(member.run_jobs(), [25]);
 }
 
@@ -389,7 +391,7 @@ fn a_full_member_whose_deletes_will_make_room_does_not_await_the_whole_map() {
     let mut member = Member::new();
     member.measure(file_bytes(member.map.tables()) * 3 / 2);
     for key in 0..30 {
-        member.write(Command::Delete { key: format!("{key:03}").into() });
+        member.write(Command::Delete { key: format!("{key:04}").into() });
     }
     member.tables.update_repair(&member.map, member.view, || true);
     assert!(!member.tables.awaits_repair());

@@ -1,6 +1,7 @@
 //! Which tables a merge by size takes after a load in key order.
 
 use super::*;
+use crate::kv::{Transact, Transaction};
 
 impl Member {
     /// Keys 0 to 799 are in twenty tables, each of which also has the last `shared_keys` of the table before it.
@@ -18,6 +19,23 @@ impl Member {
         self.put(round..round + 1);
         self.put_table(799 - round..800 - round);
         self.run_jobs()
+    }
+
+    /// Gives the key a new TTL, and leaves its pair as it is.
+    fn touch(&mut self, key: u32) {
+        let transaction = Transaction::new().touch(format!("{key:04}"), Duration::from_secs(3_600));
+        let transact = Transact { id: self.next_request_id(), transaction };
+        self.apply(Request::Transact { owner: OWNER, transact });
+    }
+
+    /// Adds the table with this number to a load in key order, and runs the merges that are then due. The first of the
+    /// table's forty keys has a TTL.
+    fn load_table(&mut self, number: u32) {
+        let first_key = 40 * number;
+        self.put(first_key..first_key + 1);
+        self.touch(first_key);
+        self.put_table(first_key + 1..first_key + 40);
+        self.run_jobs();
     }
 
     fn table_names(&self) -> Vec<raftmap_storage::table::TableName> {
@@ -40,17 +58,16 @@ fn scattered_overwrites_are_merged_with_each_other_and_never_with_a_load_in_key_
 
 /// After loads of around 24 tables, adds a table with the writes of `change` and as many new keys as the others have.
 fn assert_no_merge_of_the_load_after(change: impl Fn(&mut Member)) {
-    for tables in 22..=24 {
+    for tables in 22..=26 {
         let mut member = Member::new();
-        for table in 1..tables {
-            member.put_table(40 * table..40 * (table + 1));
-            member.run_jobs();
+        member.map.allow_ttls_in_tables();
+        for number in 0..tables {
+            member.load_table(number);
         }
         let loaded = member.table_names();
 
         change(&mut member);
-        member.put_table(40 * tables..40 * (tables + 1));
-        member.run_jobs();
+        member.load_table(tables);
         assert!(member.table_names().starts_with(&loaded), "after {tables} tables");
     }
 }
@@ -65,9 +82,14 @@ fn overwrites_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
 fn deletes_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
     assert_no_merge_of_the_load_after(|member| {
         for key in 400..420 {
-            member.write(Command::Delete { key: key.to_string().into() });
+            member.write(Command::Delete { key: format!("{key:04}").into() });
         }
     });
+}
+
+#[test]
+fn new_ttls_do_not_begin_the_merge_that_the_next_table_of_a_load_would() {
+    assert_no_merge_of_the_load_after(|member| member.touch(400));
 }
 
 #[test]
