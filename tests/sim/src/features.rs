@@ -1,6 +1,6 @@
 //! The names of the worlds: which features a seed has.
 //!
-//! [`TABLE`] is the only place that reads a meaning into a seed's number. [`Setup::draw`] builds a world from the seed's
+//! `TABLE` is the only place that reads a meaning into a seed's number. [`Setup::draw`] builds a world from the seed's
 //! features, and draws everything else from the seed's random generators.
 //!
 //! An old seed keeps its world, because tests and known bugs name seeds. So a new feature is a variant of [`Feature`] and a row
