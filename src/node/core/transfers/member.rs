@@ -52,9 +52,11 @@ pub(super) struct MemberRecord {
     pub(super) repair: Option<RepairAttempts>,
 }
 
-/// What is known of a member on its current connection.
+/// What is known of a member on its current connection. The default describes a member that is not connected.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionState {
+    /// Whether the member is connected.
+    is_open: bool,
     /// The member's latest report, if it has sent any.
     pub(super) report: Option<MemberTableReport>,
     /// The ticks for which transfers still wait for the member's first report.
@@ -214,10 +216,10 @@ impl MemberRecord {
 }
 
 impl ConnectionState {
-    /// Returns the state of a connection that has just begun or ended.
-    pub(super) fn new(expects_report: bool) -> Self {
+    /// Returns the state of a connection that has just begun.
+    pub(super) fn opened(expects_report: bool) -> Self {
         let first_report_ticks_left = if expects_report { REPORT_TIMEOUT_TICKS } else { 0 };
-        Self { first_report_ticks_left, ..Self::default() }
+        Self { is_open: true, first_report_ticks_left, ..Self::default() }
     }
 
     fn tick(&mut self) {
@@ -241,8 +243,8 @@ impl ConnectionState {
     }
 
     fn is_empty(&self) -> bool {
-        self.report.is_none()
-            && !self.awaits_first_report()
+        !self.is_open
+            && self.report.is_none()
             && self.delivery.is_none()
             && self.catch_up.is_none()
             && !self.file_backoff.has_attempts()
@@ -272,9 +274,9 @@ impl ConnectionState {
         self.report?.damaged_at.map(Index)
     }
 
-    /// Returns whether the member's first report on this connection is still expected.
+    /// Returns whether the member's first report is still expected, on this connection or on the next.
     pub(super) fn awaits_first_report(&self) -> bool {
-        self.first_report_ticks_left > 0
+        !self.is_open || self.first_report_ticks_left > 0
     }
 
     /// Returns whether the member has received a stream that its latest report does not reflect yet.

@@ -102,10 +102,16 @@ impl Transfers {
         std::mem::replace(&mut self.own_report, report) != report
     }
 
-    /// Forgets what was learned on the previous connection to `peer`, because the next connection may lead to another
-    /// data directory. `expects_report` tells whether a new connection has begun on which `peer` will send a report.
-    pub fn on_connection_changed(&mut self, peer: NodeId, expects_report: bool) {
-        self.members.entry(peer).or_default().connection = ConnectionState::new(expects_report);
+    /// Records a new connection to `peer`, which replaces any earlier one. `expects_report` tells whether `peer` will
+    /// send a report on this connection.
+    pub fn on_connected(&mut self, peer: NodeId, expects_report: bool) {
+        self.members.entry(peer).or_default().connection = ConnectionState::opened(expects_report);
+    }
+
+    /// Forgets what was learned on the connection to `peer`, because the next connection may lead to another data
+    /// directory.
+    pub fn on_disconnected(&mut self, peer: NodeId) {
+        self.members.entry(peer).or_default().connection = ConnectionState::default();
     }
 
     /// Records the report that a connected member has sent.
@@ -203,8 +209,8 @@ impl Transfers {
     ) -> Option<Transfer> {
         let member = self.members.entry(to.peer.id).or_default();
 
-        // The member's report may allow a smaller transfer. A new connection can make the Raft core ask several times
-        // before that report arrives.
+        // The member's report may allow a smaller transfer. The Raft core may ask before that report has arrived, or
+        // after the end of a connection has erased it.
         if source.is_some() && member.connection.awaits_first_report() {
             return None;
         }

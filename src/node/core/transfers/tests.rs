@@ -22,9 +22,11 @@ impl Leader {
         member.put_table(40..50);
         let voters = Configuration::from_bootstrap_voters(&[NodeId(1), PEER].into());
         let peer = Incarnation { id: PEER, disk: voters.disk_of(PEER).unwrap() };
+        let mut transfers = Transfers::default();
+        transfers.on_connected(PEER, false);
         Self {
             member,
-            transfers: Transfers::default(),
+            transfers,
             configuration: Configuration { cluster_version: Version::V4, ..voters }.into(),
             to: Recipient { peer, boot_count: 1 },
         }
@@ -66,17 +68,34 @@ fn a_member_is_sent_changes_a_whole_stream_or_a_file_by_its_report() {
 #[test]
 fn transfers_wait_for_the_first_report_on_a_connection_until_it_comes_or_is_overdue() {
     let mut leader = Leader::new();
-    leader.transfers.on_connection_changed(PEER, true);
+    leader.transfers.on_connected(PEER, true);
     assert!(leader.begin().is_none() && leader.begin().is_none());
     leader.report(0, Some(0));
     assert!(leader.begin().is_some());
 
-    leader.transfers.on_connection_changed(PEER, true);
+    leader.transfers.on_connected(PEER, true);
     for _ in 0..REPORT_TIMEOUT_TICKS {
         assert!(leader.begin().is_none());
         leader.transfers.tick();
     }
     assert!(leader.begin().is_some());
+}
+
+#[test]
+fn a_member_that_is_between_two_connections_is_sent_the_changes_on_the_second() {
+    let mut leader = Leader::new();
+    let base = leader.member.map.tables()[0].name().through;
+    leader.report(base, Some(0));
+
+    leader.transfers.on_disconnected(PEER);
+    for _ in 0..2 * REPORT_TIMEOUT_TICKS {
+        assert!(leader.begin().is_none());
+        leader.transfers.tick();
+    }
+
+    leader.transfers.on_connected(PEER, true);
+    leader.report(base, Some(0));
+    assert_eq!(leader.begin().unwrap().stream.map(|stream| stream.base_index()), Some(base));
 }
 
 #[test]
@@ -129,6 +148,6 @@ fn a_file_that_the_member_does_not_take_is_written_again_after_pauses_that_doubl
     }
     assert_eq!(attempts, [0, FIRST_PAUSE_TICKS, 3 * FIRST_PAUSE_TICKS]);
 
-    leader.transfers.on_connection_changed(PEER, false);
+    leader.transfers.on_connected(PEER, false);
     assert!(leader.begin().is_some(), "the member may have been started on a larger disk");
 }

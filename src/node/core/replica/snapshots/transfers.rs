@@ -43,16 +43,20 @@ impl Replica {
         peer: NodeId,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        let is_connected = self.membership.accepts_table_reports(peer);
+        let accepts_reports = self.membership.accepts_table_reports(peer);
         // A node without a memory limit may never use tables, and so may have nothing to report. Only a peer with a
         // limit is sure to send a report, which its first transfer then waits for.
-        let expects_report = is_connected && self.membership.memory_limit_of(peer).is_some();
-        self.transfers.on_connection_changed(peer, expects_report);
+        let expects_report = accepts_reports && self.membership.memory_limit_of(peer).is_some();
+        if self.membership.is_connected_peer(peer) {
+            self.transfers.on_connected(peer, expects_report);
+        } else {
+            self.transfers.on_disconnected(peer);
+        }
 
         let report = self.tables.report(&self.map, self.view());
         // A peer assumes the default report, so that one need not be sent. But a node with a memory limit may have
         // reported a disk in an earlier run, and must correct that.
-        if is_connected
+        if accepts_reports
             && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
             effects.send_peer_control_message(peer, PeerNote::Tables(report));
