@@ -28,7 +28,7 @@ pub(super) struct Upgrade {
 }
 
 /// Ends with how many numbers it appended.
-type AppendTask = JoinHandle<Result<u64, Error>>;
+type AppendTask = JoinHandle<u64>;
 
 /// Clients of each version.
 const CLIENTS: usize = 2;
@@ -51,8 +51,10 @@ impl Upgrade {
         let old_clients = old_clients.collect();
         let new_clients = (0..CLIENTS).map(|number| {
             let (end, ended) = oneshot::channel();
-            let clerk = cluster.clerk();
-            (end, tokio::spawn(workload(clerk, format!("new-{number}"), ended)))
+            let client = workload(cluster.clerk(), format!("new-{number}"), ended);
+            // The panic prints the error at once. The test itself would only notice that the appends have stopped.
+            let task = async move { client.await.unwrap_or_else(|error| panic!("new-{number}: {error:?}")) };
+            (end, tokio::spawn(task))
         });
         let new_clients = new_clients.collect();
         Self { cluster, release, old, limited: None, flags: &[], old_clients, new_clients }
@@ -179,7 +181,7 @@ impl Upgrade {
         }
         for (end, client) in std::mem::take(&mut self.new_clients) {
             end.send(()).unwrap();
-            counts.push(within_deadline(client).await.unwrap().unwrap());
+            counts.push(within_deadline(client).await.unwrap());
         }
         wait_until_applied(&self.cluster).await;
         for (key, count) in client_keys().zip(counts) {
