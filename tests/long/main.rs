@@ -1,5 +1,5 @@
 //! Tests on real processes that take minutes, or repeat what the simulator shows. `.ci/full` runs them; by hand:
-//! `cargo slow --test long`.
+//! `cargo slow --test long -- --test-threads 1`.
 
 #![allow(
     clippy::unwrap_used,

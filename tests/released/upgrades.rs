@@ -1,7 +1,7 @@
 //! Rolling upgrades from each release to this build, with the releases' own binaries. These tests fail without them:
 //!
 //! ```text
-//! tests/released/build && cargo test --test upgrades
+//! tests/released/build && cargo test --test upgrades -- --test-threads 3
 //! ```
 //!
 //! | file       | its job                                          |
