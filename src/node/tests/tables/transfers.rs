@@ -111,6 +111,27 @@ fn a_snapshot_transfer_waits_for_the_table_report_of_a_newly_connected_member() 
     );
 }
 
+#[test]
+fn a_snapshot_transfer_waits_until_a_disconnected_member_is_connected_again() {
+    let mut cluster = TableCluster::of_three();
+    let (leader, [follower, _]) = (cluster.leader, cluster.followers());
+    cluster.cluster.step(leader, ReplicaInput::Connection(PeerEvent::Disconnected(member_at(follower).id)));
+    assert_eq!(cluster.make_follower_lag(), follower);
+    cluster.cluster.nodes[follower].1.memory = Some(1 << 30);
+
+    // This cluster delivers Raft messages without a connection, so the Raft core asks for a snapshot.
+    cluster.cluster.partitioned.clear();
+    cluster.run_ticks_with_reports(300);
+    assert!(cluster.take_job(leader, is_transfer_job).is_none());
+
+    cluster.cluster.connect_to_all(follower);
+    cluster.run_ticks_with_reports(300);
+    let transfer = cluster.take_transfer();
+    assert!(
+        matches!(&transfer, BackgroundJob::SendSnapshot { stream: Some(stream), .. } if stream.base_index() > 0)
+    );
+}
+
 impl TableCluster {
     /// Delivers a stream to a lagging follower while the leader compacts its log past that snapshot. Returns the snapshot's index,
     /// the follower, and its reports since, which the leader has not received.
