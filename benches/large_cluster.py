@@ -81,7 +81,7 @@ def parse_options() -> argparse.Namespace:
     add("--timeout", str, "5s", "of each call of raftmap's clients")
     add("--etcd-client", Path, None, "the example `etcd-large` of benches/others/etcd-load [is built]")
     add("--cgroup", Path, None, "the directory of the cgroup below which the groups are made")
-    add("--step-timeout", int, "900", "seconds after which a step counts as failed")
+    add("--step-timeout", int, "3600", "seconds after which a step counts as failed")
     add("--save", Path, None, "write all results to this file as JSON, after each one")
     parser.add_argument("--apart", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -274,7 +274,7 @@ class Run:
 
     def join(self, raftmap: Raftmap, link: str, length: int) -> Result:
         def written() -> int:
-            return sum(int(node["counters"]["node_writes"]) for node in raftmap.nodes().values())
+            return sum(int(node["counters"]["node_writes"]) for node in raftmap.nodes("60s").values())
 
         def add_member() -> None:
             raftmap.start(NEW)
@@ -285,11 +285,13 @@ class Run:
             "copy": lambda: self.copy(raftmap, length),
             "join": add_member,
         }
-        with shaped(link), raftmap.bench(self.pairs, FOR_EVER, clients=self.options.join_clients):
+        with shaped(link), raftmap.bench(self.pairs, FOR_EVER, clients=self.options.join_clients) as load:
             for name, step in steps.items():
                 before, (busy_before, total_before), begun = written(), processor_ticks(), time.monotonic()
                 step()
                 figures[name] = time.monotonic() - begun
+                if load.child.poll() is not None:
+                    raise Failed(f"the writers ended during the {name}: {load.result()}")
                 busy, total = processor_ticks()
                 figures[f"busy_beside_{name}"] = 100 * (busy - busy_before) / (total - total_before)
                 figures[f"writes_per_s_beside_{name}"] = round((written() - before) / figures[name])

@@ -51,6 +51,8 @@ class Client:
         if not told:
             raise Failed(f"{self.child.args!r} ended with {self.child.returncode}: {complaints[-500:]}")
         found: Result = json.loads(told.splitlines()[-1])
+        if "error" in found:
+            raise Failed(f"{self.child.args!r} ended with {self.child.returncode}: {found['error']}")
         found = {name: value for name, value in found.items() if name not in ("histogram", "stages_us")}
         return found | ({"complaints": complaints[-500:]} if found.get("errors") else {})
 
@@ -177,7 +179,7 @@ class Raftmap(Members):
     def is_ready(self) -> bool:
         return self.succeeds("status", "--ready", timeout="1s")
 
-    def nodes(self, timeout: str = "500ms") -> dict[int, Result]:
+    def nodes(self, timeout: str) -> dict[int, Result]:
         """The status of those that respond."""
         nodes = self.client("status", timeout=timeout).result()["nodes"]
         return {node["id"]: node for node in nodes if node["reachable"]}
