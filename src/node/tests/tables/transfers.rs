@@ -114,7 +114,8 @@ fn a_snapshot_transfer_waits_for_the_table_report_of_a_newly_connected_member() 
 #[test]
 fn a_snapshot_transfer_waits_until_a_disconnected_member_is_connected_again() {
     let mut cluster = TableCluster::of_three();
-    let (leader, [follower, _]) = (cluster.leader, cluster.followers());
+    let leader = cluster.leader;
+    let [follower, _] = cluster.followers();
     cluster.cluster.step(leader, ReplicaInput::Connection(PeerEvent::Disconnected(member_at(follower).id)));
     assert_eq!(cluster.make_follower_lag(), follower);
     cluster.cluster.nodes[follower].1.memory = Some(1 << 30);
