@@ -222,7 +222,8 @@ pub(in crate::kv) struct PairRecordIter<'a>(pub(in crate::kv) &'a [u8]);
 impl<'a> Iterator for PairRecordIter<'a> {
     type Item = StoredPair<'a>;
 
-    // Every get walks a page with this iterator, from another module.
+    // Every get walks a page with this iterator, from another module. A scan that lends its pairs to a closure is even
+    // compiled in the application's crate, so the functions that this one calls are marked for inlining too.
     #[inline]
     fn next(&mut self) -> Option<StoredPair<'a>> {
         let (header, rest) = self.0.split_first_chunk::<SNAPSHOT_RECORD_HEADER_BYTES>()?;
@@ -339,16 +340,19 @@ impl SnapshotRecordReader<'_> {
         self.0.is_empty()
     }
 
+    #[inline]
     pub(in crate::kv) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
         Some(*head)
     }
 
+    #[inline]
     pub(in crate::kv) fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_le_bytes)
     }
 
+    #[inline]
     pub(in crate::kv) fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
