@@ -9,16 +9,17 @@ use support::{RunningProcess, eventually_blocking, run};
 /// A slow machine may do too little in a short run, which then says so. A run that finds a problem is never repeated.
 #[test]
 fn a_short_demo_passes() {
-    let conclusive = |seconds| {
+    let run_demo = |seconds| {
         let temp = tempfile::tempdir().unwrap();
         let line = format!(
             "demo --seconds {seconds} --kill-every 1500ms --clients 4 --seed 3 --history history.jsonl"
         );
         let ended = RunningProcess::start(&mut command(&temp, &line)).wait_output();
         assert_demo_is_clean(&ended);
-        ended.json()["says_nothing"].is_null().then_some((ended, temp))
+        let is_conclusive = ended.json()["says_nothing"].is_null();
+        if is_conclusive { Ok((ended, temp)) } else { Err(ended) }
     };
-    let (ended, temp) = [4, 60].into_iter().find_map(conclusive).expect("a minute's run is inconclusive");
+    let (ended, temp) = run_demo(4).or_else(|_| run_demo(60)).expect("a minute's run is inconclusive");
     let json = ended.expect_code(0).json();
     assert!(json["passed"] == true && json["dir"].is_null() && json["seed"] == 3, "{json}");
     assert!(json["acked"].as_u64() > Some(0) && json["leader_kills"].as_u64() > Some(0), "{json}");

@@ -330,7 +330,7 @@ impl<'a> FaultInjector<'a> {
             return Ok(());
         }
 
-        let leader = self.leader().await;
+        let leader = self.leader_before(&fault).await;
         // With `--large`, the nodes count their work on tables. A killed node loses these counts, so read them first.
         if self.nodes.have_memory_limits() && self.active.is_empty() {
             self.stats.tables.sample_counters(self.nodes).await;
@@ -547,9 +547,15 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Returns the id of the leader according to the nodes that respond, or `None` if several attempts find no leader.
-    async fn leader(&self) -> Option<u64> {
+    ///
+    /// A periodic kill waits for a leader, so on a very busy machine a fixed timeout would postpone it forever. The more
+    /// overdue such a `fault` is, the more time the nodes get to respond. Other faults keep the short timeout, because
+    /// they can begin while a node is paused, and waiting for that node would delay every other step.
+    async fn leader_before(&self, fault: &PlannedFault) -> Option<u64> {
+        let due_at = self.begun + fault.at;
         for _ in 0..LEADER_LOOKUP_ATTEMPTS_MAX {
-            if let Some(leader) = leader_of(&self.nodes.statuses().await) {
+            let waited = if fault.is_periodic_kill { due_at.elapsed() } else { Duration::ZERO };
+            if let Some(leader) = leader_of(&self.nodes.statuses_with_growing_timeout(waited).await) {
                 return Some(leader);
             }
         }

@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use raftmap::net::relay::LinkFaults;
+use raftmap::net::relay::{LinkFaults, Relay};
+use raftmap::{Node, NodeConfig};
 
 use super::*;
 
@@ -67,6 +68,33 @@ async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() 
             fixture.nodes.kill_all().await;
         }
     }
+}
+
+#[tokio::test]
+async fn an_overdue_periodic_kill_finds_a_leader_that_responds_slowly() {
+    // A real leader is behind the address of node 1, and hears nothing at first.
+    let mut fixture = Fixture::new().await;
+    let address = fixture.nodes.address(1).expect("address");
+    let spare_address = fixture.nodes.address(2).expect("address");
+    let config = NodeConfig::new(1, fixture.dir.path().join("real"), spare_address);
+    let leader = Node::start(config).await.expect("started");
+    leader.wait_ready(Duration::from_secs(60)).await.expect("leads");
+    let relay = Relay::bind(address, spare_address, 1).await.expect("relay");
+    relay.set_faults_to_target(LinkFaults::CUT);
+
+    let mut faults = fixture.faults();
+    faults.start(&[1]).expect("started");
+    faults.begun -= Duration::from_secs(40);
+    let periodic_kill = PlannedFault { is_periodic_kill: true, ..fault(FaultVariant::KillLeader) };
+
+    // The leader responds only after an ordinary fault has given up on it.
+    let respond_late = async {
+        assert_eq!(faults.leader_before(&fault(FaultVariant::KillLeader)).await, None);
+        relay.set_faults_to_target(LinkFaults::default());
+    };
+    let (found, ()) = tokio::join!(faults.leader_before(&periodic_kill), respond_late);
+    assert_eq!(found, Some(1));
+    fixture.nodes.kill_all().await;
 }
 
 #[tokio::test]
