@@ -330,7 +330,7 @@ impl<'a> FaultInjector<'a> {
             return Ok(());
         }
 
-        let leader = self.leader_before(&fault).await;
+        let leader = self.find_leader_for(&fault).await;
         // With `--large`, the nodes count their work on tables. A killed node loses these counts, so read them first.
         if self.nodes.have_memory_limits() && self.active.is_empty() {
             self.stats.tables.sample_counters(self.nodes).await;
@@ -551,7 +551,7 @@ impl<'a> FaultInjector<'a> {
     /// A periodic kill waits for a leader, so on a very busy machine a fixed timeout would postpone it forever. The more
     /// overdue such a `fault` is, the more time the nodes get to respond. Other faults keep the short timeout, because
     /// they can begin while a node is paused, and waiting for that node would delay every other step.
-    async fn leader_before(&self, fault: &PlannedFault) -> Option<u64> {
+    async fn find_leader_for(&self, fault: &PlannedFault) -> Option<u64> {
         let due_at = self.begun + fault.at;
         for _ in 0..LEADER_LOOKUP_ATTEMPTS_MAX {
             let waited = if fault.is_periodic_kill { due_at.elapsed() } else { Duration::ZERO };

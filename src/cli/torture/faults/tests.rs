@@ -89,10 +89,10 @@ async fn an_overdue_periodic_kill_finds_a_leader_that_responds_slowly() {
 
     // The leader responds only after an ordinary fault has given up on it.
     let respond_late = async {
-        assert_eq!(faults.leader_before(&fault(FaultVariant::KillLeader)).await, None);
+        assert_eq!(faults.find_leader_for(&fault(FaultVariant::KillLeader)).await, None);
         relay.set_faults_to_target(LinkFaults::default());
     };
-    let (found, ()) = tokio::join!(faults.leader_before(&periodic_kill), respond_late);
+    let (found, ()) = tokio::join!(faults.find_leader_for(&periodic_kill), respond_late);
     assert_eq!(found, Some(1));
     fixture.nodes.kill_all().await;
 }
