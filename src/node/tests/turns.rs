@@ -48,15 +48,20 @@ impl LeaderFixture {
         self.send_request(RequestBody::Transact(Transact { id, transaction }))
     }
 
-    /// Increments `n` from this version, and returns whether that was done.
-    fn commit(&mut self, ticket: u64, version: u64) -> bool {
+    /// Sends a commit that increments `n` from this version.
+    fn send_commit(&mut self, ticket: u64, version: u64) -> u64 {
         let transact = Transact {
             id: self.next_request_id(),
             transaction: Transaction::new().when(Condition::at("n", version)).add("n", 1),
         };
-        let id = self.send_request(RequestBody::Turn(
+        self.send_request(RequestBody::Turn(
             TransactionTurnRequest::Commit { turn_id: TransactionTurnId(ticket), transact }.into(),
-        ));
+        ))
+    }
+
+    /// Increments `n` from this version, and returns whether that was done.
+    fn commit(&mut self, ticket: u64, version: u64) -> bool {
+        let id = self.send_commit(ticket, version);
         matches!(
             self.take_response(id),
             Some(Ok(ResponseBody::Transacted { result: Ok(Transacted::Done { .. }), .. }))
@@ -143,6 +148,29 @@ fn a_stalled_client_loses_its_turn_and_clients_that_stopped_polling_are_skipped(
     assert!(leader.commit(100, version) && !leader.commit(1, 0));
     leader.world.run_ticks(100);
     assert_eq!(leader.world.nodes[leader.leader_index].0.held_counts().turns, 0);
+}
+
+#[test]
+fn a_late_commit_is_held_back_only_if_its_conditions_are_met() {
+    for has_conflict in [true, false] {
+        let mut leader = LeaderFixture::new();
+        let [_, next] = [1, 2].map(|ticket| leader.request_turn(ticket, &["n"], &[]));
+        if has_conflict {
+            leader.write(Transaction::new().add("n", 1));
+        }
+        leader.world.run_ticks(11);
+        let version = leader.granted_version(next).expect("the first turn has run out");
+
+        let late = leader.send_commit(1, 0);
+        let early_response = leader.take_response(late);
+        assert_eq!(early_response.is_some(), has_conflict, "{early_response:?}");
+
+        assert!(leader.commit(2, version));
+        assert!(matches!(
+            early_response.or_else(|| leader.take_response(late)),
+            Some(Ok(ResponseBody::Transacted { result: Ok(Transacted::Unmet { .. }), .. }))
+        ));
+    }
 }
 
 #[test]

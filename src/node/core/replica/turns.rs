@@ -13,6 +13,8 @@
 //! The client *polls* for its turn: a `Take` that has waited for a while is answered with `Queued`, and the client
 //! sends it again.
 //!
+//! A commit that arrives after its turn is held back like any write, unless one of its conditions is already unmet.
+//!
 //! Turns exist only in the leader's memory, and only ever delay a request, as a network may. The transaction's
 //! conditions still decide whether it commits. So a turn that is lost, late or ignored costs a retry and nothing else.
 
@@ -27,7 +29,8 @@ use self::queue::{HeldWrite, KeySet};
 use super::pending::ReadWaiter;
 use super::{ClientId, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{
-    ConditionalSelect, RequestId, SelectTarget, SessionOwner, TransactionWriteStep, pushed_keys_range,
+    ConditionalSelect, RequestId, SelectResult, SelectTarget, SessionOwner, Transaction,
+    TransactionWriteStep, pushed_keys_range,
 };
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
@@ -56,15 +59,23 @@ impl Replica {
                 }
             }
             TransactionTurnRequest::Commit { turn_id, transact } => {
-                let request = Request { id, body: RequestBody::Transact(transact) };
                 let had_begun = self.end_transaction_turn(owner, turn_id, effects);
+                let may_be_held = !had_begun && self.turns.has_locked_keys();
+                let is_expected_to_fail = may_be_held && self.has_unmet_condition(&transact.transaction);
+                let request = Request { id, body: RequestBody::Transact(transact) };
                 if had_begun {
                     sometimes!("a transaction was committed in its turn");
                     self.counters.turn_commits += 1;
                     self.dispatch_request(now, client, owner, request, effects);
                 } else {
                     sometimes!("a transaction arrived after its turn had ended");
-                    self.dispatch_unless_locked(now, client, owner, request, effects);
+                    // A commit that fails writes nothing, so it need not wait for another turn to end. That wait could
+                    // outlast its deadline, and leave its client with an unknown outcome instead of a conflict.
+                    if is_expected_to_fail {
+                        self.dispatch_request(now, client, owner, request, effects);
+                    } else {
+                        self.dispatch_unless_locked(now, client, owner, request, effects);
+                    }
                 }
             }
             TransactionTurnRequest::End(turn_id) => {
@@ -74,6 +85,20 @@ impl Replica {
         }
 
         self.advance_transaction_turns(now, effects);
+    }
+
+    /// Returns whether the applied state fails a condition of `transaction`, as far as that is known without reading
+    /// the disk. This only predicts the outcome, which is decided when the transaction is applied.
+    fn has_unmet_condition(&self, transaction: &Transaction) -> bool {
+        // The limits bound the work of testing the conditions.
+        if transaction.check(self.map.limits()).is_err() {
+            return false;
+        }
+
+        let (conditions, _steps) = transaction.parts();
+        let select =
+            ConditionalSelect { conditions: conditions.to_vec(), wanted: SelectTarget::Keys(Vec::new()) };
+        matches!(self.map.select(&select, self.expiry.latest()), Ok(SelectResult::Unmet))
     }
 
     /// Ends a turn, or the wait for it. Returns whether the turn had begun.
