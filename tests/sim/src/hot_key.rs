@@ -69,6 +69,9 @@ impl Setup {
         };
         let mut setup = (64 * seed..).map(Self::draw).find(has_recipes).expect("some worlds have them");
         setup.hot_key = Some(calm);
+        // Turns rely on the window that every real client has. A tiny one is filled by a write that the client's own
+        // turn holds back, so the commit that would end the turn could never be sent.
+        setup.load.window = 1_024;
         if calm == FaultFreePeriod::Always {
             (setup.faults, setup.net.loss, setup.net.late, setup.memory) =
                 (EnabledFaults::none(), 0, 0, None);
