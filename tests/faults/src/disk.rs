@@ -19,6 +19,9 @@ use crate::tools;
 use crate::work::CheckedWorkload;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The deadline of a write that must learn of a full disk. For two seconds after a snapshot, a member answers that it is busy
+/// instead, because it expects space to become free.
+pub(crate) const FULL_DISK_CALL_TIMEOUT: Duration = raftmap::clerk::DEFAULT_DEADLINE;
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(40);
 const SMALL_DISK_BYTES: u64 = 16 << 20;
 /// About the smallest disk that btrfs accepts.
@@ -81,7 +84,7 @@ async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Res
     let ballast: Vec<PathBuf> = members.dirs.values().map(|dir| dir.with_file_name("ballast")).collect();
     let mut others = members.start_all()?;
     let mut process = others.remove(&1).ok_or(ScriptError::SetupFailed("no first member".into()))?;
-    let (clerk, mut work) = (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default());
+    let (clerk, mut work) = (members.clerk(FULL_DISK_CALL_TIMEOUT)?, CheckedWorkload::default());
     require_served(work.write_until_acked(&clerk, 20, &mut process, SCENARIO_TIMEOUT).await, "before")?;
 
     ballast.iter().try_for_each(|ballast| fill_disk(ballast))?;

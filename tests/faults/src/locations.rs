@@ -9,6 +9,7 @@ use support::RunningProcess;
 
 use crate::cluster::MemberLayout;
 use crate::device::{self, Mounted};
+use crate::disk::FULL_DISK_CALL_TIMEOUT;
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::process::{self, describe_exit, is_storage_exit};
 use crate::tools;
@@ -191,7 +192,7 @@ async fn check_file_size_limit(scratch: &Path) -> Result<()> {
     // The limit leaves room for segments, but the snapshots soon outgrow it.
     let (members, work, mut process) =
         start_serving_member(&scratch.join("tight"), &["prlimit", "--fsize=90000"]).await?;
-    let clerk = members.clerk(CALL_TIMEOUT)?;
+    let clerk = members.clerk(FULL_DISK_CALL_TIMEOUT)?;
     let mut refused = None;
     for nth in 0..200 {
         refused = clerk.put(format!("more-{nth}"), vec![b'x'; 8_000]).await.err();
