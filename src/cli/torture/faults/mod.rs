@@ -19,37 +19,41 @@
 //! therefore *counts* only once there is evidence that it took effect. The run is inconclusive if a requested kind of
 //! fault never counted.
 //!
-//! This file has the kills, pauses, network faults and full disks. The submodules add the faults that need more state:
-//! lost data directories (`rebuild`), damaged tables (`damage`), another program on the disks (`crowding`), and the
-//! kills of `raftmap demo` (`periodic_kills`).
+//! This file has the plain kills, the pauses and the network faults. The submodules add the faults that need more
+//! state: kills during recovery (`recovery_kills`), full disks (`full_disks`), lost data directories (`rebuild`), damaged
+//! tables (`damage`), another program on the disks (`crowding`), and the kills of `raftmap demo` (`periodic_kills`).
 
 mod crowding;
 mod damage;
+mod full_disks;
 mod periodic_kills;
 mod rebuild;
+mod recovery_kills;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use raftmap::net::relay::{DatagramCounts, LinkFaults};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::crowding::Crowding;
 use self::damage::UnrepairedDamage;
+use self::full_disks::{FULL_DISK_POLL_INTERVAL, UnnoticedDiskFault};
 use self::periodic_kills::KilledNode;
 use self::rebuild::MemberRebuild;
+use self::recovery_kills::KillsDuringRecovery;
 use super::catalogue::{FaultKind, FaultVariant};
 use super::clients::TortureSharedState;
 use super::cluster::nodes::{NodeProcesses, leader_of};
 use super::network::FaultyNetwork;
 use super::plan::PlannedFault;
-use super::settings::{DISK_FILLER_FILE_NAME, DISK_QUOTA, LARGE_MAP_DISK_QUOTA, NO_SPACE_EXIT_CODE};
+use super::settings::NO_SPACE_EXIT_CODE;
 use super::stats::{LeaderKill, Problem, TortureStats};
 use crate::cli::terminal::signals::Signal;
 
@@ -59,17 +63,8 @@ const NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay before another attempt to begin a fault that could not begin yet.
 const FAULT_POSTPONE_DELAY: Duration = Duration::from_millis(100);
 
-/// The interval between two checks whether a node that is to be killed during recovery has locked its data directory.
-const DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL: Duration = Duration::from_millis(1);
-
 /// The number of attempts to find the leader. One attempt may fail because nodes are busy, paused or down.
 const LEADER_LOOKUP_ATTEMPTS_MAX: usize = 3;
-
-/// The number of times that healing asks the nodes whether they have noticed their full disks, before it frees the
-/// disks anyway.
-const FULL_DISK_QUERIES_MAX: usize = 20;
-/// The interval between two queries whether the nodes have noticed their full disks.
-const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Executes the planned faults of one cycle against the cluster.
 pub(crate) struct FaultInjector<'a> {
@@ -107,14 +102,6 @@ pub(crate) struct FaultInjector<'a> {
     active: BTreeSet<FaultKind>,
 }
 
-/// A disk fault that does not count yet, because not all of its victims have *noticed* their full disk. A node has
-/// noticed once its status reports the full disk, or once it has refused to start.
-struct UnnoticedDiskFault {
-    variant: FaultVariant,
-    /// The victims that have yet to notice.
-    unaware_nodes: BTreeSet<u64>,
-}
-
 /// A network fault that has begun. It counts when it ends, if it has affected a datagram.
 struct ActiveNetworkFault {
     variant: FaultVariant,
@@ -149,17 +136,6 @@ enum FaultStep {
     CheckRepaired,
     /// Only wakes the loop, which checks for unexpected exits before every step.
     CheckExits,
-}
-
-/// A node that is killed repeatedly during its *recovery*, the time from locking its data directory to listening for
-/// requests.
-#[derive(Debug)]
-struct KillsDuringRecovery {
-    node: u64,
-    /// For each remaining kill, how long the node runs after locking its data directory. The next kill is at the end.
-    uptimes: Vec<Duration>,
-    /// Whether one of the kills has interrupted a recovery, so that the fault has been counted.
-    cut_short: bool,
 }
 
 /// Sleeps until `at`, or until a stop of the run is requested. Returns whether a stop was requested.
@@ -418,13 +394,6 @@ impl<'a> FaultInjector<'a> {
         self.schedule(Instant::now() + FAULT_POSTPONE_DELAY, FaultStep::Begin(fault));
     }
 
-    /// Kills the fault's victim, and starts it again for the first kill during its recovery.
-    async fn begin_kills_in_recovery(&mut self, fault: PlannedFault) -> Result<(), Problem> {
-        let node = fault.order.first().copied().unwrap_or_default();
-        self.kill(&[node]).await?;
-        self.restart_for_recovery_kill(KillsDuringRecovery { node, uptimes: fault.uptimes, cut_short: false })
-    }
-
     /// Kills the fault's victims, and schedules their restart for `end`. `is_only_fault` says that no other fault is
     /// active.
     async fn begin_kill(
@@ -498,33 +467,6 @@ impl<'a> FaultInjector<'a> {
         self.schedule(end, FaultStep::Reconnect);
     }
 
-    /// Fills the disks of the fault's victims, and schedules the first attempt to free them for `end`.
-    fn begin_disk_full(
-        &mut self,
-        fault: &PlannedFault,
-        leader: Option<u64>,
-        end: Instant,
-    ) -> Result<(), Problem> {
-        let victims = fault.victims(leader);
-        for id in &victims {
-            self.fill_disk(*id)?;
-        }
-
-        self.disk_fault = if fault.variant.is_target_available(leader) {
-            Some(UnnoticedDiskFault {
-                variant: fault.variant,
-                unaware_nodes: victims.iter().copied().collect(),
-            })
-        } else {
-            None
-        };
-
-        // A node notices a full disk only when it needs more space, so make the log grow fast.
-        self.shared.set_large_values(true);
-        self.schedule(end, FaultStep::FreeDisks(victims));
-        Ok(())
-    }
-
     /// Restores all links, and counts the network fault if it affected a datagram.
     fn restore_links(&mut self) {
         self.network.set_link_faults(LinkFaults::default());
@@ -562,36 +504,6 @@ impl<'a> FaultInjector<'a> {
         None
     }
 
-    /// Returns whether all victims of the disk fault have noticed their full disk, by reporting it or by refusing to
-    /// start. Asks the nodes up to `queries_max` times.
-    async fn all_report_full_disk(&mut self, queries_max: usize) -> bool {
-        for attempt in 0..queries_max {
-            if self.disk_fault.is_none() {
-                break;
-            }
-
-            if attempt > 0 {
-                sleep(FULL_DISK_POLL_INTERVAL).await;
-            }
-            for (id, _) in self.nodes.statuses().await.iter().filter(|(_, status)| status.no_space) {
-                self.record_full_disk_noticed(*id);
-            }
-        }
-        self.disk_fault.is_none()
-    }
-
-    /// Records that `node` has noticed its full disk. The fault counts once all of its victims have noticed.
-    fn record_full_disk_noticed(&mut self, node: u64) {
-        let Some(fault) = &mut self.disk_fault else { return };
-        fault.unaware_nodes.remove(&node);
-
-        if fault.unaware_nodes.is_empty() {
-            let variant = fault.variant;
-            self.disk_fault = None;
-            self.count_fault(variant);
-        }
-    }
-
     /// Counts a fault that has hit its victims, unless the fault was aimed at the leader and there was no `leader`.
     fn count_hit(&mut self, variant: FaultVariant, leader: Option<u64>) {
         if variant.is_target_available(leader) {
@@ -618,48 +530,6 @@ impl<'a> FaultInjector<'a> {
         Ok(killed)
     }
 
-    /// Restarts a node that is being killed during recovery, and prepares its next kill. If no kills remain, the node
-    /// stays up and the fault ends.
-    fn restart_for_recovery_kill(&mut self, recovering: KillsDuringRecovery) -> Result<(), Problem> {
-        self.start(&[recovering.node])?;
-        if recovering.uptimes.is_empty() {
-            self.active.remove(&FaultKind::Kill);
-        } else {
-            self.schedule(Instant::now(), FaultStep::AwaitRecovery(recovering));
-        }
-        Ok(())
-    }
-
-    /// Schedules the next kill once the node has locked its data directory, or else schedules another check.
-    ///
-    /// The kill is timed from the lock and not from the start, because a process can be slow to start on a busy
-    /// machine. A node that has exited because of a full disk is not waited for.
-    fn schedule_kill_during_recovery(&mut self, mut recovering: KillsDuringRecovery) {
-        let now = Instant::now();
-        if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
-            self.schedule(now + DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
-            return;
-        }
-
-        let after = recovering.uptimes.pop().unwrap_or_default();
-        self.schedule(now + after, FaultStep::EndRecovery(recovering));
-    }
-
-    /// Kills the recovering node and starts it again. The fault counts at the first kill that lands before the node
-    /// listens.
-    async fn kill_recovering_node(&mut self, mut recovering: KillsDuringRecovery) -> Result<(), Problem> {
-        let node = recovering.node;
-        if self.nodes.is_running(node) {
-            self.kill(&[node]).await?;
-            if !self.nodes.has_started_listening(node) && !recovering.cut_short {
-                recovering.cut_short = true;
-                self.count_fault(FaultVariant::KillInRecovery);
-            }
-        }
-
-        self.restart_for_recovery_kill(recovering)
-    }
-
     /// Starts those `nodes` that are down, except for nodes that exited unexpectedly.
     fn start(&mut self, nodes: &[u64]) -> Result<(), Problem> {
         for &id in nodes {
@@ -683,40 +553,6 @@ impl<'a> FaultInjector<'a> {
     fn signal(&self, id: u64, signal: Signal) -> Result<bool, Problem> {
         let sent = self.nodes.signal(id, signal);
         sent.map_err(|error| format!("cannot pause or resume node {id}: {error}"))
-    }
-
-    /// Fills a node's disk. The disk is simulated by a quota on the data directory, so a sparse *filler file* of at
-    /// least the quota's size is enough.
-    fn fill_disk(&mut self, id: u64) -> Result<(), Problem> {
-        let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);
-        // Only a run with `--large` has memory limits, and its nodes have larger disks.
-        let quota = if self.nodes.have_memory_limits() { LARGE_MAP_DISK_QUOTA } else { DISK_QUOTA };
-        let created = File::create(&path).and_then(|file| file.set_len(quota));
-        created.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
-
-        self.full_disks.insert(id);
-        Ok(())
-    }
-
-    /// Removes the filler files of `nodes`, after a bounded wait for these nodes to notice their full disks.
-    async fn free_disks(&mut self, nodes: Vec<u64>) -> Result<(), Problem> {
-        let full: Vec<u64> = nodes.into_iter().filter(|id| self.full_disks.contains(id)).collect();
-        if full.is_empty() {
-            return Ok(());
-        }
-
-        // During healing the other faults are undone by now, so the nodes will notice unless no client writes. If they
-        // do not notice, the fault does not count.
-        if !self.all_report_full_disk(FULL_DISK_QUERIES_MAX).await {
-            self.disk_fault = None;
-        }
-
-        self.shared.set_large_values(false);
-        for id in full {
-            remove_file_if_present(&self.nodes.directory(id).join(DISK_FILLER_FILE_NAME))?;
-            self.full_disks.remove(&id);
-        }
-        Ok(())
     }
 }
 

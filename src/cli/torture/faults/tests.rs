@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use raftmap::net::relay::{LinkFaults, Relay};
 use raftmap::{Node, NodeConfig};
+use tokio::time::sleep;
 
 use super::*;
 
