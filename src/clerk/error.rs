@@ -117,10 +117,13 @@ pub enum Error {
     #[doc(alias("Aborted"))]
     #[error("the transaction was aborted: {0}")]
     Undone(Aborted),
-    /// [`Clerk::transact`](crate::Clerk::transact) had a conflict, and did not commit by its deadline. After a
+    /// [`Clerk::transact`](crate::Clerk::transact) had a conflict, and no time for another attempt. After a
     /// conflict, a transaction waits for a *turn*, in which it has its keys to itself. Either too many transactions
     /// were waiting for these keys, or the body takes longer than a turn. Retry, or read fewer keys.
-    #[error("the transaction conflicted with other writes until its deadline: try again, or read fewer keys")]
+    #[error(
+        "the transaction conflicted with other writes, and had no time for another attempt: try again with a longer \
+         deadline, read fewer keys, or keep its body under a second"
+    )]
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give
     /// the call a longer deadline.

@@ -531,7 +531,7 @@ impl Clerk {
     /// # Errors
     /// The errors of `body` and of [`commit`](Self::commit). After [`Error::Unknown`] `body` is not retried, because
     /// its writes may have been applied: see [`resolving`](Self::resolving). [`Error::Unmet`]: see [`Attempt::when`].
-    /// [`Error::Contended`]: the deadline came before the call's turn, or `body` outlasts every turn.
+    /// [`Error::Contended`]: the call's turn came too late for a commit, or `body` outlasts every turn.
     /// [`Error::DeadlineExceeded`]: the deadline, which covers the whole call including `body`, left no time for the
     /// commit.
     pub async fn transact<T, E, F>(&self, mut body: impl FnMut(Attempt) -> F) -> Result<T, E>
