@@ -75,6 +75,8 @@ impl Setup {
         if calm == FaultFreePeriod::Always {
             (setup.faults, setup.net.loss, setup.net.late, setup.memory) =
                 (EnabledFaults::none(), 0, 0, None);
+            // A world that was drawn with crashing clients has barely enough sessions, and may rightly refuse a call.
+            setup.limits.sessions = 1_024;
         }
         setup.fault_duration = setup.fault_duration.min(Duration::from_secs(4));
         setup
