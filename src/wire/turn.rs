@@ -73,7 +73,7 @@ pub enum TransactionTurnRequest {
         length_ms: u32,
     },
     /// Ends the turn with a transaction. The transaction is executed like any other, even if the turn has expired or
-    /// never existed.
+    /// never existed. After the refusal `Busy`, the turn may go on for a retry.
     Commit {
         /// The turn's id.
         turn_id: TransactionTurnId,

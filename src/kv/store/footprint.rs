@@ -327,7 +327,7 @@ impl StateMachine {
     }
 
     /// Returns whether `conditions` are met in the current map, or could still be met later.
-    fn condition_state(&self, conditions: &[Condition]) -> ReadResult<WriteConditionState> {
+    pub(crate) fn condition_state(&self, conditions: &[Condition]) -> ReadResult<WriteConditionState> {
         if self.pairs.first_unmet_condition(conditions)?.is_none() {
             return Ok(WriteConditionState::Met);
         }

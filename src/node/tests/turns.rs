@@ -50,10 +50,11 @@ impl LeaderFixture {
 
     /// Sends a commit that increments `n` from this version.
     fn send_commit(&mut self, ticket: u64, version: u64) -> u64 {
-        let transact = Transact {
-            id: self.next_request_id(),
-            transaction: Transaction::new().when(Condition::at("n", version)).add("n", 1),
-        };
+        self.send_in_turn(ticket, Transaction::new().when(Condition::at("n", version)).add("n", 1))
+    }
+
+    fn send_in_turn(&mut self, ticket: u64, transaction: Transaction) -> u64 {
+        let transact = Transact { id: self.next_request_id(), transaction };
         self.send_request(RequestBody::Turn(
             TransactionTurnRequest::Commit { turn_id: TransactionTurnId(ticket), transact }.into(),
         ))
@@ -171,6 +172,92 @@ fn a_late_commit_is_held_back_only_if_its_conditions_are_met() {
             Some(Ok(ResponseBody::Transacted { result: Ok(Transacted::Unmet { .. }), .. }))
         ));
     }
+}
+
+#[test]
+fn a_transaction_without_a_turn_is_held_back_only_if_its_conditions_are_met() {
+    let mut leader = LeaderFixture::new();
+    leader.request_turn(1, &["n"], &[]);
+    let [met, unmet] =
+        [0, 7].map(|version| leader.write(Transaction::new().when(Condition::at("n", version)).add("n", 1)));
+
+    assert!(leader.take_response(met).is_none());
+    assert!(matches!(
+        leader.take_response(unmet),
+        Some(Ok(ResponseBody::Transacted { result: Ok(Transacted::Unmet { .. }), .. }))
+    ));
+    assert!(leader.commit(1, 0));
+}
+
+#[test]
+fn a_transaction_is_held_back_if_an_unapplied_write_may_make_its_condition_true() {
+    let mut leader = LeaderFixture::new();
+    leader.write(Transaction::new().add("n", 1));
+
+    // No message is delivered between these requests, so the delete is not yet applied when the claim arrives.
+    let [delete, claim] =
+        [Transaction::new().delete("n"), Transaction::new().when(Condition::absent("n")).add("n", 1)]
+            .map(|transaction| RequestBody::Transact(Transact { id: leader.next_request_id(), transaction }));
+    let keys = TransactionTurnKeys { keys: vec![SelectedKey("n".into())], ranges: Vec::new() };
+    let take = TransactionTurnRequest::Take { turn_id: TransactionTurnId(1), keys, length_ms: 0 };
+    let [_, turn, claim] = [delete, RequestBody::Turn(take.into()), claim]
+        .map(|body| leader.world.send_request(leader.leader_index, body));
+    leader.world.run_until_idle();
+
+    assert!(leader.take_response(claim).is_none());
+    assert_eq!(leader.granted_version(turn), Some(0));
+    assert!(leader.commit(1, 0));
+}
+
+#[test]
+fn a_commit_that_is_refused_as_busy_keeps_its_turn() {
+    let mut leader = LeaderFixture::new();
+    let [_, next] = [1, 2].map(|ticket| leader.request_turn(ticket, &["n"], &[]));
+
+    // No message is delivered between these writes, so they reach the limit of pending writes.
+    for _ in 0..8 {
+        let transact =
+            Transact { id: leader.next_request_id(), transaction: Transaction::new().add("other", 1) };
+        leader.world.send_request(leader.leader_index, RequestBody::Transact(transact));
+    }
+    let refused = leader.send_commit(1, 0);
+    assert_eq!(leader.take_response(refused), Some(Err(Refusal::Busy)));
+    assert_eq!(leader.granted_version(next), None);
+
+    assert!(leader.commit(1, 0));
+    assert!(leader.granted_version(next).is_some());
+}
+
+#[test]
+fn a_commit_that_is_refused_for_good_ends_its_turn() {
+    let too_large = Transaction::new().put(vec![b'n'; 100_000], "");
+    let too_wide_for_the_cluster =
+        (0..2_000).fold(Transaction::new(), |transaction, _| transaction.add("n", 1));
+    for transaction in [too_large, too_wide_for_the_cluster] {
+        let mut leader = LeaderFixture::new();
+        let [_, next] = [1, 2].map(|ticket| leader.request_turn(ticket, &["n"], &[]));
+
+        let refused = leader.send_in_turn(1, transaction);
+        assert!(matches!(leader.take_response(refused), Some(Err(Refusal::TooLarge { .. }))));
+        assert_eq!(leader.granted_version(next), Some(0));
+    }
+}
+
+/// Only the limits bound the work of testing conditions, so the leader must not look at those of an oversized commit.
+#[test]
+fn the_conditions_of_an_oversized_late_commit_are_not_tested() {
+    let mut leader = LeaderFixture::new();
+    let turn = leader.request_turn(2, &["n"], &[]);
+    assert_eq!(leader.granted_version(turn), Some(0));
+
+    let unmet_and_too_wide =
+        Condition::Count { keys: Keys::prefix("queue/"), pairs: 1..=1_000_000, since: 0 };
+    let transaction = Transaction::new().when(unmet_and_too_wide).add("n", 1);
+    let late = leader.send_in_turn(1, transaction);
+    assert!(leader.take_response(late).is_none(), "the leader has seen that a condition is unmet");
+
+    assert!(leader.commit(2, 0));
+    assert!(matches!(leader.take_response(late), Some(Err(Refusal::TooLarge { .. }))));
 }
 
 #[test]

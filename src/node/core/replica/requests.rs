@@ -210,7 +210,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         if let Err(error) = transact.transaction.check(self.map.limits()) {
-            return origin.requester.reply(Err(Refusal::TooLarge { what: error.to_string() }), effects);
+            return self.refuse_write(origin, Refusal::TooLarge { what: error.to_string() }, effects);
         }
 
         let batch = WriteBatch::from_one_transaction(transact);

@@ -26,7 +26,7 @@ pub(super) struct ReplicaCounters {
     pub(super) snapshots_written: u64,
     /// Transactions that were applied from spans, which are entries with several writes.
     pub(super) span_transactions: u64,
-    /// Transactions that were proposed within their turn, while they had exclusive use of their keys.
+    /// Commits that were proposed or refused for good within their turn, while they had exclusive use of their keys.
     pub(super) turn_commits: u64,
     /// Queries that a background job has read from tables.
     pub(super) cold_reads: u64,

@@ -13,7 +13,9 @@
 //! The client *polls* for its turn: a `Take` that has waited for a while is answered with `Queued`, and the client
 //! sends it again.
 //!
-//! A commit that arrives after its turn is held back like any write, unless one of its conditions is already unmet.
+//! A commit ends its turn when it enters the log, or is refused for good. If the leader is only busy, the client may
+//! retry until the turn's time is up. A commit that arrives after its turn is treated like any other transaction: it is
+//! held back, unless its conditions are bound to fail.
 //!
 //! Turns exist only in the leader's memory, and only ever delay a request, as a network may. The transaction's
 //! conditions still decide whether it commits. So a turn that is lost, late or ignored costs a retry and nothing else.
@@ -26,11 +28,11 @@ use bytes::Bytes;
 
 pub(super) use self::queue::TransactionTurnQueue;
 use self::queue::{HeldWrite, KeySet};
-use super::pending::ReadWaiter;
+use super::pending::{ReadWaiter, WriteOrigin};
 use super::{ClientId, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{
-    ConditionalSelect, RequestId, SelectResult, SelectTarget, SessionOwner, Transaction,
-    TransactionWriteStep, pushed_keys_range,
+    ConditionalSelect, RequestId, SelectTarget, SessionOwner, Transact, TransactionWriteStep,
+    pushed_keys_range,
 };
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
@@ -59,23 +61,15 @@ impl Replica {
                 }
             }
             TransactionTurnRequest::Commit { turn_id, transact } => {
-                let had_begun = self.end_transaction_turn(owner, turn_id, effects);
-                let may_be_held = !had_begun && self.turns.has_locked_keys();
-                let is_expected_to_fail = may_be_held && self.has_unmet_condition(&transact.transaction);
                 let request = Request { id, body: RequestBody::Transact(transact) };
-                if had_begun {
-                    sometimes!("a transaction was committed in its turn");
-                    self.counters.turn_commits += 1;
+                if self.turns.try_record_commit((owner, turn_id), requester) {
+                    // The turn ends once its commit is proposed. Others wait for that, so begin a round at once.
                     self.dispatch_request(now, client, owner, request, effects);
+                    self.begin_write_round(now, effects);
                 } else {
                     sometimes!("a transaction arrived after its turn had ended");
-                    // A commit that fails writes nothing, so it need not wait for another turn to end. That wait could
-                    // outlast its deadline, and leave its client with an unknown outcome instead of a conflict.
-                    if is_expected_to_fail {
-                        self.dispatch_request(now, client, owner, request, effects);
-                    } else {
-                        self.dispatch_unless_locked(now, client, owner, request, effects);
-                    }
+                    self.end_transaction_turn(owner, turn_id, effects);
+                    self.dispatch_unless_locked(now, client, owner, request, effects);
                 }
             }
             TransactionTurnRequest::End(turn_id) => {
@@ -87,35 +81,32 @@ impl Replica {
         self.advance_transaction_turns(now, effects);
     }
 
-    /// Returns whether the applied state fails a condition of `transaction`, as far as that is known without reading
-    /// the disk. This only predicts the outcome, which is decided when the transaction is applied.
-    fn has_unmet_condition(&self, transaction: &Transaction) -> bool {
-        // The limits bound the work of testing the conditions.
-        if transaction.check(self.map.limits()).is_err() {
-            return false;
+    /// Ends the turn whose commit came from `origin`, if there is one. The write is in the log, or refused for good.
+    #[inline]
+    pub(super) fn end_turn_of_commit(&mut self, origin: WriteOrigin, effects: &mut impl ReplicaEnvironment) {
+        // A commit in a turn is never part of a batch, so the many writes of batches need no search.
+        if !origin.is_batched
+            && let Some((owner, turn_id)) = self.turns.find_by_commit(origin.requester)
+        {
+            sometimes!("a transaction was committed in its turn");
+            self.counters.turn_commits += 1;
+            self.end_transaction_turn(owner, turn_id, effects);
         }
-
-        let (conditions, _steps) = transaction.parts();
-        let select =
-            ConditionalSelect { conditions: conditions.to_vec(), wanted: SelectTarget::Keys(Vec::new()) };
-        matches!(self.map.select(&select, self.expiry.latest()), Ok(SelectResult::Unmet))
     }
 
-    /// Ends a turn, or the wait for it. Returns whether the turn had begun.
+    /// Ends a turn, or the wait for it.
     fn end_transaction_turn(
         &mut self,
         owner: SessionOwner,
         turn_id: TransactionTurnId,
         effects: &mut impl ReplicaEnvironment,
-    ) -> bool {
-        let (had_begun, poll) = self.turns.end((owner, turn_id));
-        if let Some(requester) = poll {
+    ) {
+        if let Some(requester) = self.turns.end((owner, turn_id)) {
             requester.reply(Ok(ResponseBody::Queued), effects);
         }
-        had_begun
     }
 
-    /// Dispatches a request, unless it writes to a key that a turn has locked.
+    /// Dispatches a request, unless it may change a key that a turn has locked.
     #[inline]
     pub(super) fn dispatch_unless_locked(
         &mut self,
@@ -132,7 +123,7 @@ impl Replica {
         }
     }
 
-    /// Holds a request back if it writes to a locked key, and dispatches it otherwise.
+    /// Holds a request back if it may change a locked key, and dispatches it otherwise.
     #[cold]
     fn hold_or_dispatch(
         &mut self,
@@ -157,9 +148,11 @@ impl Replica {
             }
         }
 
+        // A transaction that fails writes nothing, so it need not wait. The wait could outlast its deadline, and leave
+        // its client with an unknown outcome instead of a conflict.
         let keys = keys_changed_by(&request.body);
         let id = request.id;
-        if !self.turns.locks_any_of(&keys) {
+        if !self.turns.locks_any_of(&keys) || self.is_bound_to_fail(&request.body) {
             return self.dispatch_request(now, client, owner, request, effects);
         }
 
@@ -167,6 +160,19 @@ impl Replica {
         if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
             Requester { client, id }.reply(Err(refusal), effects);
         }
+    }
+
+    /// Returns whether `body` is a transaction with an unmet condition that no write in the log can make true, as far as
+    /// that is known without reading the disk. The outcome is still decided when the transaction is applied.
+    fn is_bound_to_fail(&self, body: &RequestBody) -> bool {
+        let RequestBody::Transact(Transact { transaction, .. }) = body else { return false };
+        // The limits bound the work of testing the conditions.
+        if transaction.check(self.map.limits()).is_err() {
+            return false;
+        }
+
+        let (conditions, _steps) = transaction.parts();
+        self.map.condition_state(conditions).is_ok_and(|state| self.conditions_must_fail(state))
     }
 
     /// Refuses the held writes that are far behind `newest`, the latest write of their session.

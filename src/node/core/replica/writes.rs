@@ -104,9 +104,22 @@ impl Replica {
 
         for (origin, write) in queued.writes() {
             if let Err(refusal) = self.propose_write(now, at, write, origin, None, effects) {
-                origin.requester.reply(Err(refusal), effects);
+                self.refuse_write(origin, refusal, effects);
             }
         }
+    }
+
+    /// Refuses a write. The commit of a transaction keeps its turn if the leader is only busy, because its client retries.
+    pub(super) fn refuse_write(
+        &mut self,
+        origin: WriteOrigin,
+        refusal: Refusal,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if refusal != Refusal::Busy {
+            self.end_turn_of_commit(origin, effects);
+        }
+        origin.requester.reply(Err(refusal), effects);
     }
 
     /// Proposes a write whose `growth` a background job had to measure on the disk. The measurement may be a few
@@ -137,10 +150,13 @@ impl Replica {
             let result =
                 log_time.and_then(|at| self.propose_write(now, at, write, origin, Some(growth), effects));
             if let Err(refusal) = result {
-                origin.requester.reply(Err(refusal), effects);
+                self.refuse_write(origin, refusal, effects);
             }
         }
         self.propose_open_span(effects);
+
+        // The write may have been a commit, and have ended its turn.
+        self.advance_transaction_turns(now, effects);
     }
 
     /// Checks that this node leads, and is in a state to accept writes.
@@ -273,6 +289,7 @@ impl Replica {
             self.bounds.reserve(position.index, reservation);
         }
         self.pending.add_write(position, retry_id, origin);
+        self.end_turn_of_commit(origin, effects);
         self.removals.on_write(now);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())

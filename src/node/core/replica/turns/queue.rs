@@ -136,6 +136,8 @@ struct QueuedTransactionTurn {
     waiting_request: Option<Requester>,
     /// When the client's latest poll arrived.
     polled_at: Duration,
+    /// The latest request that has tried to commit in this turn.
+    commit: Option<Requester>,
 }
 
 /// All turns and held writes of a leader.
@@ -216,16 +218,37 @@ impl TransactionTurnQueue {
             state: TransactionTurnState::Queued,
             waiting_request: Some(requester),
             polled_at: now,
+            commit: None,
         });
         Ok(None)
     }
 
-    /// Removes a turn. Returns whether it was active, and its unanswered poll.
-    pub(super) fn end(&mut self, id: (SessionOwner, TransactionTurnId)) -> (bool, Option<Requester>) {
-        let Some(at) = self.turns.iter().position(|turn| turn.id == id) else { return (false, None) };
+    /// Records that `requester` commits in a turn. Returns `false`, and records nothing, unless the turn is active.
+    pub(super) fn try_record_commit(
+        &mut self,
+        id: (SessionOwner, TransactionTurnId),
+        requester: Requester,
+    ) -> bool {
+        let Some(turn) = self.turns.iter_mut().find(|turn| turn.id == id) else { return false };
+        let is_active = matches!(turn.state, TransactionTurnState::Active { .. });
+        if is_active {
+            turn.commit = Some(requester);
+        }
+        is_active
+    }
+
+    /// Returns the turn in which `requester` commits.
+    #[inline]
+    pub(super) fn find_by_commit(&self, requester: Requester) -> Option<(SessionOwner, TransactionTurnId)> {
+        self.turns.iter().find(|turn| turn.commit == Some(requester)).map(|turn| turn.id)
+    }
+
+    /// Removes a turn, and returns its unanswered poll.
+    pub(super) fn end(&mut self, id: (SessionOwner, TransactionTurnId)) -> Option<Requester> {
+        let at = self.turns.iter().position(|turn| turn.id == id)?;
         let turn = self.turns.remove(at);
         self.recompute_locked_keys();
-        (matches!(turn.state, TransactionTurnState::Active { .. }), turn.waiting_request)
+        turn.waiting_request
     }
 
     /// Rebuilds `locked_keys` after a turn was removed, which may unblock held writes and queued turns.

@@ -105,7 +105,10 @@ impl Replica {
     }
 
     /// Returns whether a write's conditions, which are now in the given state, are sure to fail when it is applied.
-    fn conditions_must_fail(&self, conditions: WriteConditionState) -> bool {
+    pub(in crate::node::core::replica) fn conditions_must_fail(
+        &self,
+        conditions: WriteConditionState,
+    ) -> bool {
         match conditions {
             WriteConditionState::Met => false,
             // An earlier write or an expiry could still make the conditions hold.
