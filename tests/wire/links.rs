@@ -248,7 +248,10 @@ fn unlisted_nodes_of_the_same_cluster_are_admitted_up_to_a_limit() {
 #[test]
 fn no_frame_of_an_old_connection_is_delivered_after_its_disconnect() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
-    let two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]).start(&runtime);
+    let mut two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]);
+    // QUIC may never send the close of a connection that has frames queued. Only the idle timeout then tells node 2.
+    two.limits.idle = Duration::from_secs(20);
+    let two = two.start(&runtime);
     let one =
         TransportPlan::new(node_identity(&authority, 1), free_address(), &[(2, two.addr)]).start(&runtime);
     let mut stands = false;
