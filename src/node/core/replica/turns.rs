@@ -15,7 +15,7 @@
 //!
 //! A commit ends its turn when it enters the log, or is refused for good. If the leader is only busy, the client may
 //! retry until the turn's time is up. A commit that arrives after its turn is treated like any other transaction: it is
-//! held back, unless its conditions are bound to fail.
+//! held back, unless its conditions are sure to fail.
 //!
 //! Turns exist only in the leader's memory, and only ever delay a request, as a network may. The transaction's
 //! conditions still decide whether it commits. So a turn that is lost, late or ignored costs a retry and nothing else.
@@ -152,7 +152,7 @@ impl Replica {
         // its client with an unknown outcome instead of a conflict.
         let keys = keys_changed_by(&request.body);
         let id = request.id;
-        if !self.turns.locks_any_of(&keys) || self.is_bound_to_fail(&request.body) {
+        if !self.turns.locks_any_of(&keys) || self.is_sure_to_fail(&request.body) {
             return self.dispatch_request(now, client, owner, request, effects);
         }
 
@@ -164,7 +164,7 @@ impl Replica {
 
     /// Returns whether `body` is a transaction with an unmet condition that no write in the log can make true, as far as
     /// that is known without reading the disk. The outcome is still decided when the transaction is applied.
-    fn is_bound_to_fail(&self, body: &RequestBody) -> bool {
+    fn is_sure_to_fail(&self, body: &RequestBody) -> bool {
         let RequestBody::Transact(Transact { transaction, .. }) = body else { return false };
         // The limits bound the work of testing the conditions.
         if transaction.check(self.map.limits()).is_err() {
