@@ -5,6 +5,7 @@
 mod applying;
 mod cold_reads;
 mod flushing;
+mod measuring;
 mod merging;
 mod repair;
 mod scrub;

@@ -210,6 +210,21 @@ fn a_transaction_is_held_back_if_an_unapplied_write_may_make_its_condition_true(
 }
 
 #[test]
+fn a_transaction_is_held_back_if_a_write_of_its_batch_makes_its_condition_true() {
+    let mut leader = LeaderFixture::new();
+    leader.request_turn(1, &["n"], &[]);
+
+    let writes =
+        [Transaction::new().put("m", ""), Transaction::new().when(Condition::present("m")).add("n", 1)];
+    let batch = WriteBatch::from_transactions_that_fit(leader.next_request_id(), &writes).unwrap();
+    // The batch's second write uses up a sequence number too.
+    leader.next_request_id();
+    let first = leader.send_request(RequestBody::WriteBatch(batch));
+
+    assert_eq!([first, first + 1].map(|id| leader.has_succeeded(id)), [true, false]);
+}
+
+#[test]
 fn a_commit_that_is_refused_as_busy_keeps_its_turn() {
     let mut leader = LeaderFixture::new();
     let [_, next] = [1, 2].map(|ticket| leader.request_turn(ticket, &["n"], &[]));

@@ -6,7 +6,7 @@
 //!
 //! 1. The client sends `Take` with its keys. Turns on the same key follow each other in order of arrival.
 //! 2. When the keys are free, the leader locks them, and holds back other writes to them.
-//! 3. Once the writes that were proposed earlier are applied, the leader responds with the keys' values.
+//! 3. Once the earlier writes are applied, the leader responds with the keys' values.
 //! 4. The client sends `Commit` or `End`, or the turn times out. The leader proposes the held writes before the next
 //!    turn begins, so plain writes do not starve either.
 //!
@@ -31,8 +31,8 @@ use self::queue::{HeldWrite, KeySet};
 use super::pending::{ReadWaiter, WriteOrigin};
 use super::{ClientId, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{
-    ConditionalSelect, RequestId, SelectTarget, SessionOwner, Transact, TransactionWriteStep,
-    pushed_keys_range,
+    self, ConditionalSelect, RequestId, SelectTarget, SessionOwner, Transact, Transaction,
+    TransactionWriteStep, WriteConditionState, pushed_keys_range,
 };
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
@@ -162,7 +162,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether `body` is a transaction with an unmet condition that no write in the log can make true, as far as
+    /// Returns whether `body` is a transaction with an unmet condition that no earlier write can make true, as far as
     /// that is known without reading the disk. The outcome is still decided when the transaction is applied.
     fn is_sure_to_fail(&self, body: &RequestBody) -> bool {
         let RequestBody::Transact(Transact { transaction, .. }) = body else { return false };
@@ -172,7 +172,16 @@ impl Replica {
         }
 
         let (conditions, _steps) = transaction.parts();
-        self.map.condition_state(conditions).is_ok_and(|state| self.conditions_must_fail(state))
+        let Ok(state) = self.map.condition_state(conditions) else { return false };
+
+        // `conditions_must_fail` knows only the writes that this leader has proposed.
+        let has_other_earlier_writes = self.rounds.queued_writes() > 0
+            || self.cold_reads.writes_being_measured().next().is_some()
+            || !self.has_applied_current_term();
+        if state == WriteConditionState::Unmet && has_other_earlier_writes {
+            return false;
+        }
+        self.conditions_must_fail(state)
     }
 
     /// Refuses the held writes that are far behind `newest`, the latest write of their session.
@@ -220,9 +229,25 @@ impl Replica {
         let has_locked = self.turns.lock_next_keys(now);
         if has_locked {
             self.begin_write_round(now, effects);
-            self.turns.set_drain_index(self.raft.last_index());
+        }
+        if self.turns.needs_drain_index() {
+            let unproposed = self.keys_being_measured();
+            self.turns.set_drain_index(self.raft.last_index(), &unproposed);
         }
         self.grant_transaction_turns(now, effects);
+    }
+
+    /// Returns the keys of the writes that enter the log only after a job has measured them against the quota.
+    fn keys_being_measured(&self) -> KeySet {
+        let mut keys = KeySet::default();
+        for request in self.cold_reads.writes_being_measured() {
+            match request {
+                kv::Request::Write { write, .. } => keys.add_key(Bytes::copy_from_slice(write.command.key())),
+                kv::Request::Transact { transact, .. } => add_changed_keys(&mut keys, &transact.transaction),
+                kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => {}
+            }
+        }
+        keys
     }
 
     /// Begins the turns whose earlier writes are applied, and sends each client the values of its keys.
@@ -257,30 +282,31 @@ impl Replica {
     }
 }
 
-/// Returns the keys whose versions a request may change. A new TTL changes no version, so the renewal of a lock is
-/// never held back.
+/// Returns the keys whose versions a request may change.
 fn keys_changed_by(request_body: &RequestBody) -> KeySet {
     let mut changed = KeySet::default();
     match request_body {
         RequestBody::Write(write) => changed.add_key(Bytes::copy_from_slice(write.command.key())),
-        RequestBody::Transact(transact) => {
-            let (_conditions, steps) = transact.transaction.parts();
-            for step in steps {
-                match step {
-                    TransactionWriteStep::Put { key, .. }
-                    | TransactionWriteStep::Append { key, .. }
-                    | TransactionWriteStep::Delete { key }
-                    | TransactionWriteStep::Add { key, .. }
-                    | TransactionWriteStep::Replace { key, .. } => changed.add_key(key.clone()),
-                    TransactionWriteStep::Insert { prefix, .. } => {
-                        changed.add_range(pushed_keys_range(prefix))
-                    }
-                    TransactionWriteStep::Clear { keys } => changed.add_range(keys.clone()),
-                    TransactionWriteStep::Touch { .. } => {}
-                }
-            }
-        }
+        RequestBody::Transact(transact) => add_changed_keys(&mut changed, &transact.transaction),
         _ => {}
     }
     changed
+}
+
+/// Adds the keys whose versions `transaction` may change. A new TTL changes no version, so the renewal of a lock is
+/// never held back.
+fn add_changed_keys(changed: &mut KeySet, transaction: &Transaction) {
+    let (_conditions, steps) = transaction.parts();
+    for step in steps {
+        match step {
+            TransactionWriteStep::Put { key, .. }
+            | TransactionWriteStep::Append { key, .. }
+            | TransactionWriteStep::Delete { key }
+            | TransactionWriteStep::Add { key, .. }
+            | TransactionWriteStep::Replace { key, .. } => changed.add_key(key.clone()),
+            TransactionWriteStep::Insert { prefix, .. } => changed.add_range(pushed_keys_range(prefix)),
+            TransactionWriteStep::Clear { keys } => changed.add_range(keys.clone()),
+            TransactionWriteStep::Touch { .. } => {}
+        }
+    }
 }

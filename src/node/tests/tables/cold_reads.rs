@@ -1,7 +1,7 @@
 //! Cold reads, which need a block that is not in the cache and so run as jobs.
 
 use super::*;
-use crate::kv::{KeyLookup, SelectedKey};
+use crate::kv::KeyLookup;
 use crate::node::io::table_threads::TableThreads;
 use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
 
@@ -73,7 +73,6 @@ fn a_shared_job_leaves_reads_to_the_next_once_its_answers_are_long() {
 
 #[test]
 fn a_turn_on_a_cold_key_starts_its_read_at_once() {
-    use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
     let mut cluster = TableCluster::sole_node(TableSizeLimits { reads_per_job: 64, ..small_table_sizes() });
     let keys =
         TransactionTurnKeys { keys: vec![crate::kv::SelectedKey(UNCACHED_KEY.into())], ranges: Vec::new() };
@@ -133,39 +132,4 @@ fn a_helper_takes_the_later_half_of_a_batch_and_reads_its_blocks_into_the_cache(
     let has_helper = std::thread::available_parallelism().unwrap().get() > 1;
     assert_eq!(keys.len(), if has_helper { 24 } else { 48 });
     assert_eq!(map.announce_lookup(&uncached).is_ok(), has_helper);
-}
-
-#[test]
-fn a_commit_keeps_its_turn_while_a_job_measures_it_against_the_quota() {
-    let mut large = TableCluster::of_three();
-    let send = |large: &mut TableCluster, body| {
-        let request = large.cluster.send_request(large.leader, body);
-        large.cluster.run_until_idle();
-        request
-    };
-    let used = large.replica(large.leader).quota().used;
-    send(&mut large, RequestBody::AdminRequest(AdminRequest::Quota(Some(used))));
-    large.run_ticks_and_jobs(20);
-
-    let [_, next] = [1, 2].map(TransactionTurnId).map(|turn_id| {
-        let keys = TransactionTurnKeys { keys: vec![SelectedKey(CACHED_KEY.into())], ranges: Vec::new() };
-        send(
-            &mut large,
-            RequestBody::Turn(TransactionTurnRequest::Take { turn_id, keys, length_ms: 0 }.into()),
-        )
-    });
-    let id = RequestId { session: large.session, sequence: large.sequence + 1, acked_below: large.sequence };
-    let transact = Transact { id, transaction: Transaction::new().put(UNCACHED_KEY, "shorter") };
-    let commit = TransactionTurnRequest::Commit { turn_id: TransactionTurnId(1), transact };
-    let commit = send(&mut large, RequestBody::Turn(commit.into()));
-
-    let is_measurement =
-        |job: &BackgroundJob| matches!(job, BackgroundJob::Tables(TableJob::MeasureGrowth { .. }));
-    let measurement = large.take_job(large.leader, is_measurement).expect("the map is at its quota");
-    assert_eq!(large.take_response(next), None);
-
-    large.run_job(large.leader, measurement);
-    large.run_all_jobs();
-    assert!(matches!(large.take_response(commit), Some(Ok(ResponseBody::Transacted { .. }))));
-    assert!(matches!(large.take_response(next), Some(Ok(ResponseBody::Selected { .. }))));
 }

@@ -57,6 +57,14 @@ impl ColdReads {
         self.running.values().map(Vec::len).sum()
     }
 
+    /// Returns the writes whose growth is being measured. They are not in the log yet.
+    pub(in crate::node::core::replica) fn writes_being_measured(&self) -> impl Iterator<Item = &kv::Request> {
+        self.running.values().filter_map(|requests| match requests.as_slice() {
+            [PendingColdRequest::Write(_, request)] => Some(&**request),
+            _ => None,
+        })
+    }
+
     /// Returns the number of readers that are busy or reserved.
     fn job_count(&self) -> usize {
         self.running.len() + usize::from(!self.gathered.is_empty())

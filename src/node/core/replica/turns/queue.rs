@@ -3,7 +3,7 @@
 //! A [turn](super) gives one transaction exclusive use of some keys. It passes through three states:
 //!
 //! 1. *Queued*: it waits for the turns and held writes that arrived earlier and touch the same keys.
-//! 2. *Draining*: its keys are locked, and it waits until the writes that were already proposed are applied.
+//! 2. *Draining*: its keys are locked, and it waits until the earlier writes to them are applied.
 //! 3. *Active*: its client has been sent the values, and has a limited time to commit.
 //!
 //! A client *polls* for its turn: its request is answered after a while even if the turn has not begun, and it then
@@ -110,7 +110,7 @@ enum TransactionTurnState {
     /// The turn waits for earlier turns or held writes.
     Queued,
     /// The turn's keys are locked. It waits until the log is applied up to `through`, or until the time `until`.
-    /// `through` is `None` until [`TransactionTurnQueue::set_drain_index`] is called.
+    /// `through` is `None` while an earlier write to the keys may not be in the log yet.
     Draining { through: Option<Index>, until: Duration },
     /// The turn has begun, and ends at the time `until` at the latest.
     Active { until: Duration },
@@ -365,9 +365,17 @@ impl TransactionTurnQueue {
         has_locked
     }
 
-    /// Makes the turns that have just locked their keys wait until the log is applied up to `last`.
-    pub(super) fn set_drain_index(&mut self, last: Index) {
-        for turn in &mut self.turns {
+    /// Returns whether a draining turn does not know yet how much of the log it must wait for.
+    pub(super) fn needs_drain_index(&self) -> bool {
+        self.turns
+            .iter()
+            .any(|turn| matches!(turn.state, TransactionTurnState::Draining { through: None, .. }))
+    }
+
+    /// Makes the turns that need a drain index wait until the log is applied up to `last`. `unproposed` has the keys of
+    /// the earlier writes that are not in the log yet. A turn on any of those keys gets its index from a later call.
+    pub(super) fn set_drain_index(&mut self, last: Index, unproposed: &KeySet) {
+        for turn in self.turns.iter_mut().filter(|turn| !unproposed.overlaps(&turn.keys)) {
             if let TransactionTurnState::Draining { through, .. } = &mut turn.state {
                 through.get_or_insert(last);
             }
@@ -384,7 +392,7 @@ impl TransactionTurnQueue {
         let mut granted = Vec::new();
         for turn in &mut self.turns {
             if let TransactionTurnState::Draining { through, until } = turn.state
-                && (through <= Some(applied) || until <= now)
+                && (through.is_some_and(|through| through <= applied) || until <= now)
             {
                 turn.state = TransactionTurnState::Active { until: now + turn.duration };
             }

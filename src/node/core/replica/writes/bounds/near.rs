@@ -84,13 +84,10 @@ impl Replica {
             return Err(self.refuse_at(now, merge, write.estimate.merge));
         }
 
-        // Measuring fails if it needs a block of the disk that is not in the cache.
-        let growth = match measured {
-            Some(growth) => growth,
-            None => match self.map.growth_of(&write.request) {
-                Ok(growth) => growth,
-                Err(_) => return Ok(Verdict::NeedsMeasurement),
-            },
+        // Measuring fails if it needs a block of the disk that is not in the cache. A job brings the blocks there, but
+        // the map may change while it runs. So the job's own result counts only if a block is missing even then.
+        let Some(growth) = self.map.growth_of(&write.request).ok().or(measured) else {
+            return Ok(Verdict::NeedsMeasurement);
         };
 
         if self.conditions_must_fail(growth.conditions) {

@@ -1,0 +1,108 @@
+//! Writes at the quota whose growth a job measures on the disk, while the map and the turns of transactions move on.
+
+use super::*;
+use crate::kv::{Condition, SelectedKey};
+use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
+
+impl TableCluster {
+    fn at_quota() -> Self {
+        let mut large = Self::of_three();
+        let used = large.replica(large.leader).quota().used;
+        large.send_to_leader(RequestBody::AdminRequest(AdminRequest::Quota(Some(used))));
+        large.run_ticks_and_jobs(20);
+        large
+    }
+
+    fn send_to_leader(&mut self, body: RequestBody) -> u64 {
+        let request = self.cluster.send_request(self.leader, body);
+        self.cluster.run_until_idle();
+        request
+    }
+
+    fn request_turn(&mut self, turn_id: u64, key: &'static str) -> u64 {
+        let keys = TransactionTurnKeys { keys: vec![SelectedKey(key.into())], ranges: Vec::new() };
+        let take = TransactionTurnRequest::Take { turn_id: TransactionTurnId(turn_id), keys, length_ms: 0 };
+        self.send_to_leader(RequestBody::Turn(take.into()))
+    }
+
+    /// Numbers a transaction. It acknowledges no earlier write, because one may still wait for its measurement.
+    fn numbered(&mut self, transaction: Transaction) -> Transact {
+        self.sequence += 1;
+        Transact {
+            id: RequestId { session: self.session, sequence: self.sequence, acked_below: 1 },
+            transaction,
+        }
+    }
+
+    fn send_numbered(&mut self, transaction: Transaction) -> u64 {
+        let transact = self.numbered(transaction);
+        self.send_to_leader(RequestBody::Transact(transact))
+    }
+
+    #[track_caller]
+    fn take_measurement(&mut self) -> BackgroundJob {
+        let is_measurement =
+            |job: &BackgroundJob| matches!(job, BackgroundJob::Tables(TableJob::MeasureGrowth { .. }));
+        self.take_job(self.leader, is_measurement).expect("the map is at its quota")
+    }
+}
+
+#[test]
+fn a_commit_keeps_its_turn_while_a_job_measures_it_against_the_quota() {
+    let mut large = TableCluster::at_quota();
+    let [_, next] = [1, 2].map(|turn_id| large.request_turn(turn_id, CACHED_KEY));
+    let transact = large.numbered(Transaction::new().put(UNCACHED_KEY, "shorter"));
+    let commit = TransactionTurnRequest::Commit { turn_id: TransactionTurnId(1), transact };
+    let commit = large.send_to_leader(RequestBody::Turn(commit.into()));
+
+    let measurement = large.take_measurement();
+    assert_eq!(large.take_response(next), None);
+
+    large.run_job(large.leader, measurement);
+    large.run_all_jobs();
+    assert!(matches!(large.take_response(commit), Some(Ok(ResponseBody::Transacted { .. }))));
+    assert!(matches!(large.take_response(next), Some(Ok(ResponseBody::Selected { .. }))));
+}
+
+#[test]
+fn a_turn_waits_for_an_earlier_write_to_its_keys_that_a_job_measures() {
+    let mut large = TableCluster::at_quota();
+    let before = large.replica(large.leader).map().applied().index;
+    large.send_numbered(Transaction::new().put(CACHED_KEY, "shorter").put(UNCACHED_KEY, "shorter"));
+    let measurement = large.take_measurement();
+
+    let same_key = large.request_turn(1, CACHED_KEY);
+    let other_key = large.request_turn(2, "other");
+    large.run_all_jobs();
+    assert_eq!(large.take_response(same_key), None);
+    assert!(matches!(large.take_response(other_key), Some(Ok(ResponseBody::Selected { .. }))));
+
+    large.run_job(large.leader, measurement);
+    large.run_all_jobs();
+    let granted = large.take_response(same_key);
+    assert!(
+        matches!(granted, Some(Ok(ResponseBody::Selected { index, .. })) if index > before),
+        "{granted:?}"
+    );
+}
+
+#[test]
+fn a_write_does_not_pass_the_quota_by_a_measurement_that_another_write_has_outdated() {
+    let new = Transaction::new;
+    // In the job's clone of the map, the first write fails its condition, and the second frees what it adds.
+    for outdated in [new().when(Condition::absent(UNCACHED_KEY)), new().delete(UNCACHED_KEY)] {
+        let mut large = TableCluster::at_quota();
+        let quota = large.replica(large.leader).quota().used;
+        let late = large.send_numbered(outdated.put("k20", OLD_VALUE));
+        let measurement = large.take_measurement();
+
+        let rename = large.send_numbered(new().delete(UNCACHED_KEY).put("k21", OLD_VALUE));
+        large.run_all_jobs();
+        assert!(matches!(large.take_response(rename), Some(Ok(_))));
+
+        large.run_job(large.leader, measurement);
+        large.run_all_jobs();
+        assert_eq!(large.replica(large.leader).quota().used, quota);
+        assert!(matches!(large.take_response(late), Some(Err(_))));
+    }
+}
