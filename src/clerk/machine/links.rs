@@ -89,6 +89,9 @@ impl ClientMachine {
         }
 
         self.refresh_members_soon();
+        if let Some((_, address)) = leader {
+            self.probe_if_suspect(address);
+        }
         self.servers.follow_redirect(self.now, server, leader)
     }
 

@@ -23,6 +23,7 @@
 //! `ClientMachine::probes` holds the request id of the one unanswered probe to each server. Clearing it ends a search,
 //! because later responses to those probes are then not recognized as such.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
@@ -93,15 +94,31 @@ impl ClientMachine {
 
         for server in self.servers.other_connected_nodes() {
             if !self.probes.contains_key(&server) {
-                let id = self.next_request_id();
+                let id = self.send_probe(server);
                 self.probes.insert(server, id);
-                // `Len` is a cheap query that names no key.
-                let probe = Request { id, body: RequestBody::Read(Query::Len) };
-                self.outputs.push(ClientAction::Send(server, probe));
             }
         }
 
         self.servers.schedule_leader_search(self.now + self.servers.retry_timing().no_leader_pause);
+    }
+
+    /// Probes the leader that a redirect has named, if the client has left it for its silence.
+    ///
+    /// That leader may be healthy, and only hold back a write for a transaction's turn. Any response ends the suspicion,
+    /// so that the client follows the next redirect. This probe therefore needs no entry in `probes`.
+    pub(super) fn probe_if_suspect(&mut self, leader: SocketAddr) {
+        if let Some(suspect) = self.servers.take_due_suspect_probe(self.now, &leader.into()) {
+            self.send_probe(suspect);
+        }
+    }
+
+    /// Sends a probe to `server`, and returns its request id.
+    fn send_probe(&mut self, server: ServerId) -> u64 {
+        let id = self.next_request_id();
+        // `Len` is a cheap query that names no key.
+        let probe = Request { id, body: RequestBody::Read(Query::Len) };
+        self.outputs.push(ClientAction::Send(server, probe));
+        id
     }
 
     /// Handles the response to a probe. A success shows that `server` leads.

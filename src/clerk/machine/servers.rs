@@ -8,7 +8,8 @@
 //! - If the current server loses its connection, names no leader or stays busy, the next server in the list becomes
 //!   current.
 //! - A server that stays silent also becomes *suspect* for a while. Its followers may still name it as their leader, so
-//!   redirects to a suspect server are ignored.
+//!   a redirect to a suspect server is not followed. The client only sends it a *probe*, a cheap read whose response
+//!   ends the suspicion.
 //! - If the leader's address is wrong, redirects lead to a server that only redirects again. For example, node 1 leads,
 //!   but its address in the configuration belongs to node 2. Node 2 then keeps redirecting the client to node 2's own
 //!   address. The client detects such a *redirect loop*, and ignores redirects to that server for a while.
@@ -194,6 +195,8 @@ struct KnownServer {
     busy_since: Option<Duration>,
     /// The time until which the server is suspect, because it was silent.
     suspect_until: Duration,
+    /// The time from which the server may be probed again while it is suspect.
+    next_suspect_probe_at: Duration,
     redirects: RedirectHistory,
     /// The timeout of the next handshake.
     handshake_timeout: Duration,
@@ -235,6 +238,7 @@ impl KnownServer {
             awaited_since: None,
             busy_since: None,
             suspect_until: never,
+            next_suspect_probe_at: Duration::ZERO,
             redirects: RedirectHistory::default(),
             handshake_timeout: HANDSHAKE_TIMEOUT_MIN,
             failed_attempt: None,

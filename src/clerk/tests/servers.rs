@@ -133,12 +133,45 @@ fn a_redirect_to_a_leader_that_was_just_silent_is_ignored() {
     let second = take_only_request(&mut machine, B);
     let old = Some((NodeId(1), address(1)));
     respond(&mut machine, 311, B, second.id, Err(Refusal::NotLeader { leader: old }));
+    let _unanswered_probe = take_only_request(&mut machine, A);
     machine.tick(ms(340));
     assert_eq!(
         machine.take_outputs(),
         vec![ClientAction::Connect(ServerId(2))],
         "A was silent, B does not lead"
     );
+}
+
+/// A leader that holds back a write for a turn is silent too. The commit of that turn may come from the same client.
+#[test]
+fn a_client_returns_to_a_silent_leader_that_answers_its_probe() {
+    let mut machine = client_with_session();
+    let third = ServerId(2);
+    machine.on_link_up(ms(5), B);
+    machine.on_link_up(ms(5), third);
+    machine.start_write(ms(10), ms(5_000), put_command("x"));
+    let held = take_only_request(&mut machine, A);
+    let redirect_to_a = |machine: &mut ClientMachine, at: u64, follower: ServerId| {
+        machine.tick(ms(at));
+        let retry = take_only_request(machine, follower);
+        respond(
+            machine,
+            at,
+            follower,
+            retry.id,
+            Err(Refusal::NotLeader { leader: Some((NodeId(1), address(1))) }),
+        );
+    };
+
+    redirect_to_a(&mut machine, 310, B);
+    let probe = take_only_request(&mut machine, A);
+    assert_eq!(probe.body, RequestBody::Read(Query::Len));
+    redirect_to_a(&mut machine, 340, third);
+    assert_eq!(machine.take_outputs(), [], "one probe is enough");
+
+    respond(&mut machine, 345, A, probe.id, Ok(ResponseBody::Len { index: Index(20), pairs: 0 }));
+    redirect_to_a(&mut machine, 370, B);
+    assert_eq!(take_only_request(&mut machine, A).body, held.body);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use raftmap_storage::types::NodeId;
 use super::pace::RetryTiming;
 use super::{LinkState, SERVER_SILENCE_TIMEOUT, SERVER_SUSPECT_DURATION, ServerId, ServerList};
 use crate::wire::client::ServerTiming;
+use crate::wire::members::Address;
 
 impl ServerList {
     /// Records the node id and the Raft timing from the *welcome*, a server's first message on a connection, and adapts
@@ -92,6 +93,22 @@ impl ServerList {
     /// Returns whether any connected server is `node`.
     pub(in crate::clerk::machine) fn is_connected_to_node(&self, node: NodeId) -> bool {
         self.list.iter().any(|server| server.link == LinkState::Up && server.node == Some(node))
+    }
+
+    /// Returns the server at `address` if it is connected, is suspect, and has not been probed lately. The caller must
+    /// then probe it.
+    pub(in crate::clerk::machine) fn take_due_suspect_probe(
+        &mut self,
+        now: Duration,
+        address: &Address,
+    ) -> Option<ServerId> {
+        let (at, suspect) = self.list.iter_mut().enumerate().find(|(_, server)| {
+            let is_due = server.is_suspect(now) && server.next_suspect_probe_at <= now;
+            is_due && server.link == LinkState::Up && server.has_address(address)
+        })?;
+
+        suspect.next_suspect_probe_at = now + SERVER_SILENCE_TIMEOUT;
+        Some(ServerId(at))
     }
 
     /// Switches to a server that has proved that it leads. The silent server becomes *suspect*, so that redirects back
