@@ -244,6 +244,21 @@ fn a_commit_that_is_refused_as_busy_keeps_its_turn() {
 }
 
 #[test]
+fn a_commit_that_retries_a_pending_write_ends_its_turn() {
+    let mut leader = LeaderFixture::new();
+    let [_, next] = [1, 2].map(|ticket| leader.request_turn(ticket, &["n"], &[]));
+
+    // No message is delivered between the two attempts, so the first is still pending when the second arrives.
+    let transact = Transact { id: leader.next_request_id(), transaction: Transaction::new().add("other", 1) };
+    leader.world.send_request(leader.leader_index, RequestBody::Transact(transact.clone()));
+    let retry = TransactionTurnRequest::Commit { turn_id: TransactionTurnId(1), transact };
+    let retry = leader.send_request(RequestBody::Turn(retry.into()));
+
+    assert!(leader.has_succeeded(retry));
+    assert_eq!(leader.granted_version(next), Some(0));
+}
+
+#[test]
 fn a_commit_that_is_refused_for_good_ends_its_turn() {
     let too_large = Transaction::new().put(vec![b'n'; 100_000], "");
     let too_wide_for_the_cluster =

@@ -122,8 +122,7 @@ impl Replica {
         origin.requester.reply(Err(refusal), effects);
     }
 
-    /// Proposes a write whose `growth` a background job had to measure on the disk. The measurement may be a few
-    /// entries old.
+    /// Proposes a write whose `growth` a background job had to measure on the disk.
     pub(super) fn propose_after_quota_check(
         &mut self,
         now: Duration,
@@ -252,6 +251,7 @@ impl Replica {
         };
         if is_attached {
             sometimes!("a retry arrived before its write was applied");
+            self.end_turn_of_commit(origin, effects);
             return Ok(());
         }
 
