@@ -20,8 +20,8 @@
 //! | 125 ms | it probes again, and node 2 has been elected and answers              |
 //! | 126 ms | it resends the put to node 2, instead of waiting for 300 ms of silence |
 //!
-//! `ClientMachine::probes` holds the request id of the one unanswered probe to each server. Clearing it ends a search,
-//! because later responses to those probes are then not recognized as such.
+//! `ClientMachine::probes` holds the request id of the search's one unanswered probe to each server. Clearing it ends
+//! the search, because later responses to those probes are then not recognized as such.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -104,8 +104,9 @@ impl ClientMachine {
 
     /// Probes the leader that a redirect has named, if the client has left it for its silence.
     ///
-    /// That leader may be healthy, and only hold back a write for a transaction's turn. Any response ends the suspicion,
-    /// so that the client follows the next redirect. This probe therefore needs no entry in `probes`.
+    /// That leader may be healthy, and only hold back a write for a transaction's turn. Any response but "busy" ends
+    /// the suspicion, so that the client follows the next redirect. This probe is no part of a search, and has no entry
+    /// in `probes`.
     pub(super) fn probe_if_suspect(&mut self, leader: SocketAddr) {
         if let Some(suspect) = self.servers.take_due_suspect_probe(self.now, &leader.into()) {
             self.send_probe(suspect);

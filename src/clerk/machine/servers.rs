@@ -8,7 +8,7 @@
 //! - If the current server loses its connection, names no leader or stays busy, the next server in the list becomes
 //!   current.
 //! - A server that stays silent also becomes *suspect* for a while. Its followers may still name it as their leader, so
-//!   a redirect to a suspect server is not followed. The client only sends it a *probe*, a cheap read whose response
+//!   a redirect to a suspect server is not followed. The client only sends it a *probe*, a cheap read whose answer
 //!   ends the suspicion.
 //! - If the leader's address is wrong, redirects lead to a server that only redirects again. For example, node 1 leads,
 //!   but its address in the configuration belongs to node 2. Node 2 then keeps redirecting the client to node 2's own
@@ -415,17 +415,18 @@ impl ServerList {
 
     /// Records a "busy" response, and switches to the next server if this one has been busy for long.
     ///
-    /// A node whose main loop hangs responds "busy" for ever, whether or not it leads. The server does not become
-    /// suspect, so a single redirect leads back to a leader that is merely busy.
+    /// A node whose main loop hangs responds "busy" for ever, whether or not it leads. So the response does not end a
+    /// suspicion. Nor does it begin one, so that a single redirect leads back to a leader that is merely busy.
     pub fn record_busy_response(&mut self, now: Duration, server: ServerId) {
-        // `record_response` clears `busy_since`, so read it first.
-        let since = self.list.get(server.0).and_then(|known| known.busy_since).unwrap_or(now);
-        self.record_response(now, server);
+        let Some(known) = self.list.get_mut(server.0) else { return };
+        known.last_response_at = now;
+        known.awaited_since = None;
 
+        let since = known.busy_since.take().unwrap_or(now);
         if since + REQUEST_ATTEMPT_TIMEOUT <= now {
             sometimes!("a clerk left a server that stayed busy");
             self.switch_away_from(now, server);
-        } else if let Some(known) = self.list.get_mut(server.0) {
+        } else {
             known.busy_since = Some(since);
         }
     }

@@ -169,8 +169,14 @@ fn a_client_returns_to_a_silent_leader_that_answers_its_probe() {
     redirect_to_a(&mut machine, 340, third);
     assert_eq!(machine.take_outputs(), [], "one probe is enough");
 
-    respond(&mut machine, 345, A, probe.id, Ok(ResponseBody::Len { index: Index(20), pairs: 0 }));
+    respond(&mut machine, 345, A, probe.id, Err(Refusal::Busy));
     redirect_to_a(&mut machine, 370, B);
+    assert_eq!(machine.take_outputs(), [], "a node whose main loop hangs is busy too");
+
+    redirect_to_a(&mut machine, 610, third);
+    let probe = take_only_request(&mut machine, A);
+    respond(&mut machine, 615, A, probe.id, Ok(ResponseBody::Len { index: Index(20), pairs: 0 }));
+    redirect_to_a(&mut machine, 640, B);
     assert_eq!(take_only_request(&mut machine, A).body, held.body);
 }
 
