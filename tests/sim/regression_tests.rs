@@ -35,7 +35,6 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
         (2_001_518, "a member that was replaced or removed was told so"),
         (2_001_800, "a node was fenced because a leader lacked a committed entry"),
         (2_000_962, "a second machine was started under a member's id"),
-        (1_000_447, "a node that had bootstrapped again was given a new directory"),
         (113_090, "a node that had bootstrapped again was given a new directory"),
         (103_495, "a member removed by an administrator could not rejoin"),
         (100_022, "a damaged directory was quarantined for a rebuild"),
@@ -47,17 +46,34 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
     }
 }
 
-/// In order: three of four voters have damaged tables; a copy meets two processes of the voter that refuses it; a node gets the
-/// snapshot of a history that has reused the term of its commit mark.
+/// In order: three of four voters have damaged tables; a copy meets two processes of the voter that refuses it.
 #[test]
 fn seeds_that_once_found_faults_of_repairs_and_copies_still_pass() {
     let found = [
         (8_100_035, "a damaged leader began a leadership transfer"),
         (6_009_208, "a voter connected to the original refused its copy"),
-        (7_211_072, "a node that had applied its commit mark followed a leader of another history"),
     ];
     for (seed, met) in found {
         let report = World::new(Setup::draw(seed)).run_to_end();
+        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+    }
+}
+
+/// Cases that few setups can reach. Each keeps the setup of the seed that found it, and draws its events from a second seed.
+///
+/// In order: an initial member bootstraps again; a node gets the snapshot of a history that has reused the term of its commit mark.
+#[test]
+fn setups_that_once_found_rare_faults_still_pass() {
+    let found = [
+        (1_000_447, 1_000_490, "a node that had bootstrapped again was given a new directory"),
+        (
+            7_211_072,
+            7_211_247,
+            "a node that had applied its commit mark followed a leader of another history",
+        ),
+    ];
+    for (setup_seed, seed, met) in found {
+        let report = World::new(Setup { seed, ..Setup::draw(setup_seed) }).run_to_end();
         assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
     }
 }
