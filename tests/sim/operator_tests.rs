@@ -1,11 +1,15 @@
 //! Random worlds with an operator who makes mistakes with volumes, addresses, `init` and `restore`.
 
+use raftmap_sim::operator::Mistake;
+
 use super::*;
 
 /// The number of worlds with an operator.
 const OPERATOR_WORLDS: u64 = 80;
 /// The number of worlds with restores on every machine, and trials.
 const RESTORE_WORLDS: u64 = 16;
+/// The number of worlds in which the operator only moves machines.
+const MOVE_WORLDS: u64 = 24;
 
 /// The nth world whose operator makes other mistakes than wrong addresses.
 fn nth_operator_world(nth: u64) -> Setup {
@@ -63,6 +67,17 @@ fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_ba
         let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
         assert!(missed.is_empty(), "never met: {missed:?}");
     }
+}
+
+/// Members that have all moved know only old addresses of each other. Among other mistakes, that case is rare.
+#[test]
+fn members_find_each_other_when_the_operator_only_moves_machines() {
+    let setup = |seed| {
+        let mut setup = Setup::with_operator(seed);
+        setup.operator.as_mut().expect("the world has an operator").mistakes = vec![Mistake::Move];
+        setup
+    };
+    run_seeds("members_find_each_other_when_the_operator_only_moves_machines", MOVE_WORLDS, setup).print();
 }
 
 /// `--advertise` is copied, swapped or mistyped: before `init`, for a member that joins, and at a restart.
