@@ -19,6 +19,14 @@ fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
     World::new(Setup::draw(20_000_315)).run_to_end();
 }
 
+/// The scrub's period is short, and its reads keep failing.
+#[test]
+fn a_scrub_pauses_during_a_lasting_error() {
+    for seed in [313_176_615_635, 313_176_615_848] {
+        World::new(Setup::draw(seed)).run_to_end();
+    }
+}
+
 /// Three followers lag, and the leader reads many ranges of its log for them within a few milliseconds.
 #[test]
 fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {

@@ -44,6 +44,10 @@ use crate::node::core::stop::chain;
 /// The period divided by this number is the default pause, which is about a minute for a period of a week. It applies
 /// when the pause cannot be derived from bytes read: after a start, a recheck, or a failed step.
 const DEFAULT_PAUSE_DIVISOR: u32 = 10_000;
+/// After this many failed steps in a row, the disk's error counts as lasting.
+const LASTING_ERROR_STEPS: u32 = 10;
+/// The shortest pause during a lasting error. With a short period, the default pause would log the error at every tick.
+const LASTING_ERROR_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The progress of the scrub. For a map without tables, everything but the period is zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,6 +86,8 @@ pub(super) struct Scrub {
     running_step: Option<ScrubStep>,
     /// Whether the stored mark had a suspect when the node started, and no step has rechecked that block yet.
     must_recheck_suspect: bool,
+    /// The steps that have failed without finding damage, since the latest successful step.
+    failed_steps: u32,
 }
 
 /// The times of the latest pass and the latest step. Both start at the first tick with tables.
@@ -202,13 +208,15 @@ impl Tables {
         // - With known damage, `repair` lengthens the pause with each recheck. A missing file is never rechecked.
         // - A suspect from before the restart is rechecked at once.
         // - A step that has advanced the pass is followed by its part of the period.
-        // - Anything else is followed by the default pause.
+        // - Anything else is followed by the default pause, which a lasting error may lengthen.
         let pause = if self.damage().is_some() {
             self.repair.recheck_backoff()?
         } else if self.scrub.must_recheck_suspect {
             Duration::ZERO
         } else if let Some(bytes) = advanced_bytes {
             share_of_period(period, bytes, file_bytes(map.tables()))
+        } else if self.scrub.failed_steps >= LASTING_ERROR_STEPS {
+            LASTING_ERROR_PAUSE_MIN.max(period / DEFAULT_PAUSE_DIVISOR)
         } else {
             period / DEFAULT_PAUSE_DIVISOR
         };
@@ -314,12 +322,14 @@ impl Tables {
         if let Err(error) = result {
             let Some(damage) = TableDamage::from_read_error(&error) else {
                 tracing::warn!(error = chain(&error), "a table could not be scrubbed; trying again");
+                self.scrub.failed_steps = self.scrub.failed_steps.saturating_add(1);
                 return None;
             };
             sometimes!("a scrub found damage");
             return Some(ScrubFinding::Damage(damage));
         }
 
+        self.scrub.failed_steps = 0;
         self.scrub.is_mark_dirty = true;
         if is_recheck {
             // Another block may have become the suspect while the step was running.
