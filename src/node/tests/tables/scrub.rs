@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use raftmap_storage::table::TableError;
+
 use super::*;
 use crate::node::core::stop::StopReason;
 
@@ -37,6 +39,19 @@ impl TableCluster {
 
     fn next_scrub_step(&mut self) -> (TableName, Range<u64>) {
         (0..PERIOD_TICKS).find_map(|_| self.scrub_tick()).expect("a step is due")
+    }
+
+    /// Waits for the next step, and ends it with an error that is not damage. Returns the time waited.
+    fn fail_next_scrub_step(&mut self) -> Duration {
+        let began = self.cluster.now;
+        let is_step = |job: &BackgroundJob| matches!(job, BackgroundJob::Tables(TableJob::Scrub { .. }));
+        while self.take_job(0, is_step).is_none() {
+            assert!(self.cluster.now - began < TICK * PERIOD_TICKS, "the scrub has stopped");
+            self.cluster.run_ticks(1);
+        }
+
+        self.cluster.step(0, ReplicaInput::Tables(TableEvent::Scrubbed(Err(TableError::NotCached))));
+        self.cluster.now - began
     }
 
     /// The steps up to the end of the next passes.
@@ -98,6 +113,20 @@ fn a_scrub_pass_ends_although_new_tables_appear_faster_than_it_reads() {
         cluster.cluster.nodes[0].1.scrub_mark.through_index == 0
     };
     assert!((0..30).any(ends));
+}
+
+#[test]
+fn a_scrub_pauses_after_ten_failed_steps_in_a_row() {
+    let mut cluster = node_with_two_tables();
+    // The second round shows that a successful step restarts the count.
+    for _ in 0..2 {
+        cluster.fail_next_scrub_step();
+        let pauses = [(); 11].map(|()| cluster.fail_next_scrub_step());
+        let (short, long) = pauses.split_at(9);
+        assert!(short.iter().all(|pause| *pause == TICK), "{pauses:?}");
+        assert!(long.iter().all(|pause| pause.as_secs() == 1), "{pauses:?}");
+        cluster.next_scrub_step();
+    }
 }
 
 #[test]
