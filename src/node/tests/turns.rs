@@ -21,6 +21,24 @@ impl LeaderFixture {
         Self { world: cluster, leader_index, session, sequence: 0 }
     }
 
+    /// Cuts the leader off, and returns as soon as another member leads. That member has committed nothing yet.
+    fn elect_successor(&mut self) {
+        let world = &mut self.world;
+        world.partitioned.push(self.leader_index);
+        let followers = [1, 2].map(|after| (self.leader_index + after) % 3);
+
+        for at in followers.into_iter().cycle().take(1_000) {
+            if world.nodes[at].0.soft_state().role == RoleKind::Leader {
+                self.leader_index = at;
+                return;
+            }
+            world.now += TICK / 2;
+            world.step(at, ReplicaInput::Tick);
+            while world.complete_sync(at) | world.deliver_message(at) {}
+        }
+        panic!("no successor was elected");
+    }
+
     fn next_request_id(&mut self) -> RequestId {
         self.sequence += 1;
         RequestId { session: self.session, sequence: self.sequence, acked_below: 1 }
@@ -222,6 +240,30 @@ fn a_transaction_is_held_back_if_a_write_of_its_batch_makes_its_condition_true()
     let first = leader.send_request(RequestBody::WriteBatch(batch));
 
     assert_eq!([first, first + 1].map(|id| leader.has_succeeded(id)), [true, false]);
+}
+
+#[test]
+fn a_transaction_is_held_back_if_a_write_of_the_previous_leader_may_make_its_condition_true() {
+    let mut leader = LeaderFixture::new();
+
+    // The followers append the put, but never learn from this leader that it is committed.
+    let put = Transact { id: leader.next_request_id(), transaction: Transaction::new().put("m", "") };
+    leader.world.send_request(leader.leader_index, RequestBody::Transact(put));
+    while leader.world.deliver_message(leader.leader_index) {}
+    leader.elect_successor();
+
+    let keys = TransactionTurnKeys { keys: vec![SelectedKey("n".into())], ranges: Vec::new() };
+    let take = TransactionTurnRequest::Take { turn_id: TransactionTurnId(1), keys, length_ms: 0 };
+    let turn = leader.world.send_request(leader.leader_index, RequestBody::Turn(take.into()));
+    let claim = leader.write(Transaction::new().when(Condition::present("m")).add("n", 1));
+
+    assert!(leader.take_response(claim).is_none());
+    assert_eq!(leader.granted_version(turn), Some(0));
+    assert!(leader.commit(1, 0));
+    assert!(matches!(
+        leader.take_response(claim),
+        Some(Ok(ResponseBody::Transacted { result: Ok(Transacted::Done { .. }), .. }))
+    ));
 }
 
 #[test]

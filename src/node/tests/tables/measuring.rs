@@ -1,7 +1,7 @@
 //! Writes at the quota whose growth a job measures on the disk, while the map and the turns of transactions move on.
 
 use super::*;
-use crate::kv::{Condition, SelectedKey};
+use crate::kv::{Condition, SelectedKey, Transacted};
 use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
 
 impl TableCluster {
@@ -84,6 +84,26 @@ fn a_turn_waits_for_an_earlier_write_to_its_keys_that_a_job_measures() {
         matches!(granted, Some(Ok(ResponseBody::Selected { index, .. })) if index > before),
         "{granted:?}"
     );
+}
+
+#[test]
+fn a_transaction_is_held_back_if_a_write_that_a_job_measures_may_make_its_condition_true() {
+    let mut large = TableCluster::at_quota();
+    large.request_turn(1, CACHED_KEY);
+    large.send_numbered(Transaction::new().put("zz", "").delete(UNCACHED_KEY).delete("k14"));
+    let measurement = large.take_measurement();
+
+    let claim = large.send_numbered(Transaction::new().when(Condition::present("zz")).delete(CACHED_KEY));
+    large.run_job(large.leader, measurement);
+    large.run_all_jobs();
+    assert_eq!(large.take_response(claim), None);
+
+    large.send_to_leader(RequestBody::Turn(TransactionTurnRequest::End(TransactionTurnId(1)).into()));
+    large.run_all_jobs();
+    assert!(matches!(
+        large.take_response(claim),
+        Some(Ok(ResponseBody::Transacted { result: Ok(Transacted::Done { .. }), .. }))
+    ));
 }
 
 #[test]
