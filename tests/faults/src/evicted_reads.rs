@@ -22,9 +22,13 @@ const SCENARIO_TIMEOUT: Duration = Duration::from_secs(40);
 const DISK_BYTES: u64 = 256 << 20;
 /// The log bound. It gives segments of 8 MiB, and lets the old entries be evicted from memory before a snapshot compacts them.
 const LOG_BYTES: u64 = 32 << 20;
+/// Members stagger their first snapshots. Only this member takes its own late enough to keep all old entries in its log.
+const LEADER: u64 = 1;
 const OLD_ENTRIES: usize = 2_500;
 const OLD_VALUE_BYTES: usize = 8_000;
 const SLOW_READ_BYTES_PER_SECOND: u64 = 1 << 20;
+/// Half a segment. A snapshot of the map is smaller than this.
+const SLOW_READ_BYTES_MIN: u64 = 4 << 20;
 /// How long clients write after the absent member has returned.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20);
 
@@ -59,7 +63,7 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
     work.write(&clerk)
         .await
         .map_err(|error| ScriptError::SetupFailed(format!("the cluster does not serve: {error}")))?;
-    let leader = members.leader().await?;
+    let leader = clerk.transfer_leadership(Some(LEADER)).await.or_broken("choosing the leader")?;
     let away = leader % 3 + 1;
     processes.remove(&away);
     write_old_entries(&clerk).await?;
@@ -67,9 +71,7 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
     let dir = &members.dirs[&leader];
     tools::run("sync", &["-f", &dir.display().to_string()])?;
     group = match reading {
-        ReadFault::Slow => {
-            Some(ReadThrottleCgroup::create(fs::metadata(dir).or_broken("looking at the disk")?.dev())?)
-        }
+        ReadFault::Slow => Some(ReadThrottleCgroup::create(device_number(dir)?)?),
         ReadFault::Unreadable => {
             corrupt_old_entry(&scratch.join(format!("{leader}.raw")))?;
             None
@@ -107,7 +109,21 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
     if bad * 10 > good || risen > 1 {
         return Err(ScriptError::CheckFailed("the others notice that the leader reads".into()));
     }
-    work.check_read_back(&members.clerk(SCENARIO_TIMEOUT)?).await
+    work.check_read_back(&members.clerk(SCENARIO_TIMEOUT)?).await?;
+    require_fault_was_hit(group.as_ref(), &processes[&leader])
+}
+
+/// A run shows nothing if the returning member has caught up without the leader's reading the old entries from its disk.
+fn require_fault_was_hit(throttle: Option<&ReadThrottleCgroup>, leader: &RunningProcess) -> Result<()> {
+    let was_hit = match throttle {
+        Some(throttle) => {
+            let bytes = throttle.bytes_read()?;
+            println!("the leader read {} KiB from its slow disk", bytes >> 10);
+            bytes >= SLOW_READ_BYTES_MIN
+        }
+        None => leader.stderr().contains("cannot be read"),
+    };
+    was_hit.then_some(()).ok_or(ScriptError::SetupFailed("the leader has not read the old entries".into()))
 }
 
 /// Writes [`OLD_ENTRIES`] values, each with a unique marker by which it can be found on the device.
@@ -192,38 +208,57 @@ fn drop_segments_from_page_cache(dir: &Path) -> Result<()> {
     })
 }
 
+/// The device that holds `dir`, as `major:minor`.
+fn device_number(dir: &Path) -> Result<String> {
+    let device = fs::metadata(dir).or_broken("looking at the disk")?.dev();
+    let (major, minor) = ((device >> 8) & 0xFFF, (device & 0xFF) | ((device >> 12) & 0xFFF00));
+    Ok(format!("{major}:{minor}"))
+}
+
+/// The bytes that have been read from a block device. The kernel's third counter has them in sectors.
+fn bytes_read_from_device(device: &str) -> Result<u64> {
+    let counters =
+        fs::read_to_string(format!("/sys/dev/block/{device}/stat")).or_broken("reading a disk's counters")?;
+    let sectors = counters.split_whitespace().nth(2).unwrap_or_default();
+    Ok(sectors.parse::<u64>().or_broken("reading a disk's counters")? * 512)
+}
+
 /// A cgroup, v1 or v2, that throttles its processes' reads from one device.
-struct ReadThrottleCgroup(PathBuf);
+struct ReadThrottleCgroup {
+    dir: PathBuf,
+    device: String,
+    bytes_read_before: u64,
+}
 
 impl ReadThrottleCgroup {
-    fn create(device: u64) -> Result<Self> {
-        let (major, minor) = ((device >> 8) & 0xFFF, (device & 0xFF) | ((device >> 12) & 0xFFF00));
+    fn create(device: String) -> Result<Self> {
         let old = Path::new("/sys/fs/cgroup/blkio");
         let (root, file, limit) = match old.exists() {
-            true => (
-                old,
-                "blkio.throttle.read_bps_device",
-                format!("{major}:{minor} {SLOW_READ_BYTES_PER_SECOND}"),
-            ),
-            false => (
-                Path::new("/sys/fs/cgroup"),
-                "io.max",
-                format!("{major}:{minor} rbps={SLOW_READ_BYTES_PER_SECOND}"),
-            ),
+            true => (old, "blkio.throttle.read_bps_device", format!("{device} {SLOW_READ_BYTES_PER_SECOND}")),
+            false => {
+                (Path::new("/sys/fs/cgroup"), "io.max", format!("{device} rbps={SLOW_READ_BYTES_PER_SECOND}"))
+            }
         };
-        let group = Self(root.join(format!("raftmap-faults-{}", std::process::id())));
-        let made = fs::create_dir(&group.0).and_then(|()| fs::write(group.0.join(file), limit));
+        let dir = root.join(format!("raftmap-faults-{}", std::process::id()));
+        let group = Self { dir, bytes_read_before: bytes_read_from_device(&device)?, device };
+        let made = fs::create_dir(&group.dir).and_then(|()| fs::write(group.dir.join(file), limit));
         made.map(|()| group)
             .map_err(|error| ScriptError::Skipped(format!("cgroups do not slow disks here: {error}")))
     }
 
+    /// The bytes read from the device since this cgroup was created.
+    fn bytes_read(&self) -> Result<u64> {
+        Ok(bytes_read_from_device(&self.device)? - self.bytes_read_before)
+    }
+
     fn add_process(&self, process: &RunningProcess) -> Result<()> {
-        fs::write(self.0.join("cgroup.procs"), process.pid().to_string()).or_broken("slowing a member's disk")
+        fs::write(self.dir.join("cgroup.procs"), process.pid().to_string())
+            .or_broken("slowing a member's disk")
     }
 }
 
 impl Drop for ReadThrottleCgroup {
     fn drop(&mut self) {
-        let _left = fs::remove_dir(&self.0);
+        let _left = fs::remove_dir(&self.dir);
     }
 }
