@@ -1,5 +1,5 @@
 //! A member returns and needs entries that the others evicted from memory long ago, and the leader's disk reads them slowly or
-//! not at all. Clients must not notice: the leader keeps its term, and writes are answered.
+//! not at all. Clients must hardly notice: there is at most one election, and writes are answered.
 
 use std::fs::{self, OpenOptions};
 use std::io::Read;

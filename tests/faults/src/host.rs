@@ -189,6 +189,12 @@ async fn check_wall_clock_jumps(scratch: &Path) -> Result<()> {
     let mut others = vec![members.start(2, &[])?, members.start(3, &[])?];
     let (clerk, mut work) = (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default());
     for leap in ["+0d", "+365d", "-365d", "+0d"] {
+        // The other two could serve without this member, unless it leads.
+        clerk
+            .with_deadline(SCENARIO_TIMEOUT)
+            .transfer_leadership(Some(1))
+            .await
+            .or_broken("choosing the leader")?;
         fs::write(&offset, format!("{leap}\n")).or_broken("setting the clock")?;
         check_clock_is_shifted(&prefix, leap)?;
         if !work.write_until_acked(&clerk, 40, &mut leaping, SCENARIO_TIMEOUT).await {

@@ -156,7 +156,7 @@ async fn check_read_only_root(scratch: &Path) -> Result<()> {
     tools::run("mksquashfs", &[&from, &to, "-quiet", "-no-progress"])?;
     let _root = Mounted::mount_with_args(&["-o", "loop,ro", &to], &root)?;
     if File::open(&root).and_then(|root| root.sync_all()).is_ok() {
-        println!("this kernel syncs a squashfs: the scene shows less");
+        return Err(ScriptError::Skipped("needs a kernel that refuses to sync a squashfs".into()));
     }
     let data = root.join("data");
     let _volume =
