@@ -27,7 +27,7 @@ const LEADER: u64 = 1;
 const OLD_ENTRIES: usize = 2_500;
 const OLD_VALUE_BYTES: usize = 8_000;
 const SLOW_READ_BYTES_PER_SECOND: u64 = 1 << 20;
-/// Half a segment. A snapshot of the map is smaller than this.
+/// The bytes that the leader must read from its slow disk for a run to count. Sending only a snapshot reads fewer.
 const SLOW_READ_BYTES_MIN: u64 = 4 << 20;
 /// How long clients write after the absent member has returned.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20);

@@ -189,7 +189,7 @@ async fn check_wall_clock_jumps(scratch: &Path) -> Result<()> {
     let mut others = vec![members.start(2, &[])?, members.start(3, &[])?];
     let (clerk, mut work) = (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default());
     for leap in ["+0d", "+365d", "-365d", "+0d"] {
-        // The other two could serve without this member, unless it leads.
+        // The member whose clock jumps must lead, or the other two could serve without it.
         clerk
             .with_deadline(SCENARIO_TIMEOUT)
             .transfer_leadership(Some(1))
