@@ -35,6 +35,9 @@ struct Scenario {
 const CREATE_NFT_CHAINS: &str = "nft add table ip f; nft add chain ip f in '{ type filter hook input priority 0; }'; \
                      nft add chain ip f out '{ type filter hook output priority 0; }'";
 
+/// Prints the nft rules and the rate limit with their counters. A link without a limit has counters too, which this leaves out.
+const LIST_RULES: &str = "nft list table ip f && tc -s qdisc show dev eth0 | sed -n '/^qdisc tbf/,$p'";
+
 /// In a command, `$L`, `$A` and `$B` stand for the members' addresses, and the nft chains `in` and `out` already exist. Packets
 /// are dropped on input, because a drop on output would give the sender an error.
 const SCENARIOS: &[Scenario] = &[
@@ -72,7 +75,13 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "slow",
         case: "N10",
-        commands: &[("A", "tc qdisc add dev eth0 root tbf rate 64kbit burst 4k latency 400ms")],
+        // A follower sends only short replies, which a higher limit might never hold back.
+        commands: &[("A", "tc qdisc add dev eth0 root tbf rate 8kbit burst 2k latency 400ms")],
+    },
+    Scenario {
+        name: "slow-in",
+        case: "N10",
+        commands: &[("A", "nft add rule ip f in limit rate over 8 kbytes/second counter drop")],
     },
     Scenario {
         name: "mtu",
@@ -182,23 +191,36 @@ fn apply_scenario(scenario: &Scenario, leader: u64) -> Result<()> {
     Ok(())
 }
 
-/// Removes all faults, and returns the number of packets that matched a rule or exceeded the rate limit.
-fn remove_faults_and_count_hits() -> Result<u64> {
-    let mut hit = 0;
+/// Removes all faults, and returns the number of packets that matched a rule or exceeded the rate limit. Each rule must have met a
+/// packet, or the scenario was milder than its name says.
+fn remove_faults_and_count_hits(scenario: &Scenario) -> Result<u64> {
+    let mut hits = 0;
     for id in 1..=NODES {
-        let rules = run_in_namespace(id, "nft list table ip f; tc -s qdisc show dev eth0")?;
-        hit += sum_numbers_after(&rules, "counter packets ") + sum_numbers_after(&rules, "overlimits ");
+        let rules = run_in_namespace(id, LIST_RULES)?;
         run_in_namespace(
             id,
             "nft delete table ip f; ip link set eth0 mtu 1500; tc qdisc del dev eth0 root 2>/dev/null; true",
         )?;
+        for rule in rules.lines().map(str::trim) {
+            match packet_count(rule) {
+                Some(0) => {
+                    return Err(ScriptError::SetupFailed(format!(
+                        "{}: no packet met `{rule}` on member {id}",
+                        scenario.name
+                    )));
+                }
+                Some(count) => hits += count,
+                None => {}
+            }
+        }
     }
-    Ok(hit)
+    Ok(hits)
 }
 
-fn sum_numbers_after(text: &str, word: &str) -> u64 {
-    let behind = text.split(word).skip(1).filter_map(|rest| rest.split_whitespace().next());
-    behind.filter_map(|number| number.parse::<u64>().ok()).sum()
+/// The counter in a line that [`LIST_RULES`] has printed, if the line has one.
+fn packet_count(line: &str) -> Option<u64> {
+    let (_, rest) = line.split_once("counter packets ").or_else(|| line.split_once("overlimits "))?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
 // ---- The members ----
@@ -249,7 +271,7 @@ async fn run_scenario(
         tokio::time::sleep(time / 2_000).await;
     }
     let (through, lasted) = (work.acked - before, begin.elapsed().as_secs_f64());
-    let hit = remove_faults_and_count_hits()?;
+    let hit = remove_faults_and_count_hits(scenario)?;
     let healed = Instant::now();
     if hit == 0 {
         return Err(ScriptError::SetupFailed(format!("{}: the rules never met a packet", scenario.name)));
