@@ -41,6 +41,15 @@ const LIST_RULES: &str = "nft list table ip f && tc -s qdisc show dev eth0 | sed
 /// In a command, `$L`, `$A` and `$B` stand for the members' addresses, and the nft chains `in` and `out` already exist. Packets
 /// are dropped on input, because a drop on output would give the sender an error.
 const SCENARIOS: &[Scenario] = &[
+    // This comes first: after heavy loss QUIC may send only small packets for a minute, and those would meet no rule.
+    Scenario {
+        name: "mtu",
+        case: "N11",
+        commands: &[
+            ("A", "ip link set eth0 mtu 1280"),
+            ("LB", "nft add rule ip f in meta length '>' 1280 counter drop"),
+        ],
+    },
     Scenario {
         name: "loss",
         case: "N1",
@@ -82,14 +91,6 @@ const SCENARIOS: &[Scenario] = &[
         name: "slow-in",
         case: "N10",
         commands: &[("A", "nft add rule ip f in limit rate over 8 kbytes/second counter drop")],
-    },
-    Scenario {
-        name: "mtu",
-        case: "N11",
-        commands: &[
-            ("A", "ip link set eth0 mtu 1280"),
-            ("LB", "nft add rule ip f in meta length '>' 1280 counter drop"),
-        ],
     },
     Scenario {
         name: "garble",
