@@ -313,7 +313,8 @@ impl NodeOptions {
     /// | 2 | membership changes | 0.2.0 |
     /// | 3 | concurrent writes share log entries | 0.3.0 |
     /// | 4 | concurrent transactions share log entries, and the map may outgrow memory | 0.4.0 |
-    /// | 5 | tables are compressed, and hold TTLs | |
+    /// | 5 | tables are compressed, and hold TTLs | 0.5.0, 0.6.0 |
+    /// | 6 | members tell two histories apart after a rollback | |
     #[must_use]
     pub fn max_protocol(self, protocol: u32) -> Self {
         Self { max_protocol: Version(protocol), ..self }
@@ -428,8 +429,8 @@ mod tests {
     #[test]
     fn invalid_or_conflicting_node_options_are_refused() {
         assert!(options().validate().is_ok());
-        check_invalid(options().max_protocol(0), "protocol 0 is not supported: use 1 to 5");
-        check_invalid(options().max_protocol(6), "protocol 6");
+        check_invalid(options().max_protocol(0), "protocol 0 is not supported: use 1 to 6");
+        check_invalid(options().max_protocol(7), "protocol 7");
         check_invalid(options().memory(0), "0 bytes is below the minimum of 16 MiB");
         check_invalid(options().memory(4_096), "4096 bytes");
         assert!(options().memory(16 << 20).validate().is_ok());

@@ -10,7 +10,7 @@
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
 //! | 0      | 8     | magic          | `RAFTNODE`                  |
-//! | 8      | 4     | format version | 1 to 5                      |
+//! | 8      | 4     | format version | 1 to 6                      |
 //! | 12     | 4     | reserved       | 0                           |
 //! | 16     | 16    | disk id        | random, drawn with the file |
 //! | 32     | 16    | cluster id     |                             |
@@ -31,7 +31,7 @@ pub(crate) const NODE_FILE_NAME: &str = "NODE";
 const NODE_FILE_LEN: usize = 64;
 const NODE_FILE_MAGIC: [u8; 8] = *b"RAFTNODE";
 const FIRST_FORMAT_VERSION: u32 = DataDirFormat::First as u32;
-const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Fifth as u32;
+const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Sixth as u32;
 
 /// The format versions of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +48,9 @@ pub enum DataDirFormat {
     Fourth = 4,
     /// The log may hold transactions of more than 1,024 parts, and tables may be compressed and hold TTLs.
     Fifth = 5,
+    /// The log and the snapshots may hold the random ids of the leaderships that wrote them.
+    #[doc(hidden)]
+    Sixth = 6,
 }
 
 /// The cluster and node that a data directory belongs to.
@@ -255,15 +258,16 @@ mod tests {
             (DataDirFormat::Spans, 3),
             (DataDirFormat::Fourth, 4),
             (DataDirFormat::Fifth, 5),
+            (DataDirFormat::Sixth, 6),
         ] {
             let later = NodeFile { version: format as u32, ..node };
             assert_eq!(later.encode()[8..12], [byte, 0, 0, 0]);
             assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);
         }
-        let unknown = NodeFile { version: 6, ..node }.encode();
+        let unknown = NodeFile { version: 7, ..node }.encode();
         let refused = NodeFile::decode(&unknown, Path::new("NODE")).unwrap_err().to_string();
         assert!(
-            refused.contains("version 6, this program reads 5; use the program that wrote it"),
+            refused.contains("version 7, this program reads 6; use the program that wrote it"),
             "{refused}"
         );
     }

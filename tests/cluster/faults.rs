@@ -123,7 +123,7 @@ async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -
     // If the spare or a new cluster version met the full disk first, the node would refuse the put that is meant to wait.
     wait_for_spare_segment(&fs).await;
     let cluster_version = async || node.node.metrics().await.unwrap().counters["raft_cluster_version"];
-    eventually("the newest cluster version", async || cluster_version().await == 5).await;
+    eventually("the newest cluster version", async || cluster_version().await == 6).await;
     node.put("kept", "1").await?;
     fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::WriteAt),

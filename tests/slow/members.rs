@@ -386,9 +386,9 @@ async fn status_does_not_report_a_wiped_member_as_a_voter() {
     let mut cluster = Cluster::prepare(2, &[]);
     cluster.spawn_all().await;
     cluster.clerk().add("at level 2", 1).await.unwrap();
-    let has_version_5 =
-        async || cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).json()["cluster_version"] == 5;
-    eventually("cluster version 5", has_version_5).await;
+    let has_version_6 =
+        async || cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).json()["cluster_version"] == 6;
+    eventually("cluster version 6", has_version_6).await;
     cluster.kill(2);
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     cluster.spawn(2);
@@ -400,8 +400,8 @@ async fn status_does_not_report_a_wiped_member_as_a_voter() {
     let shown = |at: usize| {
         ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
     };
-    assert_eq!([shown(0), shown(1)], [r#""voter" 2 5 1"#, r#""waiting" null 5 1"#]);
-    assert_eq!(status["cluster_version"], 5);
+    assert_eq!([shown(0), shown(1)], [r#""voter" 2 6 1"#, r#""waiting" null 6 1"#]);
+    assert_eq!(status["cluster_version"], 6);
 }
 
 /// After a power cut node 2 has lost a write that only node 1 shares, and node 1 is the last to boot.

@@ -109,7 +109,7 @@ pub(super) fn raft_config(
 }
 
 /// Returns `options` with `max_protocol` raised to what the data directory needs, and warns if that overrides the
-/// option.
+/// option. A private map gets no later protocol than it has use for.
 ///
 /// A log with `configurations` needs the cluster version of the newest of them, which is at least 2. An empty log that
 /// `awaits_leader` also needs protocol 2, because protocol 1 cannot send it a snapshot.
@@ -123,6 +123,11 @@ pub(super) fn with_required_protocol(
         Some((_, newest)) => newest.cluster_version,
         None => least,
     };
+
+    if options.private.is_some() {
+        let newest = options.max_protocol.min(Version::NEWEST_FOR_PRIVATE_MAPS);
+        return options.clone().max_protocol(newest.max(cluster_version).0);
+    }
 
     if options.max_protocol < cluster_version {
         tracing::warn!(

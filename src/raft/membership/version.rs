@@ -23,10 +23,15 @@ impl Version {
     pub const V3: Self = Self(3);
     /// The version of release 0.4.0.
     pub const V4: Self = Self(4);
-    /// The version of release 0.5.0 and later.
+    /// The version of releases 0.5.0 and 0.6.0.
     pub const V5: Self = Self(5);
+    /// The version of release 0.7.0 and later.
+    pub const V6: Self = Self(6);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::V5;
+    pub const NEWEST: Self = Self::V6;
+    /// The newest version to which a private map rises. Later versions concern only members with peers, and would keep
+    /// the processes of earlier releases from taking over a shared map.
+    pub(crate) const NEWEST_FOR_PRIVATE_MAPS: Self = Self::V5;
 
     /// Returns whether the members are fixed by the log's first entry, which names node ids but no data directories.
     pub fn has_static_membership(self) -> bool {

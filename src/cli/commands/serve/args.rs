@@ -117,9 +117,9 @@ pub(crate) struct ServeArgs {
     /// node waits as long for its --join addresses. Default and minimum: twice --election-max
     #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     startup_wait: Option<Duration>,
-    /// Highest protocol version to use. While any member is limited to 1, 2, 3 or 4, all members can be rolled back to release
-    /// 0.1.0, 0.2.0, 0.3.0 or 0.4.0. Membership changes need 2. Concurrent writes share log entries with 3, and transactions
-    /// with 4. TTLs on disk and compressed tables need 5
+    /// Highest protocol version to use. While any member is limited to 1, 2, 3, 4 or 5, all members can be rolled back to release
+    /// 0.1.0, 0.2.0, 0.3.0, 0.4.0 or 0.5.0 and later. Membership changes need 2. Concurrent writes share log entries with 3, and transactions
+    /// with 4. TTLs on disk and compressed tables need 5. Telling two histories apart after a rollback needs 6
     #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", alias = "speak", value_name = "VERSION")]
     max_protocol: Option<u32>,
     /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.

@@ -54,6 +54,8 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
     let object = || {
         let address = Address::from(std::net::SocketAddr::from(NO_ADDRESS));
         let mut object = status_json(&[NodeStatusRow::from_report(address.clone(), address, report)]);
+        // A private map has no use for the newest cluster version.
+        object["version_held_by"] = json!([]);
         object["hosted"] = map.is_hosted.into();
         object["host_pid"] = json!(pid);
         object

@@ -42,6 +42,7 @@ use super::lineage::RestoreLineage;
 use super::peers::{PeerHandshake, PeerTable};
 use super::siblings::SiblingWait;
 use crate::raft::Incarnation;
+use crate::raft::Version;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
@@ -177,6 +178,11 @@ impl PeerAdmission {
     /// sends none, and behaves like release 0.1.0, whose members are fixed.
     pub fn uses_handshake_extension(&self) -> bool {
         self.local.hello.protocol_max.has_dynamic_membership()
+    }
+
+    /// Returns the newest protocol version that this node uses.
+    pub fn max_protocol(&self) -> Version {
+        self.local.hello.protocol_max
     }
 
     /// Returns whether the membership may change: this node supports protocol 2, or its log requires that protocol.

@@ -213,7 +213,8 @@ impl Replica {
         ];
 
         // Add the gauges that are not always present, and the lists of the replica's parts.
-        let blocks_upgrade = self.membership.sole_member_blocking_upgrade(&self.raft);
+        let blocks_upgrade =
+            self.membership.sole_member_blocking_upgrade(&self.raft).filter(|_| self.private_time.is_none());
         let own = own
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
