@@ -59,7 +59,7 @@ impl Members {
             hard_state: HardState { term: Term(1), vote: None },
             snapshot: None,
             membership: membership.clone(),
-            configurations: Vec::new(),
+            configurations: Vec::new(), leaderships: Vec::new(),
             log: vec![meta],
             tail: vec![first.clone()],
             sealed_through: Index(0),

@@ -373,6 +373,7 @@ fn recovered_log(
         snapshot: None,
         membership: membership.clone(),
         configurations: Vec::new(),
+        leaderships: Vec::new(),
         log: log
             .iter()
             .map(|entry| EntryMeta { term: Term(1), payload_len: entry.payload.len() as u32 })

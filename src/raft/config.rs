@@ -22,6 +22,7 @@ use raftmap_storage::types::{
 
 use super::Version;
 use super::entry::{self, VOTERS_MAX};
+use super::history::leaderships::{Leadership, Leaderships};
 use super::membership::configuration::{Address, Configuration};
 use super::membership::history::ConfigurationHistory;
 use super::startup_check::remembered::NodeRunId;
@@ -100,6 +101,8 @@ pub struct PersistedRaftState {
     /// The configuration in the snapshot, if any, followed by the configurations in the log. Each comes with its log
     /// index.
     pub configurations: Vec<(Index, Arc<Configuration>)>,
+    /// The leaderships that the no-ops above the snapshot begin.
+    pub leaderships: Vec<Leadership>,
     /// The term and payload length at every index above the snapshot, in order.
     pub log: Vec<EntryMeta>,
     /// The last entries of `log`, with their payloads.
@@ -256,6 +259,25 @@ impl PersistedRaftState {
         }
 
         configurations
+    }
+
+    /// Collects the leaderships from the snapshot, the configuration entries and the no-ops.
+    pub(super) fn all_leaderships(&self) -> Leaderships {
+        let base = self.position_before_first_entry().index;
+        let mut all = Leaderships::default();
+
+        for (index, configuration) in &self.configurations {
+            if *index <= base {
+                all.install(base, configuration.leaderships.clone().unwrap_or_default());
+            } else if let Some(leadership) = configuration.leadership_begun_at(*index) {
+                all.insert(leadership);
+            }
+        }
+        for leadership in &self.leaderships {
+            all.insert(*leadership);
+        }
+
+        all
     }
 
     /// Returns whether the node has no log yet, and so knows no members.

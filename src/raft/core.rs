@@ -37,6 +37,8 @@ use super::Version;
 use super::config::{PersistedRaftState, RaftConfig};
 use super::disk::DurabilityTracker;
 use super::entry::{self, EntryKind};
+use super::history::leaderships::{Leadership, Leaderships};
+use super::history::snapshots::ArrivedHistory;
 use super::log::{EntryBatchLimits, RaftLog};
 use super::membership::configuration::{ClusterUuid, Configuration, Incarnation, MEMBERS_MAX};
 use super::membership::history::ConfigurationHistory;
@@ -61,6 +63,12 @@ pub(super) struct RaftCore {
     pub(super) config: RaftConfig,
     /// The cluster configurations in the log. The newest is in effect.
     pub(super) configurations: ConfigurationHistory,
+    /// The leaderships that wrote the log, which tell its [history](super::history) from others.
+    pub(super) leaderships: Leaderships,
+    /// The history of the furthest snapshot that has arrived, until the commit index reaches that snapshot.
+    pub(super) arrived_history: Option<ArrivedHistory>,
+    /// The index up to which an earlier run of this node knew the log to be committed. At most `last`.
+    pub(super) earlier_commit: Index,
     /// The incarnation that received this term's vote. `None` after a restart, because the hard state stores only the
     /// node id.
     pub(super) voted_for: Option<Incarnation>,
@@ -137,6 +145,10 @@ pub(super) struct PeerHandshakeInfo {
     pub(super) address: SocketAddr,
     /// Whether the peer declines leadership, which means that it transfers leadership whenever it is elected.
     pub(super) no_lead: bool,
+    /// The index up to which a comparison on this connection has shown the peer's log to equal this node's.
+    pub(super) shared_through: Index,
+    /// The index up to which the peer, by its greeting on this connection, has seen this node hold the committed log.
+    pub(super) remembers_through: Index,
 }
 
 impl RaftCore {
@@ -145,6 +157,7 @@ impl RaftCore {
         let base = restored.position_before_first_entry();
         let hard_state = restored.hard_state;
         let configurations = restored.configurations();
+        let leaderships = restored.all_leaderships();
         let log = RaftLog::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
 
         // A log with only the bootstrap entry belongs to a new cluster: the driver may have written that entry itself.
@@ -154,6 +167,9 @@ impl RaftCore {
 
         Self {
             configurations,
+            leaderships,
+            arrived_history: None,
+            earlier_commit: Index(0),
             voted_for: None,
             hard_state,
             disk: DurabilityTracker::new(hard_state.term, base.index, log.last().index),
@@ -328,7 +344,15 @@ impl RaftCore {
         if self.hellos.len() < MEMBERS_MAX || self.hellos.contains_key(&incarnation.id) {
             self.hellos.insert(
                 incarnation.id,
-                PeerHandshakeInfo { disk: incarnation.disk, max_protocol, since, address, no_lead: false },
+                PeerHandshakeInfo {
+                    disk: incarnation.disk,
+                    max_protocol,
+                    since,
+                    address,
+                    no_lead: false,
+                    shared_through: Index(0),
+                    remembers_through: Index(0),
+                },
             );
         }
     }
@@ -358,9 +382,16 @@ impl RaftCore {
         let index = entry.position.index;
         if entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration) {
             match Configuration::decode(&entry.payload) {
-                Ok(configuration) => self.configurations.append(index, Arc::new(configuration)),
+                Ok(configuration) => {
+                    if let Some(leadership) = configuration.leadership_begun_at(index) {
+                        self.leaderships.insert(leadership);
+                    }
+                    self.configurations.append(index, Arc::new(configuration));
+                }
                 Err(error) => unreachable!("entry {index} was validated before it was appended: {error}"),
             }
+        } else if let Some(leadership) = Leadership::of_no_op(&entry) {
+            self.leaderships.insert(leadership);
         }
 
         self.log.append(entry);
@@ -372,6 +403,8 @@ impl RaftCore {
 
         self.log.truncate(last.index);
         self.configurations.truncate(last.index);
+        self.leaderships.truncate(last.index);
+        self.earlier_commit = self.earlier_commit.min(last.index);
         self.disk.on_truncated(last);
         self.withdraw_acks_above(last.index);
         self.report_truncation_from(last.index.next());
@@ -401,12 +434,20 @@ impl RaftCore {
     /// because an entry commits as a whole.
     pub(super) fn commit(&mut self, index: Index) {
         self.committed = self.committed.max(self.log.floor_entry_end(index.min(self.log.last().index)));
+        self.check_arrived_history();
     }
 
     /// Installs a snapshot from the leader, which replaces the log up to the snapshot's position. That position must be
     /// above the applied index.
     pub(super) fn install(&mut self, snapshot: SnapshotId, configuration: Arc<Configuration>) {
         let position = snapshot.position;
+
+        // An entry of another history may have the snapshot's index and term.
+        let leaderships = configuration.leaderships.clone().unwrap_or_default();
+        let is_twin = self.log.holds(position) && self.leaderships.differs_at(&leaderships, position.index);
+        if is_twin && position.index > self.committed {
+            self.truncate(self.committed_position());
+        }
 
         // If the log contains the snapshot's last entry, the entries after it stay, because this node may have
         // acknowledged them (Raft paper 7, Figure 13).
@@ -420,6 +461,10 @@ impl RaftCore {
             sometimes!("a snapshot was installed and the log's suffix kept");
             self.configurations.install(position.index, configuration);
         }
+
+        self.leaderships.install(position.index, leaderships);
+        self.leaderships.truncate(self.log.last().index);
+        self.earlier_commit = self.earlier_commit.min(self.log.last().index);
 
         // The next batch records the snapshot in the log on disk.
         self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset });
@@ -454,6 +499,7 @@ impl RaftCore {
         if let Some(snapshot) = self.disk.on_batches_durable(through, &mut self.ready.messages) {
             self.log.compact(snapshot.position.index, snapshot.length);
             self.configurations.compact(snapshot.position.index);
+            self.leaderships.compact(self.log.base().index);
         }
     }
 

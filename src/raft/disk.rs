@@ -293,6 +293,8 @@ impl DurabilityTracker {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::CompareLog { .. }
+            | MessageBody::LogCompared { .. }
             | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => true,
         });

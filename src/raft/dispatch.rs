@@ -35,6 +35,8 @@ impl Raft {
             | MessageBody::Heartbeat { .. }
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
+            | MessageBody::CompareLog { .. }
+            | MessageBody::LogCompared { .. }
             | MessageBody::TimeoutNow => term > self.core.term(),
             MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => false,
         }
@@ -74,6 +76,8 @@ impl Raft {
             | MessageBody::AppendReply(_)
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
+            | MessageBody::CompareLog { .. }
+            | MessageBody::LogCompared { .. }
             | MessageBody::TimeoutNow
             | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => {}
@@ -120,8 +124,20 @@ impl Raft {
                 }
                 RoleTransition::Stay
             }
+            MessageBody::LogCompared { nonce, leadership } => {
+                if let Some((follower, core)) = self.follow_leader(from) {
+                    follower.on_log_compared(core, from, nonce, leadership);
+                }
+                RoleTransition::Stay
+            }
 
             // From a follower to its leader.
+            MessageBody::CompareLog { nonce, index, leadership } => {
+                if matches!(self.role, RaftRole::Leader(_)) {
+                    self.core.answer_comparison(incarnation, nonce, index, leadership);
+                }
+                RoleTransition::Stay
+            }
             MessageBody::AppendReply(outcome) => self.on_append_reply(incarnation, outcome),
             MessageBody::HeartbeatReply { round, stuck } => {
                 self.on_heartbeat_reply(incarnation, round, stuck)

@@ -10,7 +10,8 @@
 //! | 2    | bootstrap     | [`BootstrapEntry`]; only at index 1                                                  |
 //! | 3    | configuration | [`Configuration`](super::membership::configuration::Configuration): the new members  |
 //! | 4    | span          | its number of indexes less one (1 to 255), then a command for each, opaque to Raft   |
-//! | 5..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
+//! | 5    | named no-op   | the random id of the leadership that it begins, 7 bytes; from cluster version 6 on   |
+//! | 6..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
 //!
 //! A *span* is a single entry that carries several commands, and occupies one log index for each. The commands share
 //! one header and checksum on disk, yet each write keeps a log index of its own, which serves as the version of its
@@ -44,6 +45,10 @@ const BOOTSTRAP_ENTRY_TAG: u8 = 2;
 /// The first byte of a configuration entry.
 pub const CONFIGURATION: u8 = 3;
 const MULTI_WRITE_SPAN_TAG: u8 = 4;
+const NAMED_NO_OP_TAG: u8 = 5;
+
+/// The payload size of a no-op with an id, in bytes. With its padding, a no-op without an id takes as much of the log.
+pub const NAMED_NO_OP_BYTES: usize = 8;
 
 /// The format version of the bootstrap entry, which follows its kind.
 const BOOTSTRAP_VERSION: u8 = 1;
@@ -74,8 +79,8 @@ pub enum EntryKindError {
     /// The first byte is a kind that only a later version knows.
     #[error("entry kind {0} is reserved: a newer version wrote the entry, upgrade this node")]
     Reserved(u8),
-    /// A no-op has trailing bytes. Holds the payload's length.
-    #[error("no-op entry of {0} bytes is malformed: a no-op entry has exactly one byte")]
+    /// A no-op has another length than its kind. Holds the payload's length.
+    #[error("no-op entry of {0} bytes is malformed: a no-op entry has exactly one byte, or eight with an id")]
     NoOpTooLong(usize),
     /// A span has a single index, or lacks its padding. Holds the payload's length.
     #[error(
@@ -92,7 +97,8 @@ pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
     match payload {
         [] => Err(EntryKindError::Empty),
         [NO_OP_ENTRY_TAG] => Ok(EntryKind::NoOp),
-        [NO_OP_ENTRY_TAG, ..] => Err(EntryKindError::NoOpTooLong(payload.len())),
+        [NAMED_NO_OP_TAG, ..] if payload.len() == NAMED_NO_OP_BYTES => Ok(EntryKind::NoOp),
+        [NO_OP_ENTRY_TAG | NAMED_NO_OP_TAG, ..] => Err(EntryKindError::NoOpTooLong(payload.len())),
         [COMMAND_ENTRY_TAG, ..] => Ok(EntryKind::Command),
         [BOOTSTRAP_ENTRY_TAG, ..] => Ok(EntryKind::Bootstrap),
         [CONFIGURATION, ..] => Ok(EntryKind::Configuration),
@@ -156,6 +162,17 @@ pub fn split_span_payload(payload: &[u8]) -> (usize, &[u8]) {
 /// Returns the payload of a no-op.
 pub fn no_op_payload() -> Bytes {
     Bytes::from_static(&[NO_OP_ENTRY_TAG])
+}
+
+/// Returns the payload of a no-op that begins a leadership, whose id is the low 56 bits of `id`.
+pub fn named_no_op_payload(id: u64) -> Bytes {
+    Bytes::copy_from_slice(&((id << u8::BITS) | u64::from(NAMED_NO_OP_TAG)).to_le_bytes())
+}
+
+/// Returns the id in the payload of a named no-op, or `None` for any other entry.
+pub fn leadership_id(payload: &[u8]) -> Option<u64> {
+    let bytes: [u8; NAMED_NO_OP_BYTES] = payload.try_into().ok()?;
+    (bytes[0] == NAMED_NO_OP_TAG).then(|| u64::from_le_bytes(bytes) >> u8::BITS)
 }
 
 /// Builds the payload of a command: its kind, followed by `body`.
@@ -376,6 +393,11 @@ mod tests {
         };
         check(&[], Err(EntryKindError::Empty));
         check(&[0], Ok(EntryKind::NoOp));
+        let named = [5, 7, 6, 5, 4, 3, 2, 1];
+        check(&named, Ok(EntryKind::NoOp));
+        check(&named[..7], Err(EntryKindError::NoOpTooLong(7)));
+        assert_eq!(named_no_op_payload(0xff01_0203_0405_0607), named[..]);
+        assert_eq!(leadership_id(&named), Some(0x01_0203_0405_0607));
         check(&[0, 0], Err(EntryKindError::NoOpTooLong(2)));
         check(&[1], Ok(EntryKind::Command));
         check(&[1, 9, 9], Ok(EntryKind::Command));
@@ -387,7 +409,7 @@ mod tests {
         check(&multi_write_span_payload(2, b"ab")[..127], Err(EntryKindError::SpanTooShort(127)));
         check(&multi_write_span_payload(256, b"ab"), Ok(EntryKind::Span));
         check(&multi_write_span_payload(257, b"ab"), Err(EntryKindError::SpanTooShort(257 * 64)));
-        check(&[5], Err(EntryKindError::Reserved(5)));
+        check(&[6], Err(EntryKindError::Reserved(6)));
         check(&[255, 1], Err(EntryKindError::Reserved(255)));
     }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
+use super::Leadership;
 use super::membership::configuration::Configuration;
 use super::startup_check::greeting::Greeting;
 use super::startup_check::remembered::NodeRunId;
@@ -97,6 +98,22 @@ pub enum MessageBody {
     },
     /// The response to a `GreetingRequest`.
     Greeting(Box<Greeting>),
+    /// Asks the leader which leadership wrote an index of its log. Needs protocol 6.
+    CompareLog {
+        /// Identifies the question.
+        nonce: u64,
+        /// The index in question.
+        index: Index,
+        /// The leadership that wrote that index of the sender's log.
+        leadership: Option<Leadership>,
+    },
+    /// The response to a `CompareLog`.
+    LogCompared {
+        /// The nonce of the question.
+        nonce: u64,
+        /// The leadership in the leader's log, or `None` if the leader has forgotten it.
+        leadership: Option<Leadership>,
+    },
 }
 
 /// An AppendEntries request. An append without entries only asks whether the follower's log contains `prev`.
@@ -128,6 +145,8 @@ impl MessageBody {
             | Self::HeartbeatReply { .. }
             | Self::InstallSnapshot { .. }
             | Self::TimeoutNow
+            | Self::CompareLog { .. }
+            | Self::LogCompared { .. }
             | Self::GreetingRequest { .. }
             | Self::Greeting(_) => false,
         }

@@ -64,6 +64,7 @@ mod disk;
 mod dispatch;
 pub mod entry;
 mod error;
+mod history;
 mod log;
 pub mod membership;
 pub mod message;
@@ -88,6 +89,8 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 pub use self::config::{PersistedRaftState, RaftConfig, RaftConfigError};
 pub use self::error::{ChangeError, EvictedReadError, ProposeError, ReadIndexError};
+pub use self::history::OtherHistory;
+pub use self::history::leaderships::{Leadership, Leaderships, SNAPSHOT_LEADERSHIPS_MAX};
 pub use self::log::TrailingLogLimits;
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;

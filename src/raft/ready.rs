@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId, Term};
 
+use super::OtherHistory;
 use super::membership::configuration::{Configuration, Incarnation};
 use super::message::Outbound;
 use super::startup_check::remembered::DetectedDataLoss;
@@ -55,6 +56,8 @@ pub struct Ready {
     /// Set if the leader's log contradicts this node's committed entries. The driver must stop before doing anything
     /// else.
     pub contradiction: Option<LeaderLacksEntries>,
+    /// Set if a leader has another history than this node. The driver must stop before doing anything else.
+    pub other_history: Option<OtherHistory>,
     /// Set if this node's data directory is stale or has lost data. The driver must stop before doing anything else.
     pub forgot: Option<StaleDirectoryReport>,
 }
@@ -76,6 +79,7 @@ impl Ready {
             snapshots_wanted,
             regressions,
             contradiction,
+            other_history,
             forgot,
         } = self;
 
@@ -91,6 +95,7 @@ impl Ready {
             && snapshots_wanted.is_empty()
             && regressions.is_empty()
             && contradiction.is_none()
+            && other_history.is_none()
             && forgot.is_none()
     }
 }

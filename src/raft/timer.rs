@@ -29,6 +29,11 @@ impl RaftRng {
         origin
     }
 
+    /// Draws 64 bits that are as unique as this node's seed.
+    pub(super) fn random_id(&mut self) -> u64 {
+        self.next()
+    }
+
     /// Draws a number from `min..=max`.
     fn between(&mut self, (min, max): (u32, u32)) -> u32 {
         let choices = u64::from(max.saturating_sub(min)) + 1;

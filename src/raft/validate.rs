@@ -61,11 +61,13 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
                 && (1..=MEMBERS_MAX).contains(&configuration.voters().count())
                 && (names_incarnations || is_listed)
         }
+        MessageBody::CompareLog { nonce: _, index, leadership: _ } => *index <= INDEX_MAX,
         MessageBody::Greeting(greeting) => is_valid_greeting(greeting, term),
         MessageBody::PreVoteReply { granted: _ }
         | MessageBody::VoteReply { granted: _ }
         | MessageBody::HeartbeatReply { round: _, stuck: _ }
         | MessageBody::TimeoutNow
+        | MessageBody::LogCompared { nonce: _, leadership: _ }
         | MessageBody::GreetingRequest { start: _ } => true,
     }
 }
@@ -99,6 +101,8 @@ pub(super) fn is_allowed_on_empty_log(body: &MessageBody) -> bool {
         | MessageBody::AppendReply(_)
         | MessageBody::HeartbeatReply { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::CompareLog { .. }
+        | MessageBody::LogCompared { .. }
         | MessageBody::Greeting(_) => false,
     }
 }
@@ -118,10 +122,12 @@ fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) ->
         | MessageBody::InstallSnapshot { .. }
         | MessageBody::TimeoutNow
         | MessageBody::GreetingRequest { .. }
+        | MessageBody::LogCompared { .. }
         | MessageBody::Greeting(_) => true,
         MessageBody::PreVoteReply { .. }
         | MessageBody::VoteReply { .. }
         | MessageBody::AppendReply(_)
+        | MessageBody::CompareLog { .. }
         | MessageBody::HeartbeatReply { .. } => false,
     };
 

@@ -104,6 +104,12 @@ fn raft_messages_have_their_golden_bytes() {
     );
     check_message(MessageBody::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
     check_message(MessageBody::TimeoutNow, "020000000309");
+    let leadership = Some(crate::raft::Leadership { first: Index(4), id: 6 });
+    check_message(
+        MessageBody::CompareLog { nonce: 7, index: Index(9), leadership },
+        "07000000030c0709010406",
+    );
+    check_message(MessageBody::LogCompared { nonce: 7, leadership }, "06000000030d07010406");
     check_message(
         MessageBody::GreetingRequest { start: NodeRunId { count: 7, mark: 5 } },
         "04000000030a0705",

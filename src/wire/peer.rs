@@ -24,8 +24,8 @@ use super::WireError;
 use crate::codec;
 use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::{
-    Append, AppendOutcome, Greeting, Incarnation, Message, MessageBody, NodeRunId, RememberedPeerProgress,
-    entry,
+    Append, AppendOutcome, Greeting, Incarnation, Leadership, Message, MessageBody, NodeRunId,
+    RememberedPeerProgress, entry,
 };
 
 /// The size in bytes of the length that precedes a head.
@@ -116,6 +116,16 @@ enum WireBody {
         #[serde(deserialize_with = "codec::deserialize_at_most::<STARTUP_CHECK_GREETING_VOTERS_MAX, _, _>")]
         voters: Vec<Incarnation>,
         known: Option<RememberedPeerProgress>,
+    },
+    /// This message and its reply need protocol 6.
+    CompareLog {
+        nonce: u64,
+        index: Index,
+        leadership: Option<Leadership>,
+    },
+    LogCompared {
+        nonce: u64,
+        leadership: Option<Leadership>,
     },
 }
 
@@ -256,6 +266,10 @@ fn to_wire_body(body: &MessageBody) -> Option<(WireBody, &[Entry])> {
         MessageBody::HeartbeatReply { round, stuck } => WireBody::HeartbeatReply { round, stuck },
         MessageBody::InstallSnapshot { .. } => return None,
         MessageBody::TimeoutNow => WireBody::TimeoutNow,
+        MessageBody::CompareLog { nonce, index, leadership } => {
+            WireBody::CompareLog { nonce, index, leadership }
+        }
+        MessageBody::LogCompared { nonce, leadership } => WireBody::LogCompared { nonce, leadership },
         MessageBody::GreetingRequest { start } => WireBody::GreetingRequest { start },
         MessageBody::Greeting(ref greeting) => {
             let Greeting { to, last, voters, known } = Greeting::clone(greeting);
@@ -302,6 +316,10 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
         WireBody::Heartbeat { commit, round } => MessageBody::Heartbeat { commit, round },
         WireBody::HeartbeatReply { round, stuck } => MessageBody::HeartbeatReply { round, stuck },
         WireBody::TimeoutNow => MessageBody::TimeoutNow,
+        WireBody::CompareLog { nonce, index, leadership } => {
+            MessageBody::CompareLog { nonce, index, leadership }
+        }
+        WireBody::LogCompared { nonce, leadership } => MessageBody::LogCompared { nonce, leadership },
         WireBody::GreetingRequest { start } => MessageBody::GreetingRequest { start },
         WireBody::Greeting { to, last, voters, known } => {
             MessageBody::Greeting(Box::new(Greeting { to, last, voters, known }))

@@ -67,6 +67,8 @@ impl InboxLane {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::CompareLog { .. }
+            | MessageBody::LogCompared { .. }
             | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => Self::Urgent(bytes),
         }

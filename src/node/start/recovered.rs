@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use raftmap_storage::RecoveredLog;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::types::{Entry, Index};
+use raftmap_storage::types::{Entry, Index, Position};
 
 use super::repair;
 use crate::node::StartError;
 use crate::node::core::membership::RecoveredMembership;
 use crate::node::core::stop::chain;
 use crate::node::io::state_files::StateFiles;
-use crate::raft::entry;
 use crate::raft::membership::configuration::Configuration;
+use crate::raft::{Leadership, entry};
 use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// Gathers what the membership logic needs at a start, mostly from the state files. `configurations` is the number of
@@ -63,15 +63,36 @@ pub(super) fn read_membership_files<F: Fs>(
 /// For example, a log without a snapshot has the bootstrap entry, one configuration, and the command that set the
 /// cluster id. With those three long entries it has no write, and with a fourth it is taken to have one.
 fn has_client_writes(log: &RecoveredLog, configurations: usize) -> bool {
-    // A no-op has one byte. Any longer entry is a command, unless it is a configuration or the bootstrap entry, which
-    // is in the log until the first snapshot.
+    // A no-op has one byte. Any longer entry is a command, unless it is a no-op with an id, a configuration, or the
+    // bootstrap entry, which is in the log until the first snapshot.
     let bootstrap_entries = usize::from(log.snapshot.is_none());
-    let non_commands = configurations + bootstrap_entries;
+    let non_commands = named_no_ops(log).count() + configurations + bootstrap_entries;
 
     // Two commands are needed. A single command may be the entry with the cluster id, whereas a write is never alone,
     // because its client first opens a session.
     let needed = non_commands + 2;
     log.log.iter().filter(|entry| entry.payload_len > 1).take(needed).count() == needed
+}
+
+/// Returns the indexes of the no-ops that have an id. Every leader begins its term with a no-op, so the lengths suffice.
+fn named_no_ops(log: &RecoveredLog) -> impl Iterator<Item = Index> {
+    let mut previous = log.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
+    log.log.iter().filter_map(move |meta| {
+        let begins_term = meta.term != previous.term;
+        previous = Position { index: previous.index.next(), term: meta.term };
+        (begins_term && meta.payload_len as usize == entry::NAMED_NO_OP_BYTES).then_some(previous.index)
+    })
+}
+
+/// Reads the leaderships that the no-ops of `log` begin.
+pub(super) fn read_leaderships(log: &RecoveredLog) -> Result<Vec<Leadership>, StartError> {
+    let mut leaderships = Vec::new();
+    for index in named_no_ops(log) {
+        let entry =
+            read_entry(log, index).map_err(|why| StartError::Core(format!("entry {index}: {why}")))?;
+        leaderships.extend(Leadership::of_no_op(&entry));
+    }
+    Ok(leaderships)
 }
 
 /// Decodes configuration entries, and returns each configuration with its log index.

@@ -32,11 +32,11 @@ use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::configuration::{Configuration, Incarnation, Role};
 use crate::raft::ChangeError;
-use crate::raft::Version;
 use crate::raft::core::RaftCore;
 use crate::raft::quorum;
 use crate::raft::role::leader::{Leader, inflight_limits};
 use crate::raft::role::progress::FollowerProgress;
+use crate::raft::{Leadership, Version};
 
 /// Changes of the cluster configuration.
 impl Leader {
@@ -72,6 +72,15 @@ impl Leader {
             return Err(ChangeError::LeaderLeaves);
         }
 
+        // This term's no-op has no id if it was appended below version 6. The entry that raises the version has one.
+        let mut next = next.clone();
+        if next.cluster_version.names_leaderships()
+            && !core.configuration().cluster_version.names_leaderships()
+        {
+            let first = core.log.last().index.next();
+            next.leaderships = Some(Leadership { first, id: core.random.random_id() }.into());
+        }
+
         // At cluster version 1, configurations have no *origin*: the 32 bytes that identify the cluster's history, and
         // that begin with the cluster id. So the configuration that ends version 1 must be given one here.
         let position = if core.configuration().cluster_version.has_static_membership() {
@@ -85,7 +94,7 @@ impl Leader {
                 Some(id) => id.concat_with_parent_id(None),
                 None => core.random.random_cluster_origin(),
             };
-            self.append(core, Configuration { origin, ..next.clone() }.encode()?)
+            self.append(core, Configuration { origin, ..next }.encode()?)
         } else {
             self.append(core, next.encode()?)
         };

@@ -23,7 +23,7 @@ pub struct ConfigurationHistory {
 impl ConfigurationHistory {
     /// Creates the history of a log that starts after `base`, with `configuration` in effect there.
     pub fn new(base: Index, configuration: Arc<Configuration>) -> Self {
-        Self { first: (base, configuration), later: Vec::new() }
+        Self { first: (base, without_leaderships(configuration)), later: Vec::new() }
     }
 
     /// Returns the configuration that is in effect, with the index of its entry.
@@ -60,7 +60,7 @@ impl ConfigurationHistory {
     /// Records a configuration whose entry was appended at `index`.
     pub fn append(&mut self, index: Index, configuration: Arc<Configuration>) {
         assert!(index > self.newest().0, "configuration at {index} after one at {}", self.newest().0);
-        self.later.push((index, configuration));
+        self.later.push((index, without_leaderships(configuration)));
     }
 
     /// Drops the configurations above `last`, after the log was truncated to that index.
@@ -80,7 +80,7 @@ impl ConfigurationHistory {
     /// index.
     pub fn install(&mut self, snapshot: Index, configuration: Arc<Configuration>) {
         self.later.retain(|(index, _)| *index > snapshot);
-        self.first = (snapshot, configuration);
+        self.first = (snapshot, without_leaderships(configuration));
     }
 
     /// Replaces the whole history with the configuration of a leader's snapshot.
@@ -102,4 +102,12 @@ impl ConfigurationHistory {
             before = configuration;
         }
     }
+}
+
+/// Removes the leaderships, which belong to the snapshot or the entry, and which the next configuration must not copy.
+fn without_leaderships(mut configuration: Arc<Configuration>) -> Arc<Configuration> {
+    if configuration.leaderships.is_some() {
+        Arc::make_mut(&mut configuration).leaderships = None;
+    }
+    configuration
 }

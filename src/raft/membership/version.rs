@@ -81,6 +81,11 @@ impl Version {
         self >= Self::V5
     }
 
+    /// Returns whether each leader writes a random id into the log, by which members compare their histories.
+    pub fn names_leaderships(self) -> bool {
+        self >= Self::V6
+    }
+
     /// Returns the version that clients see in
     /// [`Members::client_visible_version`](crate::Members::client_visible_version). It is capped at 2, because released
     /// programs wait for it to equal 2, and later versions add nothing for them.

@@ -7,8 +7,9 @@
 //! 2. It skips the entries that it already has, truncates its log at the first conflict, and appends the rest.
 //! 3. It acknowledges the entries once they are durable.
 //!
-//! There are three additions to the paper:
+//! There are four additions to the paper:
 //!
+//! - Before its first append, a follower makes sure that the leader has the same [history](crate::raft::history).
 //! - A follower whose log or disk is full accepts only part of an append, and tells the leader when it has space again.
 //! - A follower with an empty log, which is not *bootstrapped*, accepts only a snapshot.
 //! - A follower whose committed entries contradict the leader's log reports that, so that the node stops instead of
@@ -21,12 +22,13 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
-use crate::raft::RoleTransition;
 use crate::raft::core::RaftCore;
+use crate::raft::history::comparison::LogComparison;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::message::{Append, AppendOutcome, MessageBody};
 use crate::raft::ready::LeaderLacksEntries;
 use crate::raft::timer::ElectionTimer;
+use crate::raft::{Leadership, RoleTransition};
 
 /// The state that a node keeps while it follows, for a single term.
 #[derive(Debug)]
@@ -41,6 +43,10 @@ pub(in crate::raft) struct Follower {
     verified: Index,
     /// Whether entries were skipped for lack of space, so that the leader is waiting to hear that there is space again.
     has_skipped_entries: bool,
+    /// The comparison of this log with the leader's, for which appends wait.
+    comparison: LogComparison,
+    /// Whether an append or a snapshot has been accepted on the current connection to the leader.
+    has_matched: bool,
 }
 
 impl Follower {
@@ -50,7 +56,15 @@ impl Follower {
         // Matching).
         let last = core.log.last();
         let verified = if last.term == core.term() { last.index } else { core.committed };
-        Self { leader, timer, timed_out: false, verified, has_skipped_entries: false }
+        Self {
+            leader,
+            timer,
+            timed_out: false,
+            verified,
+            has_skipped_entries: false,
+            comparison: LogComparison::default(),
+            has_matched: false,
+        }
     }
 
     /// Consumes the follower and returns its timer, so that the timer can keep running in a new term.
@@ -130,6 +144,7 @@ impl Follower {
             return core.send(from, MessageBody::AppendReply(AppendOutcome::EMPTY_LOG_REJECTION));
         }
 
+        let Some(append) = self.comparison.pass(core, from, append) else { return };
         let commit = append.commit;
         core.leader_commit = core.leader_commit.max(commit);
 
@@ -145,6 +160,7 @@ impl Follower {
         };
 
         if let AppendOutcome::Accepted { matched, full } = outcome {
+            self.has_matched = true;
             self.has_skipped_entries = full;
 
             // The log can end below `verified` only if a faulty leader has truncated its own entries.
@@ -158,6 +174,34 @@ impl Follower {
         }
 
         core.send_after_sync(from, MessageBody::AppendReply(outcome));
+    }
+
+    /// Handles the leader's answer in the comparison of the logs, and then the append that has waited for it.
+    pub(in crate::raft) fn on_log_compared(
+        &mut self,
+        core: &mut RaftCore,
+        from: NodeId,
+        nonce: u64,
+        leadership: Option<Leadership>,
+    ) {
+        let held = self.comparison.on_answer(core, from, nonce, leadership);
+        self.verified = self.verified.min(core.log.last().index);
+        if let Some(append) = held {
+            self.on_append(core, from, append);
+        }
+    }
+
+    /// Records a new connection to `peer`. If that is the leader, it may now run on a copy of its data directory.
+    pub(in crate::raft) fn on_peer_connected(&mut self, peer: NodeId) {
+        if self.leader == Some(peer) {
+            self.comparison = LogComparison::default();
+            self.has_matched = false;
+        }
+    }
+
+    /// Returns whether `peer` leads, and this node has accepted its entries or its snapshot on the current connection.
+    pub(in crate::raft) fn has_matched(&self, peer: NodeId) -> bool {
+        self.has_matched && self.leader == Some(peer)
     }
 
     /// Tells the leader that there is space again, if entries were skipped. The leader can then resume without waiting
@@ -207,7 +251,9 @@ impl Follower {
         }
         if is_ahead || is_repair {
             core.install(snapshot, configuration);
-            self.verified = self.verified.max(position.index);
+            self.verified = self.verified.max(position.index).min(core.log.last().index);
+            self.has_matched = true;
+            self.comparison.restart(core, from);
         }
 
         // Committed entries are identical on all nodes, so the commit index can be acknowledged even if the snapshot

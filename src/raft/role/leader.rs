@@ -106,7 +106,12 @@ impl Leader {
         // Keep all entries until the followers' first responses show what they need.
         core.log.set_retained_from(Some(Index(0)));
 
-        leader.append(core, entry::no_op_payload());
+        let no_op = if core.configuration().cluster_version.names_leaderships() {
+            entry::named_no_op_payload(core.random.random_id())
+        } else {
+            entry::no_op_payload()
+        };
+        leader.append(core, no_op);
         leader
     }
 

@@ -202,6 +202,9 @@ impl Raft {
         {
             peer.reconnected = true;
         }
+        if let RaftRole::Follower(follower) = &mut self.role {
+            follower.on_peer_connected(incarnation.id);
+        }
 
         let core = &mut self.core;
         core.record_hello(incarnation, max_protocol, address);
@@ -282,6 +285,9 @@ impl Raft {
             return;
         }
 
+        if let Some(hello) = core.hellos.get_mut(&by.id) {
+            hello.remembers_through = greeting.known.unwrap_or_default().held;
+        }
         if let Some(check) = &mut core.greetings.startup_check {
             check.on_greeting(by, term, greeting.last, &greeting.voters);
         }

@@ -184,6 +184,11 @@ impl RememberedPeers {
         self.record(incarnation).is_some()
     }
 
+    /// Returns the highest committed index that this incarnation has acknowledged, or announced as leader.
+    pub(in crate::raft) fn held_by(&self, incarnation: Incarnation) -> Index {
+        self.record(incarnation).map_or(Index(0), |peer| peer.known.held)
+    }
+
     /// Records that the peer voted for this node in `term`.
     pub(in crate::raft) fn on_vote(&mut self, from: Incarnation, term: Term) {
         self.merge_remembered_progress(

@@ -4,6 +4,7 @@
 mod admin;
 mod harness;
 mod hellos;
+mod histories;
 mod joining;
 mod limits;
 mod members;

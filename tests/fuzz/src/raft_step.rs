@@ -99,6 +99,7 @@ fn start(config: &RaftConfig, disk: &Disk) -> Raft {
         snapshot: disk.snapshot,
         membership,
         configurations: Vec::new(),
+        leaderships: Vec::new(),
         log: disk.metas(),
         tail: disk.log.chunk_by(PartialEq::eq).map(|same| same[0].clone()).collect(),
         sealed_through: disk.base().index,

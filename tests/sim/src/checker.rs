@@ -172,6 +172,8 @@ impl InvariantChecker {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::CompareLog { .. }
+            | MessageBody::LogCompared { .. }
             | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => Ok(()),
         }

@@ -91,6 +91,7 @@ pub const COMMON_MARKS: &[&str] = &[
 
 /// The marks that only a soak run must reach. Sorted.
 pub const RARE_MARKS: &[&str] = &[
+    "a follower found that its leader has another history",
     "a TTL of a snapshot was loaded into a table",
     "a TTL was found below the newest layer",
     "a batch of entries failed to read a table",

@@ -121,6 +121,8 @@ fn is_reply(body: &MessageBody) -> bool {
         | MessageBody::Heartbeat { .. }
         | MessageBody::InstallSnapshot { .. }
         | MessageBody::TimeoutNow
+        | MessageBody::CompareLog { .. }
+        | MessageBody::LogCompared { .. }
         | MessageBody::GreetingRequest { .. } => false,
     }
 }

@@ -15,8 +15,9 @@
 //! entry 80, and wins an election with the vote of node 3, which lags. When node 1 returns, the new leader lacks entry
 //! 90, so node 1 is fenced instead of truncating its log.
 //!
-//! The mark has two limits. A leader that has compacted the entry can compare only its term. And once the node has
-//! applied the entry again, later leaders are compared by terms alone, as in any run.
+//! This exchange works from release 0.3.0 on, but only while the leader still has the entry, and only until the node has
+//! applied the entry again. From cluster version 6 on, the Raft core also compares the ids of leaderships with every
+//! leader (`raft::history`), and the mark tells it how much of the log is committed.
 //!
 //! # The exchange
 //!
@@ -209,7 +210,7 @@ impl Membership {
                 Ok(EntryLookup::Reading) => continue,
                 Ok(EntryLookup::Entry(checksum)) => checksum != mark.checksum,
                 Ok(EntryLookup::Absent) => true,
-                // The entry is gone, so it cannot be shown to differ.
+                // The entry is gone. This answer is no proof: it lets the peer be sent the whole map.
                 Ok(EntryLookup::Compacted) => false,
                 Err(error) => {
                     self.fault = Some(StopReason::Storage(chain(&error)));

@@ -80,6 +80,10 @@ impl Membership {
 
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
 
+        if let Some(mark) = found.commit_mark {
+            raft.set_earlier_commit(mark.position.index);
+        }
+
         skip_needless_upgrade_wait(&history, raft);
         membership
     }

@@ -243,6 +243,7 @@ impl NodeSetup {
             snapshot,
             membership,
             configurations,
+            leaderships: Vec::new(),
             log: tail.iter().map(meta).collect(),
             sealed_through: Index(index.0 - tail.len() as u64),
             tail,

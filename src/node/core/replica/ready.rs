@@ -30,8 +30,8 @@ use super::removals::RemovalPace;
 use crate::node::core::effects::{BackgroundJob, ReplicaEnvironment};
 use crate::node::core::stop::{StopReason, chain};
 use crate::raft::{
-    BatchNumber, FollowerLogRegression, LeaderLacksEntries, Outbound, Ready, RoleKind, SoftState,
-    StaleDirectoryReport, entry,
+    BatchNumber, FollowerLogRegression, LeaderLacksEntries, OtherHistory, Outbound, Ready, RoleKind,
+    SoftState, StaleDirectoryReport, entry,
 };
 use crate::wire::client::Refusal;
 
@@ -194,10 +194,18 @@ impl Replica {
             return self.check_fault();
         }
 
+        if let Some(other) = ready.other_history {
+            self.membership.fence(&describe_other_history(other), effects);
+            return self.check_fault();
+        }
+
         // A peer remembers more of this node than its directory holds. The node stops, and the next start rebuilds it.
         if let Some(report) = ready.forgot {
             return Err(record_stale_directory(report, effects));
         }
+
+        // A leader must learn how far the tables reach before a rejected append makes it send a snapshot.
+        self.report_withheld_base(effects);
 
         // Step 3. Send before persisting, so that the followers write in parallel with the leader.
         self.send_messages(ready.messages, effects);
@@ -367,6 +375,15 @@ fn describe_contradiction(LeaderLacksEntries { leader, committed, shown }: Leade
         "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
          member was started on the wrong data directory; stop all members, give each the directory that it last used, \
          and delete nothing"
+    )
+}
+
+/// Tells the operator that the cluster has two histories, and what to do.
+fn describe_other_history(OtherHistory { leader, index }: OtherHistory) -> String {
+    format!(
+        "entry {index} is committed, and node {leader}, which the others have elected, has another history there: data \
+         directories were rolled back, and this one may hold the last copy of acknowledged writes; to recover them, restore \
+         from this directory alone, and otherwise replace this member"
     )
 }
 

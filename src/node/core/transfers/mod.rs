@@ -3,7 +3,8 @@
 //! A member needs a snapshot if the leader has compacted the log entries that the member lacks, or if the member's map
 //! is damaged. A large map lives in *tables*, immutable sorted files, and sending all of it may take hours. So each
 //! member sends a [`MemberTableReport`] with its *base*, the log index up to which it has tables, and the leader sends
-//! only the changes after that base where it can.
+//! only the changes after that base where it can. The base must be proven to lie in the leader's history
+//! (`raft::history`), or the member is sent the whole map.
 //!
 //! The changes must include every delete, as a tombstone. The leader's *horizon* is the log index above which its
 //! tables still have all tombstones. Depending on both sides, a snapshot travels as a file, or as a *stream* of records
@@ -30,7 +31,7 @@ pub mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftmap_storage::table::{MergedTableView, Table};
@@ -48,6 +49,8 @@ use crate::wire::table_report::MemberTableReport;
 pub struct Transfers {
     /// The latest report that this node has sent.
     own_report: MemberTableReport,
+    /// The connected members that are told a base of 0, because they might send the changes of another history.
+    base_withheld_from: BTreeSet<NodeId>,
     /// A record for each other member of which anything is known.
     members: BTreeMap<NodeId, MemberRecord>,
     /// The members that cannot use the latest snapshot and wait for the next, in the order of their requests.
@@ -102,15 +105,34 @@ impl Transfers {
         std::mem::replace(&mut self.own_report, report) != report
     }
 
+    /// Hides this node's base from `peer`, until [`release_base`](Self::release_base) or the end of the connection.
+    pub fn withhold_base_from(&mut self, peer: NodeId) {
+        self.base_withheld_from.insert(peer);
+    }
+
+    /// Stops hiding this node's base from one peer that `may_know` it. Returns that peer, and the report to send it.
+    pub fn release_base(&mut self, may_know: impl Fn(NodeId) -> bool) -> Option<(NodeId, MemberTableReport)> {
+        let peer = self.base_withheld_from.iter().copied().find(|peer| may_know(*peer))?;
+        self.base_withheld_from.remove(&peer);
+        Some((peer, self.own_report))
+    }
+
+    /// Returns what `peer` is told of this node's `report`.
+    pub fn report_for(&self, peer: NodeId, report: MemberTableReport) -> MemberTableReport {
+        if self.base_withheld_from.contains(&peer) { MemberTableReport { base: 0, ..report } } else { report }
+    }
+
     /// Records a new connection to `peer`, which replaces any earlier one. `expects_report` tells whether `peer` will
     /// send a report on this connection.
     pub fn on_connected(&mut self, peer: NodeId, expects_report: bool) {
+        self.base_withheld_from.remove(&peer);
         self.members.entry(peer).or_default().connection = ConnectionState::opened(expects_report);
     }
 
     /// Forgets what was learned on the connection to `peer`, because the next connection may lead to another data
     /// directory.
     pub fn on_disconnected(&mut self, peer: NodeId) {
+        self.base_withheld_from.remove(&peer);
         self.members.entry(peer).or_default().connection = ConnectionState::default();
     }
 
@@ -197,12 +219,13 @@ impl Transfers {
     }
 
     /// Begins a transfer of `snapshot`, the leader's latest, as a stream or as a file. `source` holds the snapshot's
-    /// tables, and is `None` for a map in memory.
+    /// tables, and is `None` for a map in memory. The member is proven to have this node's history up to `shared`.
     ///
     /// Returns `None` if the transfer should not begin yet. The Raft core then asks again later.
     pub fn begin(
         &mut self,
         to: Recipient,
+        shared: Index,
         snapshot: SnapshotId,
         configuration: Arc<Configuration>,
         source: Option<TableSource>,
@@ -227,7 +250,8 @@ impl Transfers {
         // The member's base may be at or beyond this snapshot. The member then ignores the stream, but the stream must
         // still be valid, so it begins below the snapshot's index.
         let base = member.connection.report.unwrap_or_default().base;
-        let after = base.min(snapshot.position.index.0.saturating_sub(1));
+        let proven_base = if base <= shared.0 { base } else { 0 };
+        let after = proven_base.min(snapshot.position.index.0.saturating_sub(1));
         if is_streamed && let Some(changes) = MergedTableView::changes_since(&tables, after) {
             return Some(member.send_stream(Stream {
                 to,

@@ -43,7 +43,7 @@ impl Leader {
     fn begin(&mut self) -> Option<Transfer> {
         let snapshot = self.snapshot();
         let source = self.member.tables.transfer_source(&self.member.map, snapshot.position.index);
-        self.transfers.begin(self.to, snapshot, self.configuration.clone(), source)
+        self.transfers.begin(self.to, Index(u64::MAX), snapshot, self.configuration.clone(), source)
     }
 
     fn repair_steps(&mut self, latest: u64) -> Vec<RepairStep> {

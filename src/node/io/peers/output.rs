@@ -62,6 +62,8 @@ fn traffic_class(message: &Message) -> TrafficClass {
         | MessageBody::Heartbeat { .. }
         | MessageBody::HeartbeatReply { .. }
         | MessageBody::InstallSnapshot { .. }
+        | MessageBody::CompareLog { .. }
+        | MessageBody::LogCompared { .. }
         | MessageBody::TimeoutNow
         | MessageBody::GreetingRequest { .. }
         | MessageBody::Greeting(_) => TrafficClass::Urgent,
@@ -82,6 +84,8 @@ fn frame_kind(message: &Message) -> u8 {
         | MessageBody::Heartbeat { .. }
         | MessageBody::HeartbeatReply { .. }
         | MessageBody::InstallSnapshot { .. }
+        | MessageBody::CompareLog { .. }
+        | MessageBody::LogCompared { .. }
         | MessageBody::TimeoutNow => FRAME_KIND_RAFT,
     }
 }

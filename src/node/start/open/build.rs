@@ -30,7 +30,7 @@ use crate::node::core::stop::chain;
 use crate::node::io::private_files::read_machine_clocks;
 use crate::node::io::state_files::StateFiles;
 use crate::node::start::bootstrap::{bootstrap_error, check_against_bootstrap};
-use crate::node::start::recovered::last_sealed_index;
+use crate::node::start::recovered::{last_sealed_index, read_leaderships};
 use crate::node::start::settings::{
     RunEntropy, initial_hello, membership_settings, raft_config, replica_config, with_required_protocol,
 };
@@ -38,7 +38,7 @@ use crate::node::start::snapshot::LoadedSnapshot;
 use crate::node::{OpenOptions, StartError};
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
+use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
 
 impl<F: Fs> NodeOpener<'_, F> {
     /// Builds the Raft core and the replica from the recovered state.
@@ -103,11 +103,12 @@ impl<F: Fs> NodeOpener<'_, F> {
         // Build the Raft core. An empty log may catch up from a cluster with any limits.
         let limits = if log_state == LogState::Begun { map.limits() } else { &Limits::WIDEST };
         let raft_config = raft_config(options, limits, sizes, wal.disk_id(), run_id, entropy.seed);
+        let leaderships = read_leaderships(&log)?;
 
         // The sealed segments are the log's older files, from which the replica reads entries that are not in memory.
         let sealed = std::mem::take(&mut log.sealed);
         let snapshot = log.snapshot;
-        let mut raft = restore_raft(raft_config, log, first_voters, configurations)?;
+        let mut raft = restore_raft(raft_config, log, first_voters, configurations, leaderships)?;
 
         // Build the replica around the core and the map.
         let membership = Membership::new(settings, recovered_membership, &mut raft, &map);
@@ -141,6 +142,7 @@ fn restore_raft(
     recovered: RecoveredLog,
     first_voters: Voters,
     configurations: Vec<(Index, Arc<Configuration>)>,
+    leaderships: Vec<Leadership>,
 ) -> Result<Raft, StartError> {
     let sealed_through = last_sealed_index(&recovered);
     let restored = PersistedRaftState {
@@ -148,6 +150,7 @@ fn restore_raft(
         snapshot: recovered.snapshot,
         membership: first_voters,
         configurations,
+        leaderships,
         log: recovered.log,
         tail: recovered.tail,
         sealed_through,

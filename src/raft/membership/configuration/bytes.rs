@@ -15,7 +15,8 @@
 //! | outgoing voters               | count (2), then for each: id (8), and a record unless it is a member   |
 //! | ids of removed nodes          | count (2), then 8 each                                                 |
 //! | keys of revoked certificates  | count (2), then 32 each                                                |
-//! | quota                         | 8, only in format version 2                                            |
+//! | quota                         | format version 2: 8. Format version 3: count (2) of 0 or 1, then 8     |
+//! | leaderships                   | only in format version 3: count (2), then first index (8) and id (8)   |
 //!
 //! A *record* consists of the id of the node's data directory (16), the length of its address (1), and the address as
 //! text. The id to replace is 0 unless a joining member replaces a voter.
@@ -23,16 +24,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raftmap_storage::types::{DiskId, NodeId};
+use raftmap_storage::types::{DiskId, Index, NodeId};
 
 use super::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role, WILDCARD_DISK_ID};
-use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
+use crate::raft::{Leadership, Leaderships, SNAPSHOT_LEADERSHIPS_MAX, Version};
 
 /// The format version of a configuration without a quota, which releases that know no quota can read too.
 const FORMAT_VERSION_WITHOUT_QUOTA: u8 = 1;
-/// The newest format version, which adds the quota. It is written only if a quota is set.
-const CONFIGURATION_FORMAT_VERSION: u8 = 2;
+/// The format version that adds the quota. It is written only if a quota is set.
+const FORMAT_VERSION_WITH_QUOTA: u8 = 2;
+/// The newest format version, which adds leaderships. It is written only if there are any.
+const CONFIGURATION_FORMAT_VERSION: u8 = 3;
 /// An upper bound on the size of an encoded configuration, in bytes.
 pub const CONFIGURATION_BYTES_MAX: usize = 32 * 1024;
 
@@ -64,8 +67,11 @@ impl Configuration {
     pub fn encode(&self) -> Result<Bytes, ConfigurationError> {
         self.check()?;
 
-        let format_version =
-            if self.quota.is_some() { CONFIGURATION_FORMAT_VERSION } else { FORMAT_VERSION_WITHOUT_QUOTA };
+        let format_version = match (&self.leaderships, self.quota) {
+            (Some(_), _) => CONFIGURATION_FORMAT_VERSION,
+            (None, Some(_)) => FORMAT_VERSION_WITH_QUOTA,
+            (None, None) => FORMAT_VERSION_WITHOUT_QUOTA,
+        };
         let mut bytes = BytesMut::new();
         bytes.put_slice(&[CONFIGURATION, format_version]);
         bytes.put_u16_le(self.cluster_version.to_u16());
@@ -104,8 +110,19 @@ impl Configuration {
             bytes.put_slice(key);
         }
 
+        if self.leaderships.is_some() {
+            put_count(&mut bytes, usize::from(self.quota.is_some()));
+        }
         if let Some(quota) = &self.quota {
             bytes.put_u64_le(*quota);
+        }
+
+        if let Some(leaderships) = &self.leaderships {
+            put_count(&mut bytes, leaderships.as_slice().len());
+            for Leadership { first, id } in leaderships.as_slice() {
+                bytes.put_u64_le(first.0);
+                bytes.put_u64_le(*id);
+            }
         }
 
         Ok(bytes.freeze())
@@ -134,14 +151,20 @@ impl Configuration {
         let outgoing = input.read_sorted_map(MEMBERS_MAX, |input| input.read_outgoing_voter(&members))?;
         let closed = input.read_sorted_set(BAN_LIST_MAX, |input| input.read_node_id())?;
         let revoked = input.read_sorted_set(BAN_LIST_MAX, |input| input.array::<32>())?;
-        let has_quota = version == CONFIGURATION_FORMAT_VERSION;
-        let quota = if has_quota { Some(u64::from_le_bytes(input.array()?)) } else { None };
+        let quota = match version {
+            FORMAT_VERSION_WITHOUT_QUOTA => None,
+            FORMAT_VERSION_WITH_QUOTA => Some(input.read_u64()?),
+            _ => input.read_sorted_set(1, ConfigurationDecoder::read_u64)?.pop_first(),
+        };
+        let has_leaderships = version == CONFIGURATION_FORMAT_VERSION;
+        let leaderships = if has_leaderships { Some(input.read_leaderships()?) } else { None };
 
         if !input.0.is_empty() {
             return Err(Malformed("bytes after its end"));
         }
 
-        let configuration = Self { cluster_version, era, origin, members, outgoing, closed, revoked, quota };
+        let configuration =
+            Self { cluster_version, era, origin, members, outgoing, closed, revoked, quota, leaderships };
         configuration.check()?;
         Ok(configuration)
     }
@@ -199,6 +222,17 @@ impl ConfigurationDecoder<'_> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(Malformed("it ends early"))?;
         self.0 = rest;
         Ok(*taken)
+    }
+
+    fn read_u64(&mut self) -> Result<u64, ConfigurationError> {
+        Ok(u64::from_le_bytes(self.array()?))
+    }
+
+    fn read_leaderships(&mut self) -> Result<Leaderships, ConfigurationError> {
+        let ids = self
+            .read_sorted_map(SNAPSHOT_LEADERSHIPS_MAX, |input| Ok((input.read_u64()?, input.read_u64()?)))?;
+        let list = ids.into_iter().map(|(first, id)| Leadership { first: Index(first), id });
+        Leaderships::new(list.collect()).ok_or(Malformed("no leaderships"))
     }
 
     fn read_node_id(&mut self) -> Result<NodeId, ConfigurationError> {
@@ -297,6 +331,7 @@ mod tests {
             outgoing: BTreeMap::new(),
             closed: BTreeSet::new(),
             revoked: BTreeSet::new(),
+            leaderships: None,
             quota: None,
         }
     }
@@ -429,8 +464,23 @@ mod tests {
             Configuration::decode(&cluster_version),
             Err(Malformed("cluster version 1 has only a bootstrap entry"))
         );
-        cluster_version[1] = 3;
-        assert_eq!(Configuration::decode(&cluster_version), Err(ConfigurationError::Version(3)));
+        cluster_version[1] = 4;
+        assert_eq!(Configuration::decode(&cluster_version), Err(ConfigurationError::Version(4)));
+    }
+
+    #[test]
+    fn leaderships_follow_the_quota_in_format_3() {
+        let plain = Configuration { cluster_version: Version::V6, ..one_voter_configuration() };
+        let leaderships = Some(Leadership { first: Index(4), id: 0x0607 }.into());
+        let list = [1, 0, 4, 0, 0, 0, 0, 0, 0, 0, 7, 6, 0, 0, 0, 0, 0, 0];
+
+        for (quota, encoded) in [(None, &[0, 0][..]), (Some(9), &[1, 0, 9, 0, 0, 0, 0, 0, 0, 0])] {
+            let configuration = Configuration { quota, leaderships: leaderships.clone(), ..plain.clone() };
+            let golden = [&[3, 3], &plain.encode().unwrap()[2..], encoded, &list].concat();
+            assert_eq!(configuration.encode().unwrap(), golden);
+            assert_eq!(Configuration::decode(&golden), Ok(configuration));
+            assert!((0..golden.len()).all(|length| Configuration::decode(&golden[..length]).is_err()));
+        }
     }
 
     #[test]
@@ -442,6 +492,9 @@ mod tests {
         configuration.outgoing = configuration.incoming_voters();
         configuration.closed = (65..65 + 256).map(NodeId).collect();
         configuration.revoked = (0..=255).map(|key| [key; 32]).collect();
+        configuration.quota = Some(1);
+        let leaderships = (0..SNAPSHOT_LEADERSHIPS_MAX as u64).map(|id| Leadership { first: Index(id), id });
+        configuration.leaderships = Leaderships::new(leaderships.collect());
         let bytes = configuration.encode().unwrap();
         assert!(bytes.len() <= CONFIGURATION_BYTES_MAX, "{} bytes", bytes.len());
         assert_eq!(Configuration::decode(&bytes), Ok(configuration));

@@ -23,12 +23,12 @@ mod cluster_id;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftmap_storage::types::{DiskId, NodeId, StaticMembership};
+use raftmap_storage::types::{DiskId, Index, NodeId, StaticMembership};
 use serde::{Deserialize, Serialize};
 
-use crate::raft::Version;
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::quorum;
+use crate::raft::{Leadership, Leaderships, Version};
 
 pub use self::address::{Address, AddressError};
 pub use self::bytes::{CONFIGURATION_BYTES_MAX, ConfigurationError};
@@ -75,6 +75,9 @@ pub struct Configuration {
     /// The quota of the map in bytes, if an operator has set one. Release 0.2.0 cannot read a configuration with a
     /// quota.
     pub quota: Option<u64>,
+    /// The leaderships that are stored with the configuration. A snapshot has the latest ones, and the entry that raises
+    /// the cluster version to 6 has its own leader's. A configuration that is in effect has none.
+    pub leaderships: Option<Leaderships>,
 }
 
 /// One node of a configuration.
@@ -127,6 +130,7 @@ impl Configuration {
             closed: BTreeSet::new(),
             revoked: BTreeSet::new(),
             quota: None,
+            leaderships: None,
         }
     }
 
@@ -220,6 +224,11 @@ impl Configuration {
         let votes = |id| self.members.get(&id).is_some_and(|member| member.role == Role::Voter);
         self.contains_incarnation(incarnation)
             && (votes(incarnation.id) || self.outgoing.contains_key(&incarnation.id))
+    }
+
+    /// Returns the leadership that this configuration begins as the entry at `index`, if any.
+    pub fn leadership_begun_at(&self, index: Index) -> Option<Leadership> {
+        self.leaderships.as_ref()?.at(index).filter(|leadership| leadership.first == index)
     }
 
     /// Returns a copy without the outgoing voters, which is the configuration that ends joint consensus.

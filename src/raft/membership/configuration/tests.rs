@@ -22,6 +22,7 @@ fn configuration(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Configurati
         outgoing: outgoing.iter().map(|voter| member(*voter, Role::Voter)).collect(),
         closed: BTreeSet::new(),
         revoked: BTreeSet::new(),
+        leaderships: None,
         quota: None,
     }
 }

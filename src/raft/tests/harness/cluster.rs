@@ -262,6 +262,7 @@ impl Cluster {
             snapshot: member.disk.snapshot,
             membership: StaticMembership { voters },
             configurations: snapshot.into_iter().chain(configurations(&member.disk.log)).collect(),
+            leaderships: member.disk.log.iter().filter_map(crate::raft::Leadership::of_no_op).collect(),
             log: member.disk.metas(),
             tail,
             sealed_through: member.disk.last().index,
@@ -403,6 +404,8 @@ impl Cluster {
             | MessageBody::HeartbeatReply { .. }
             | MessageBody::InstallSnapshot { .. }
             | MessageBody::TimeoutNow
+            | MessageBody::CompareLog { .. }
+            | MessageBody::LogCompared { .. }
             | MessageBody::GreetingRequest { .. }
             | MessageBody::Greeting(_) => {}
         }

@@ -48,6 +48,8 @@ pub(in crate::raft::tests) fn describe(message: &Message) -> String {
         MessageBody::InstallSnapshot { snapshot, configuration: _ } => {
             format!("InstallSnapshot {}", snapshot.position)
         }
+        MessageBody::CompareLog { index, .. } => format!("CompareLog {index}"),
+        MessageBody::LogCompared { .. } => "LogCompared".into(),
         MessageBody::TimeoutNow => "TimeoutNow".into(),
         MessageBody::GreetingRequest { start } => format!("GreetingRequest start={}", start.count),
         MessageBody::Greeting(greeting) => {

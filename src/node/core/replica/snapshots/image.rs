@@ -49,6 +49,7 @@ impl Replica {
 
         self.tables.on_snapshot_taken(&self.map);
         let (image, configuration) = self.image_with_configuration();
+        let configuration = self.raft.with_leaderships(&configuration, self.map.applied_index());
         self.snapshot.next.begin(SnapshotContent { image, configuration });
     }
 

@@ -26,6 +26,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         self.tables.on_snapshot_received(&arrived.map);
+        self.raft.on_snapshot_arrived(arrived.from, arrived.snapshot.position.index, &arrived.configuration);
 
         // Do not follow a sender that is not admitted to the cluster.
         if !self.membership.accepts_messages_from(arrived.from) {

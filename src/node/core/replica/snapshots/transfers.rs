@@ -32,8 +32,24 @@ impl Replica {
         let has_changed = self.transfers.set_own_report(report);
         if has_changed {
             for peer in self.membership.peers_accepting_table_reports() {
-                effects.send_peer_control_message(peer, PeerNote::Tables(report));
+                effects.send_peer_control_message(
+                    peer,
+                    PeerNote::Tables(self.transfers.report_for(peer, report)),
+                );
             }
+        }
+    }
+
+    /// Tells how far this node's tables reach to the peers that are now known to have the same history.
+    #[inline]
+    pub(in crate::node::core::replica) fn report_withheld_base(
+        &mut self,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        while let Some((peer, report)) =
+            self.transfers.release_base(|peer| self.raft.may_report_base_to(peer))
+        {
+            effects.send_peer_control_message(peer, PeerNote::Tables(report));
         }
     }
 
@@ -49,6 +65,9 @@ impl Replica {
         let expects_report = accepts_reports && self.membership.memory_limit_of(peer).is_some();
         if self.membership.is_connected_peer(peer) {
             self.transfers.on_connected(peer, expects_report);
+            if accepts_reports && !self.raft.may_report_base_to(peer) {
+                self.transfers.withhold_base_from(peer);
+            }
         } else {
             self.transfers.on_disconnected(peer);
         }
@@ -59,7 +78,8 @@ impl Replica {
         if accepts_reports
             && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
-            effects.send_peer_control_message(peer, PeerNote::Tables(report));
+            effects
+                .send_peer_control_message(peer, PeerNote::Tables(self.transfers.report_for(peer, report)));
         }
 
         // The report may also have changed since the last broadcast, and then all peers need it. `peer` may get it
@@ -108,7 +128,8 @@ impl Replica {
 
         let index = snapshot.position.index;
         let source = self.tables.transfer_source(&self.map, index);
-        match self.transfers.begin(to, snapshot, self.configuration_at(index), source) {
+        let shared = self.raft.shared_history_with(peer);
+        match self.transfers.begin(to, shared, snapshot, self.configuration_at(index), source) {
             Some(transfer) => self.start_transfer(peer, transfer, effects),
             None => self.raft.on_snapshot_transfer_result(peer, Err(())),
         }
