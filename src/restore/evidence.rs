@@ -46,6 +46,7 @@ use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{
     ClusterUuid, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, WILDCARD_DISK_ID,
 };
+use crate::raft::{Leadership, Leaderships};
 
 /// What one source shows about its cluster.
 pub(super) struct RestoreSourceFacts {
@@ -71,6 +72,17 @@ pub(super) struct RestoreSourceFacts {
     /// The positions of entries that the source knows to be committed: those of its snapshots, the entry that the file
     /// `COMMIT` names, and the entries that are proven to carry a committed cluster id.
     pub(super) committed: Vec<Position>,
+    /// What the snapshots and the log show of the leaderships that wrote the committed entries.
+    pub(super) histories: Vec<CommittedHistory>,
+}
+
+/// The leaderships that wrote a log, each with its random id, as far as the log is committed.
+pub(super) struct CommittedHistory {
+    /// The snapshot's file, or the log's directory.
+    pub(super) path: PathBuf,
+    pub(super) leaderships: Leaderships,
+    /// The last index for which `leaderships` holds.
+    pub(super) through: Index,
 }
 
 /// The cluster id of a source.
@@ -140,6 +152,7 @@ impl RestoreSourceFacts {
             has_data: source.snapshot.is_some(),
             disks: known_disk_ids(source, &logged),
             entries: BTreeMap::new(),
+            histories: snapshot_histories(source),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
 
@@ -153,6 +166,9 @@ impl RestoreSourceFacts {
 
             let mark = facts.read_commit_mark(fs, &source.path);
             facts.committed.extend(mark);
+            if let Some(mark) = mark {
+                facts.add_history_of_mark(log, mark, &logged);
+            }
         }
 
         check_snapshot_cluster_ids(source, &logged, cluster_file_id)?;
@@ -179,6 +195,29 @@ impl RestoreSourceFacts {
                 .extend(entry::spanned_positions(&entry).map(|position| (position.index, fingerprint)));
             read_through = entry.position.index;
             self.has_data |= is_write;
+        }
+    }
+
+    /// Records the leadership that wrote the committed entry at `mark`, if the entry with its id can be read.
+    fn add_history_of_mark<F: Fs>(
+        &mut self,
+        log: &mut SalvagedLog<F>,
+        mark: Position,
+        logged: &[(Position, Configuration)],
+    ) {
+        let first_of_term = self.entries.iter().find(|(_, entry)| entry.term == mark.term);
+        let in_no_op = first_of_term.and_then(|(index, _)| Leadership::of_no_op(&log.entry(*index)?));
+        let mut configurations = logged.iter().filter(|(at, _)| at.term == mark.term);
+        let in_configuration =
+            configurations.find_map(|(at, configuration)| configuration.leadership_begun_at(at.index));
+
+        if let Some(leadership) = in_no_op.or(in_configuration) {
+            let path = self.path.clone();
+            self.histories.push(CommittedHistory {
+                path,
+                leaderships: leadership.into(),
+                through: mark.index,
+            });
         }
     }
 
@@ -265,6 +304,15 @@ impl RestoreSourceFacts {
     pub(super) fn known_cluster_ids(&self) -> impl Iterator<Item = ClusterUuid> {
         self.claim.map(|claim| claim.id).into_iter().chain(self.earlier_id)
     }
+}
+
+/// Returns the histories in the headers of a source's snapshots. A backup has none.
+fn snapshot_histories<F: Fs>(source: &OpenedSource<F>) -> Vec<CommittedHistory> {
+    let histories = source.headers.iter().filter_map(|header| {
+        let leaderships = header.configuration.leaderships.clone()?;
+        Some(CommittedHistory { path: header.path.clone(), leaderships, through: header.position.index })
+    });
+    histories.collect()
 }
 
 /// Returns the readable configurations in a source's log with their positions, oldest first.

@@ -23,6 +23,7 @@
 //! |----------------------------------------------------------------------------------|----------------|
 //! | two sources have different certificate authorities or cluster ids                | `OtherCluster` |
 //! | two sources differ at the same index and term, in an entry or in the map         | `Diverged`     |
+//! | two sources have committed entries of different leaderships at one index         | `Diverged`     |
 //! | the newest source lacks an entry that another source knew to be committed        | `Diverged`     |
 //! | a source has no id and no link to the others, and goes beyond what they restore  | `Unidentified` |
 //! | a source has no id and no link to the others, and stays within what they restore | it is ignored  |
@@ -97,6 +98,7 @@ impl<'a> RestoreSourceComparison<'a> {
         comparison.drop_superseded_cluster_ids();
         comparison.check_cluster_ids_match()?;
         comparison.check_log_matching()?;
+        comparison.check_leaderships()?;
         comparison.check_snapshot_states(opened)?;
 
         // Choose the group to restore, and check that its newest log has all that was committed.
@@ -259,6 +261,22 @@ impl<'a> RestoreSourceComparison<'a> {
             let mut common = common_entries(&self.sources[one], &self.sources[other]);
             if let Some(entry) = common.find(|entry| !entry.is_equal) {
                 return Err(self.diverged_error(one, other, entry.index));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the ids of the leaderships show two histories. This needs no entry in common, so it also finds the sources
+    /// that have compacted their logs, and a snapshot that a leader of another history has left in a directory.
+    fn check_leaderships(&self) -> Result<(), RestoreError> {
+        let histories = || self.sources.iter().flat_map(|source| &source.histories);
+        for (at, one) in histories().enumerate() {
+            for other in histories().skip(at + 1) {
+                let index = one.through.min(other.through);
+                if one.leaderships.differs_at(&other.leaderships, index) {
+                    let (one, other) = (one.path.clone(), other.path.clone());
+                    return Err(RestoreError::Diverged { one, other, index: index.0 });
+                }
             }
         }
         Ok(())

@@ -21,9 +21,9 @@ use crate::node::core::membership::id_entry;
 use crate::node::io::snapshot::save;
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::start::open;
-use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
+use crate::raft::{Leadership, Version};
 use crate::wire::cluster::CommittedEntryFingerprint;
 
 const AUTHORITY: ClusterId = ClusterId([7; 16]);
@@ -469,4 +469,29 @@ fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
     assert!(![X, restored.cluster_id].contains(&restore("again").cluster_id));
     sources.check(&["old", "new"], OtherCluster);
     sources.check(&["again", "new"], OtherCluster);
+}
+
+#[test]
+fn sources_of_two_histories_are_refused_although_they_have_no_entry_in_common() {
+    let history = |id, count| {
+        let log = Log::new(2).id(X);
+        let before = Configuration::decode(&log.0[2].payload).unwrap();
+        let leaderships = Some(Leadership { first: log.0[2].position.index.next(), id }.into());
+        let raised = Configuration { cluster_version: Version::V6, leaderships, ..before };
+        log.push(raised.encode().unwrap()).puts("key", count)
+    };
+    let sources = Sources::new();
+    sources.compacted("behind", &history(1, 5), 8);
+    sources.compacted("ahead", &history(1, 20), 20);
+    sources.compacted("other", &history(2, 20), 20);
+    let whole = history(1, 5);
+    sources.dir("whole", &whole);
+    sources.file("whole", COMMIT, |disk| {
+        files::encode_commit_file(disk, CommittedEntryFingerprint::of(&whole.0[7]))
+    });
+
+    for behind in ["behind", "whole"] {
+        sources.check(&[behind, "ahead"], Restores(20, Some(X)));
+        sources.check(&[behind, "other"], Diverged(8));
+    }
 }
