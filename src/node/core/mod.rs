@@ -10,6 +10,7 @@
 //! |----------------|------------------------------------------------------------------------------|
 //! | [`replica`]    | what each input leads to; it owns the Raft core, the map and the parts below |
 //! | [`membership`] | which peers are admitted, and how a node bootstraps or joins a cluster       |
+//! | `bounds`       | whether a write may grow the map, by the quota and the disks                 |
 //! | [`tables`]     | when a map that is larger than memory is flushed, merged and repaired        |
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
 //! | [`log`]        | when the write-ahead log is written and synced                               |
@@ -18,6 +19,7 @@
 //! the code that asks for them, but only a thread of `io` or the simulator runs that code.
 
 mod backoff;
+mod bounds;
 pub mod cluster_view;
 pub mod effects;
 pub mod log;

@@ -84,14 +84,11 @@ use self::stall::StallWatch;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
 pub use self::wall_clock::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
-use self::writes::bounds::BoundsState;
-use self::writes::quota::QuotaState;
-pub use self::writes::quota::automatic_quota;
 use self::writes::rounds::Rounds;
 use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
-use self::writes::voter_limits::VoterLimits;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
+use crate::node::core::bounds::WriteBounds;
 pub use crate::node::core::effects::{
     BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot,
     ReplicaEnvironment, ReplicaInput, Requester,
@@ -196,12 +193,8 @@ pub struct Replica {
     read_stamp: Option<ReadStamp>,
     /// The requests for the member list that wait for the voters to respond.
     member_requests: MemberListRequests,
-    /// The limits that follow from the voters' memory and disks.
-    voter_limits: VoterLimits,
-    /// The automatic quota, which follows the weakest voter.
-    quota_state: QuotaState,
-    /// How much of the quota and the other bounds is reserved for unapplied writes.
-    bounds: BoundsState,
+    /// Decides whether a write may grow the map, by the quota and the other bounds.
+    bounds: WriteBounds,
     /// This map's share of the memory of the process.
     process: ProcessShareState,
     /// Detects that the process has run out of file descriptors.
@@ -303,9 +296,7 @@ impl Replica {
             loan_contended_through: Index(0),
             read_stamp: None,
             member_requests: MemberListRequests::default(),
-            voter_limits: VoterLimits::new(config.tables),
-            quota_state: QuotaState::default(),
-            bounds: BoundsState::default(),
+            bounds: WriteBounds::new(config.tables),
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),
             stall_watch: StallWatch::default(),

@@ -3,8 +3,8 @@
 use super::members::{cluster_with_config, cluster_with_protocols};
 use super::*;
 use crate::kv::{Condition, Keys, Transact, Transaction};
-use crate::node::core::replica::automatic_quota;
 use crate::node::core::tables::sizes::TableSizeLimits;
+use crate::node::core::tables::sizes::automatic_quota;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::wire::quota::QuotaSource;
 use crate::wire::table_report::MemberTableReport;

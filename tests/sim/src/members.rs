@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use raftmap::node::core::membership::RequestToLeader;
-use raftmap::node::core::replica::{ClientId, automatic_quota};
+use raftmap::node::core::replica::ClientId;
+use raftmap::node::core::tables::sizes::automatic_quota;
 use raftmap::node::io::serve::submit_request;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::{Address, Configuration, Role};

@@ -40,11 +40,6 @@ impl Membership {
         self.admission.peers.get(peer)?.last_start?.disk_space
     }
 
-    /// Returns the smallest memory limit among the voters in bytes, and the voter that has this limit.
-    pub fn smallest_voter_memory(&self) -> Option<(u64, NodeId)> {
-        self.voter_memory_limits().min()
-    }
-
     /// Returns the last reported memory limit and the id of each voter that has a limit. A voter that is down is
     /// included, because the map must fit when that voter returns.
     pub fn voter_memory_limits(&self) -> impl Iterator<Item = (u64, NodeId)> {

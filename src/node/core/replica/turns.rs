@@ -181,7 +181,7 @@ impl Replica {
         if state == WriteConditionState::Unmet && has_other_earlier_writes {
             return false;
         }
-        self.conditions_must_fail(state)
+        self.bounds.conditions_must_fail(&self.bounds_view(&self.map), state)
     }
 
     /// Refuses the held writes that are far behind `newest`, the latest write of their session.

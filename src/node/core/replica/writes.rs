@@ -26,26 +26,23 @@
 //! This module also proposes two entries that the replica needs for itself: a leader's final log time, and the entry
 //! that gives an old cluster its id.
 
-pub(super) mod bounds;
+mod bounds;
 mod full_disk;
-mod headroom;
 mod log_space;
-pub(super) mod quota;
 pub(super) mod rounds;
 pub(super) mod spans;
 pub(super) mod stages;
-pub(super) mod voter_limits;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_storage::types::Position;
 
-use self::bounds::Verdict;
 use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{self, FootprintGrowth, LogTime, Proposal, SessionId, WriteBatch, WriteOperation, WriteRef};
+use crate::node::core::bounds::Verdict;
 use crate::node::core::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::raft::membership::request::AdminError;

@@ -25,7 +25,12 @@ use raftmap_storage::table::TABLE_BLOCK_BYTES;
 use super::budget::DiskBudget;
 use super::memory::ProcessShare;
 use crate::kv::StateMachine;
-use crate::node::core::replica::automatic_quota;
+
+/// The memory that is reserved for the process itself, its queues and its log. At most half of the memory is reserved.
+const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
+/// The number of copies of the map that must fit in memory: the map itself, the image that a snapshot or a backup holds
+/// while every pair is overwritten, and a snapshot that is being installed.
+const MAP_COPIES_BUDGETED_IN_MEMORY: u64 = 3;
 
 /// The memory share of a node that knows no limit on its memory, but finds tables in its directory.
 const UNLIMITED_SHARE_BYTES: u64 = 256 << 20;
@@ -110,6 +115,11 @@ const SCRUB_STEP_BYTES: u64 = 1 << 20;
 /// Turns off a limit that other code multiplies, where `u64::MAX` would overflow. In contrast, `map_bytes` and
 /// `memory_bytes` are turned off with `u64::MAX`.
 const NO_LIMIT: u64 = u64::MAX / 16;
+
+/// Returns the default quota for a map in memory, on a node that may use `memory` bytes.
+pub fn automatic_quota(memory: u64) -> u64 {
+    (memory - PROCESS_RESERVED_MEMORY_BYTES.min(memory / 2)) / MAP_COPIES_BUDGETED_IN_MEMORY
+}
 
 /// The size limits of a node's tables. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

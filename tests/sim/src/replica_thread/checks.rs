@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmap::QuotaSource;
-use raftmap::node::core::replica::automatic_quota;
+use raftmap::node::core::tables::sizes::automatic_quota;
 use raftmap::raft::{FollowerLogRegression, RoleKind};
 use raftmap::storage::types::Index;
 

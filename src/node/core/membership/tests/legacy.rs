@@ -319,7 +319,7 @@ fn the_memory_limit_of_an_offline_voter_is_remembered_across_a_restart() {
     let recovered =
         RecoveredMembership { last_starts: [(NodeId(3), down)].into(), ..RecoveredMembership::default() };
     assert_eq!(
-        NodeSetup { recovered, ..protocol_1_member(1) }.start().membership.smallest_voter_memory(),
+        NodeSetup { recovered, ..protocol_1_member(1) }.start().membership.voter_memory_limits().min(),
         Some((300 << 20, NodeId(3)))
     );
 }

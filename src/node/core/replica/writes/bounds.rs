@@ -1,87 +1,28 @@
-//! Refuses the writes that would grow the map beyond what the voters can hold.
-//!
-//! A *bound* compares a number of bytes that are used with a limit. There are three ([`kinds`]): the quota on the size
-//! of the map, one on the memory for TTLs, and one on the disk space for merging the map's files.
-//!
-//! Only the leader checks the bounds, before it proposes a write. So applying an entry never fails on a bound, and
-//! works alike in every release. [`Replica::check_bounds`] takes these steps:
-//!
-//! 1. It computes each bound as it stands now ([`current`]).
-//! 2. It *estimates* the most that the write could add, without reading the map. Usually that fits, and the bytes are
-//!    *reserved* until the write is applied ([`reservations`]).
-//! 3. Otherwise the write is *near* a bound, and its real growth is measured against the map ([`near`]). A write that
-//!    frees as much as it adds still passes ([`exemptions`]), and a lock may exceed the bound a little ([`headrooms`]).
-//! 4. Any other write is refused ([`refusals`]).
-//!
-//! For example, take a map of 990 bytes with a quota of 1,000. A put that adds 5 bytes passes in step 2. A transaction
-//! that adds 50 bytes and deletes another key of 60 passes in step 3. A put that adds 20 bytes is refused.
-
-mod current;
-mod exemptions;
-mod headrooms;
-mod kinds;
-mod near;
-mod refusals;
-mod reservations;
-mod warning;
+//! Connects the replica to [`WriteBounds`](crate::node::core::bounds::WriteBounds), which decides whether a write may
+//! grow the map. This module collects the facts for that decision, and begins the relief that the bounds ask for.
 
 use std::time::Duration;
 
-use raftmap_storage::types::Index;
+use raftmap_storage::types::NodeId;
+use smallvec::SmallVec;
 
-use self::headrooms::Headrooms;
-use self::kinds::{Bounds, PerBound};
-use self::near::NearWrite;
-use self::refusals::FollowerWait;
-use self::reservations::{Reservation, Reservations};
-use self::warning::NearlyFullWarning;
-use crate::kv::{FootprintGrowth, WriteOperation, WriteRef};
+use crate::kv::{FootprintGrowth, StateMachine, WriteRef};
+use crate::node::core::bounds::{BoundsView, Disks, Relief, Resources, Verdict, Voter};
 use crate::node::core::replica::Replica;
 use crate::node::core::tables::budget::DiskBudget;
 use crate::wire::client::Refusal;
+use crate::wire::quota::Quota;
 
-/// The assumed growth of the map per byte of log, for an earlier leader's entries that are not applied yet.
-const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
-
-/// What the leader remembers about the bounds between writes.
-#[derive(Debug, Default)]
-pub(in crate::node::core::replica) struct BoundsState {
-    /// The bytes that the unapplied writes may add.
-    reservations: Reservations,
-    /// The allowance beyond each bound, for writes such as locks.
-    headrooms: Headrooms,
-    /// How long writes have waited for a follower to free disk space.
-    follower_wait: FollowerWait,
-    /// Whether the operator has been warned of a nearly reached bound.
-    warning: NearlyFullWarning,
-}
-
-impl BoundsState {
-    /// Counts the write that was proposed at `index` against the bounds, until it is released.
-    #[inline]
-    pub(super) fn reserve(&mut self, index: Index, reservation: Reservation) {
-        self.reservations.add(index, reservation);
-    }
-
-    /// Releases the reservations of the writes up to `index`, which are applied or never will be.
-    #[inline]
-    pub(in crate::node::core::replica) fn release_through(&mut self, index: Index) {
-        self.reservations.release_through(index);
-    }
-}
-
-/// What the caller must do with a write that the bounds do not refuse.
-#[derive(Debug)]
-pub(super) enum Verdict {
-    /// Propose the write, and pass the reservation to [`BoundsState::reserve`].
-    Fits(Reservation),
-    /// Propose the write. Its conditions cannot be met, so it needs no reservation.
-    ChangesNothing,
-    /// Have a background job measure the write's growth on the disk, and check the write again with the result.
-    NeedsMeasurement,
-}
+/// The quota is updated at every tick. With up to this many voters, that allocates nothing.
+const USUAL_VOTERS_MAX: usize = 7;
 
 impl Replica {
+    /// Returns the quota and how much of it is used, as this node sees them.
+    #[inline]
+    pub fn quota(&self) -> Quota {
+        self.bounds.quota(&self.map, self.raft.configuration().quota)
+    }
+
     /// Checks a write against all bounds. `measured` is the write's growth, if a background job has measured it.
     ///
     /// The caller must already have read the log time, the clock by which keys expire, for the write's entry.
@@ -92,60 +33,90 @@ impl Replica {
         write: WriteRef<'_>,
         measured: Option<FootprintGrowth>,
     ) -> Result<Verdict, Refusal> {
-        let bounds = self.current_bounds();
-        let estimate = self.estimate_growth(write.operation, &bounds);
-
-        // An earlier leader's entries have no reservations. Until they are applied, estimate their growth from the size
-        // of the log.
-        let mut reserved = self.bounds.reservations.total();
-        let has_caught_up = self.has_applied_current_term();
-        if !has_caught_up {
-            reserved.quota += self.raft.raft_state_bytes() * MAP_GROWTH_PER_LOG_BYTE;
-        }
-
-        let exceeded = bounds.exceeded_by(reserved, estimate);
-        if exceeded.is_empty() {
-            return Ok(Verdict::Fits(Reservation { bytes: estimate, exemption: None }));
-        }
-
-        // While the map lacks an earlier leader's entries, a measurement against it would be unreliable.
-        if !has_caught_up {
-            return Err(Refusal::Busy);
-        }
-
-        let stores_values = write.operation.stores_values();
-        let write = NearWrite { request: write.into(), stores_values, estimate, exceeded };
-        self.check_near_write(now, &write, measured)
+        let view = self.bounds_view(&self.map);
+        let checked = self.bounds.check(now, &view, write, measured);
+        checked.map_err(|obstacle| obstacle.into_refusal(|relief| self.begin_relief(now, relief)))
     }
 
-    /// Returns the most bytes that `operation` can add to each bound, without reading the map.
+    /// Begins `relief`, and returns whether it may help soon.
+    fn begin_relief(&mut self, now: Duration, relief: Relief) -> bool {
+        let view = self.view();
+        match relief {
+            // The next snapshot frees the file that holds the pairs a second time.
+            Relief::Measure if self.tables.has_pairs_twice() && !view.is_disk_full => true,
+            Relief::Measure => !self.tables.confirm_measurement(now),
+            Relief::MakeSpace => self.tables.make_space_for_write(now, &self.map, view),
+            Relief::MoveTtls => self.request_version_5(),
+        }
+    }
+
+    /// Recomputes the automatic quota, and the other limits that depend on the voters' memory and disks.
+    pub(in crate::node::core::replica) fn update_quota(&mut self) {
+        self.tables.set_memory_limit(self.membership.own_memory_limit());
+
+        let view = self.view();
+        let configuration = self.raft.configuration();
+        let voters: SmallVec<[Voter; USUAL_VOTERS_MAX]> =
+            self.membership.voter_memory_limits().map(|(memory, id)| self.voter(id, memory)).collect();
+        let mut memories = configuration.voters().map(|voter| self.membership.memory_limit_of(voter.id));
+        let most_memory = memories.try_fold(0, |most, memory| Some(memory?.max(most)));
+        let may_use_tables = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
+
+        let resources = Resources {
+            voters: &voters,
+            most_memory,
+            own_id: self.membership.node_id(),
+            own_sizes: *self.tables.sizes(),
+            own_snapshot_disk: self.tables.snapshot_budget(&self.map).and_then(DiskBudget::reported_capacity),
+            // Only a snapshot writes a table, and only a bounded log has regular snapshots.
+            moves_to_tables: may_use_tables && self.config.max_raft_state.is_some(),
+            cluster_allows_tables: view.cluster_allows_tables,
+            has_operator_quota: configuration.quota.is_some(),
+            is_sole_member: view.is_sole_member,
+            is_private_map: self.private_time.is_some(),
+        };
+        self.bounds.set_resources(&self.map, &resources);
+
+        let reclaimable =
+            if self.map.has_tables() { self.tables.reclaimable_file_bytes(&self.map, view) } else { 0 };
+        self.bounds.watch(&self.bounds_view(&self.map), reclaimable);
+    }
+
+    /// Describes the voter `id`, which may use `memory` bytes.
+    fn voter(&self, id: NodeId, memory: u64) -> Voter {
+        let disk = if id == self.membership.node_id() {
+            self.tables.capacity_for_quota(&self.map, self.view())
+        } else {
+            self.membership.peer_table_capacity(id)
+        };
+        Voter { id, memory, disk }
+    }
+
+    /// Returns the facts that the bounds decide by. The view borrows only `map`, so the bounds can change meanwhile.
     #[inline]
-    fn estimate_growth(&self, operation: WriteOperation<'_>, bounds: &Bounds) -> PerBound<u64> {
-        let mut estimate = PerBound { quota: operation.footprint_growth_bound(), ttls: 0, merge: 0 };
-        if bounds.ttls.is_some() {
-            estimate.ttls = self.map.ttl_bytes_growth_bound(operation);
+    pub(in crate::node::core::replica) fn bounds_view<'a>(&self, map: &'a StateMachine) -> BoundsView<'a> {
+        BoundsView {
+            map,
+            own_id: self.membership.node_id(),
+            operator_quota: self.raft.configuration().quota,
+            inherited_log_bytes: (!self.has_applied_current_term()).then(|| self.raft.raft_state_bytes()),
+            log_time: self.expiry.latest(),
+            disks: self.bounds.outgrows_a_voter(map).then(|| self.disks()),
         }
-        if self.takes_table_space(operation) {
-            estimate.merge = DiskBudget::cost_of_write(estimate.quota);
-        }
-        estimate
     }
 
-    /// Returns whether `operation` adds to the tables, the files in which a voter keeps a map that outgrows its memory.
-    #[inline]
-    fn takes_table_space(&self, operation: WriteOperation<'_>) -> bool {
-        if !self.map_outgrows_a_voter() {
-            return false;
-        }
-        // A touch sets the TTL of an existing key.
-        operation.stores_values() || (self.map.allows_ttls_in_tables() && operation.has_touch())
-    }
-
-    /// Brings the remembered state up to date after the limits or the map have changed.
-    pub(super) fn watch_bounds(&mut self) {
-        let bounds = self.current_bounds();
-        self.bounds.follower_wait.end_if_relieved(bounds.merge);
-        self.bounds.headrooms.follow(&bounds, self.bounds.reservations.total());
-        self.warn_if_nearly_full(bounds);
+    /// Returns the disks that can stop the writes to a map in tables.
+    fn disks(&self) -> Disks {
+        let view = self.view();
+        let own_id = self.membership.node_id();
+        let low_follower = self.tables.follower_without_space(
+            &self.map,
+            view,
+            self.raft.configuration(),
+            |id| self.transfers.report_of(id),
+            |id| id == own_id || self.membership.is_connected_peer(id),
+            |id| id != own_id && self.raft.is_behind_snapshot(id),
+        );
+        Disks { own: self.tables.budget(&self.map, view), low_follower, is_sole_member: view.is_sole_member }
     }
 }

@@ -65,7 +65,7 @@ impl Replica {
             // any size, but that of a restarted follower does not.
             let bytes_max = self.raft.free_span_bytes().min(entry_payload_max(self.map.limits()) as u64);
             self.open_span.bytes_max = bytes_max;
-            self.open_span.amplifying_writes_left = self.voter_limits.amplifying_writes;
+            self.open_span.amplifying_writes_left = self.bounds.amplifying_writes_max();
         }
 
         if !may_join || !self.open_span.fits(write.operation) {
@@ -76,7 +76,7 @@ impl Replica {
 
         // Appends and clears are limited only if the map is short of memory, or an operator has limited its size.
         let limits_amplifying_writes =
-            self.map_outgrows_a_voter() || self.raft.configuration().quota.is_some();
+            self.bounds.outgrows_a_voter(&self.map) || self.raft.configuration().quota.is_some();
         if limits_amplifying_writes && write.operation.may_amplify_writes() {
             self.open_span.amplifying_writes_left -= 1;
         }

@@ -4,7 +4,6 @@
 //! has fallen to 70 %, so a map that hovers around 80 % does not fill the log.
 
 use super::kinds::{Bound, Bounds};
-use crate::node::core::replica::Replica;
 use crate::wire::quota::QuotaSource;
 
 /// A warning is logged when this many tenths of a bound are used.
@@ -22,23 +21,22 @@ pub(super) enum NearlyFullWarning {
     Logged,
 }
 
-impl Replica {
-    /// Logs a warning if one of `bounds` has just become nearly full.
-    pub(super) fn warn_if_nearly_full(&mut self, mut bounds: Bounds) {
+impl NearlyFullWarning {
+    /// Logs a warning if one of `bounds` has just become nearly full. A merge would free `reclaimable` bytes.
+    pub(super) fn update(&mut self, mut bounds: Bounds, reclaimable: u64) {
         // Overwritten and deleted pairs on the disk do not count, because merges drop them in time.
         if let Some(merge) = &mut bounds.merge {
-            let reclaimable = self.tables.reclaimable_file_bytes(&self.map, self.view());
             merge.used = merge.used.saturating_sub(reclaimable);
         }
 
         if first_above(&bounds, WARNING_RESET_TENTHS).is_none() {
-            self.bounds.warning = NearlyFullWarning::Armed;
+            *self = Self::Armed;
         }
 
-        if self.bounds.warning == NearlyFullWarning::Armed
+        if *self == Self::Armed
             && let Some(bound) = first_above(&bounds, WARNING_TENTHS)
         {
-            self.bounds.warning = NearlyFullWarning::Logged;
+            *self = Self::Logged;
             log_warning(bound);
         }
     }

@@ -18,7 +18,7 @@ use super::kinds::{BoundKind, PerBound};
 
 /// What one write takes of the bounds until it is applied.
 #[derive(Debug)]
-pub(in crate::node::core::replica::writes) struct Reservation {
+pub(in crate::node::core) struct Reservation {
     /// The most that the write adds to each bound.
     pub(super) bytes: PerBound<u64>,
     /// `Some` if what the write adds exceeds a bound.

@@ -20,7 +20,8 @@
 //! For example, a quota of 16 MiB has a headroom of 1 MiB. Plain puts are refused from 16 MiB on, claims from 16.5 MiB,
 //! campaigns from 16.75 MiB, and locks from 17 MiB.
 
-use super::quota::doubling::QUOTA_OVERRUN_DIVISOR;
+use super::kinds::{Bound, BoundKind, Bounds, PerBound};
+use super::quota::QUOTA_OVERRUN_DIVISOR;
 use crate::kv::{Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
 
 /// The headroom is the bound divided by this number, but within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
@@ -31,6 +32,54 @@ const HEADROOM_BYTES_MIN: u64 = 64 << 10;
 const HEADROOM_BYTES_MAX: u64 = 16 << 20;
 /// The longest value, in bytes, of a campaign or a claim that may use the headroom.
 const HEADROOM_LOCK_VALUE_BYTES_MAX: usize = 1_024;
+
+/// The headrooms of all bounds.
+#[derive(Debug, Default)]
+pub(super) struct Headrooms {
+    per_bound: PerBound<Headroom>,
+    /// The quota in bytes at the latest call of `follow`, to notice when it is lowered.
+    previous_quota: Option<u64>,
+}
+
+impl Headrooms {
+    /// Moves the headrooms to the current `bounds`. `reserved` is the most that the unapplied writes add.
+    pub(super) fn follow(&mut self, bounds: &Bounds, reserved: PerBound<u64>) {
+        // A lowered quota gets a fresh headroom. Otherwise the quota's headroom is updated only when a write needs it.
+        if let Some(quota) = bounds.quota
+            && let Some(previous_quota) = self.previous_quota
+            && quota.limit < previous_quota
+        {
+            self.per_bound.quota.restart_at(quota.used);
+        }
+        self.previous_quota = bounds.quota.map(|quota| quota.limit);
+
+        if let Some(Bound { used, limit, .. }) = bounds.ttls {
+            self.per_bound.ttls.update(used, used + reserved.ttls, limit, None);
+        }
+        if let Some(Bound { used, limit, .. }) = bounds.merge {
+            self.per_bound.merge.update(used, used + reserved.merge, limit, None);
+        }
+    }
+
+    /// Moves the headroom of one `kind` to the current state of its `bound`, and returns that headroom. See
+    /// [`Headroom::update`] for `expected` and `automatic`.
+    pub(super) fn updated(
+        &mut self,
+        kind: BoundKind,
+        bound: Bound,
+        expected: u64,
+        automatic: Option<u64>,
+    ) -> Headroom {
+        let automatic = match kind {
+            BoundKind::Quota => automatic,
+            BoundKind::Ttls | BoundKind::Merge => None,
+        };
+
+        let headroom = self.per_bound.get_mut(kind);
+        headroom.update(bound.used, expected, bound.limit, automatic);
+        *headroom
+    }
+}
 
 /// The headroom of one bound.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,7 +104,7 @@ impl Headroom {
     /// The headroom normally starts at `limit`. But say that a map of 20 MiB gets a quota of 16 MiB. A headroom from 16
     /// to 17 MiB would admit no lock, so it starts at 20 MiB. As keys are deleted, the start follows the map down to 16
     /// MiB.
-    pub(super) fn update(&mut self, used: u64, expected: u64, limit: u64, automatic: Option<u64>) {
+    fn update(&mut self, used: u64, expected: u64, limit: u64, automatic: Option<u64>) {
         let usual = (limit / HEADROOM_DIVISOR).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX);
         // A map that exceeds the automatic quota by more than an eighth has that quota doubled. Writes in the headroom
         // must not cause that, so the headroom is at most an eighth of the automatic quota, or of the limit if that is
@@ -87,7 +136,7 @@ impl Headroom {
 
     /// Makes the whole headroom available to a map of `used` bytes. Called when the quota is lowered, perhaps to a
     /// little less than the map's size.
-    pub(super) fn restart_at(&mut self, used: u64) {
+    fn restart_at(&mut self, used: u64) {
         self.start = used;
     }
 

@@ -1,0 +1,210 @@
+//! Refuses the writes that would grow the map beyond what the voters can hold.
+//!
+//! A *bound* compares a number of bytes that are used with a limit. There are three ([`kinds`]): the quota on the size
+//! of the map, one on the memory for TTLs, and one on the disk space for merging the map's files.
+//!
+//! Only the leader checks the bounds, before it proposes a write. So applying an entry never fails on a bound, and
+//! works alike in every release. [`WriteBounds::check`] is given a [`BoundsView`] of the replica, and takes these steps:
+//!
+//! 1. It computes each bound as it stands now ([`current`]).
+//! 2. It *estimates* the most that the write could add, without reading the map. Usually that fits, and the bytes are
+//!    *reserved* until the write is applied ([`reservations`]).
+//! 3. Otherwise the write is *near* a bound, and its real growth is measured against the map ([`near`]). A write that
+//!    frees as much as it adds still passes, and a lock may exceed the bound a little ([`headroom`]).
+//! 4. Any other write is refused, unless the caller can get the [`Relief`] that the result names ([`refusals`]).
+//!
+//! For example, take a map of 990 bytes with a quota of 1,000. A put that adds 5 bytes passes in step 2. A transaction
+//! that adds 50 bytes and deletes another key of 60 passes in step 3. A put that adds 20 bytes is refused.
+
+mod current;
+mod headroom;
+mod kinds;
+mod near;
+mod quota;
+mod refusals;
+mod reservations;
+#[cfg(test)]
+mod tests;
+mod voter_limits;
+mod warning;
+
+use std::time::Duration;
+
+use raftmap_storage::types::{Index, NodeId};
+
+pub(super) use self::current::Disks;
+use self::headroom::Headrooms;
+use self::kinds::{Bounds, PerBound};
+use self::near::NearWrite;
+use self::quota::AutomaticQuota;
+pub(super) use self::quota::{Resources, Voter};
+use self::refusals::SpaceWait;
+pub(super) use self::refusals::{Obstacle, Relief};
+use self::reservations::{Reservation, Reservations};
+use self::voter_limits::VoterLimits;
+use self::warning::NearlyFullWarning;
+use super::tables::budget::DiskBudget;
+use super::tables::sizes::TableSizeLimits;
+use crate::kv::{FootprintGrowth, LogTime, StateMachine, WriteOperation, WriteRef};
+use crate::wire::quota::{Quota, QuotaSource};
+
+/// The assumed growth of the map per byte of log, for an earlier leader's entries that are not applied yet.
+const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
+
+/// The facts about the rest of the replica that [`WriteBounds`] needs, at the moment of a call.
+#[derive(Clone, Copy)]
+pub(super) struct BoundsView<'a> {
+    /// The map as of the last applied entry.
+    pub(super) map: &'a StateMachine,
+    pub(super) own_id: NodeId,
+    /// The quota that an operator has set, in bytes.
+    pub(super) operator_quota: Option<u64>,
+    /// The size of the log in bytes, while an earlier leader's entries in it may be unapplied.
+    pub(super) inherited_log_bytes: Option<u64>,
+    /// The time that the next entry will carry, by which keys expire.
+    pub(super) log_time: LogTime,
+    /// The disks, if the map [outgrows a voter](WriteBounds::outgrows_a_voter).
+    pub(super) disks: Option<Disks>,
+}
+
+/// The quota, and what a leader remembers about the bounds between writes.
+#[derive(Debug)]
+pub(super) struct WriteBounds {
+    /// The quota that follows the weakest voter.
+    automatic: AutomaticQuota,
+    /// The other limits that follow from the voters' memory.
+    voter_limits: VoterLimits,
+    /// The bytes that the unapplied writes may add.
+    reservations: Reservations,
+    /// The allowance beyond each bound, for writes such as locks.
+    headrooms: Headrooms,
+    /// How long writes have waited for a member to free disk space.
+    space_wait: SpaceWait,
+    /// Whether the operator has been warned of a nearly reached bound.
+    warning: NearlyFullWarning,
+}
+
+/// What the caller must do with a write that the bounds do not refuse.
+#[derive(Debug)]
+pub(super) enum Verdict {
+    /// Propose the write, and pass the reservation to [`WriteBounds::reserve`].
+    Fits(Reservation),
+    /// Propose the write. Its conditions cannot be met, so it needs no reservation.
+    ChangesNothing,
+    /// Have a background job measure the write's growth on the disk, and check the write again with the result.
+    NeedsMeasurement,
+}
+
+impl WriteBounds {
+    /// Creates the bounds of a node with these `sizes`. There is no automatic quota before the first
+    /// [`set_resources`](Self::set_resources).
+    pub(super) fn new(sizes: TableSizeLimits) -> Self {
+        Self {
+            automatic: AutomaticQuota::default(),
+            voter_limits: VoterLimits::new(sizes),
+            reservations: Reservations::default(),
+            headrooms: Headrooms::default(),
+            space_wait: SpaceWait::default(),
+            warning: NearlyFullWarning::default(),
+        }
+    }
+
+    /// Recomputes the limits from the voters' memory and disks. The caller must then call [`watch`](Self::watch).
+    pub(super) fn set_resources(&mut self, map: &StateMachine, resources: &Resources<'_>) {
+        self.voter_limits = VoterLimits::of(resources);
+        self.automatic.update(map.footprint(), resources);
+    }
+
+    /// Brings the remembered state up to date after the limits or the map have changed. `reclaimable_bytes` is the disk
+    /// space that a merge would free.
+    pub(super) fn watch(&mut self, view: &BoundsView<'_>, reclaimable_bytes: u64) {
+        let bounds = self.current(view);
+        self.space_wait.end_if_relieved(bounds.merge);
+        self.headrooms.follow(&bounds, self.reservations.total());
+        self.warning.update(bounds, reclaimable_bytes);
+    }
+
+    /// Returns the quota, and how much of it `map` uses. An operator's quota takes precedence over the automatic one.
+    #[inline]
+    pub(super) fn quota(&self, map: &StateMachine, by_operator: Option<u64>) -> Quota {
+        let automatic = self.automatic.bytes();
+        let set_by = match by_operator {
+            Some(_) => Some(QuotaSource::Setting),
+            None => self.automatic.source(),
+        };
+        Quota { used: map.footprint(), limit: by_operator.or(automatic), set: by_operator, automatic, set_by }
+    }
+
+    /// Returns whether this node has tables, or another voter has too little memory for `map`.
+    #[inline]
+    pub(super) fn outgrows_a_voter(&self, map: &StateMachine) -> bool {
+        map.has_tables() || map.footprint() > self.voter_limits.map_bytes
+    }
+
+    /// Returns how many appends and clears one entry may hold. Each may take much more memory than its own size.
+    pub(super) fn amplifying_writes_max(&self) -> usize {
+        self.voter_limits.amplifying_writes
+    }
+
+    /// Checks a write against all bounds. `measured` is the write's growth, if a background job has measured it.
+    #[inline]
+    pub(super) fn check(
+        &mut self,
+        now: Duration,
+        view: &BoundsView<'_>,
+        write: WriteRef<'_>,
+        measured: Option<FootprintGrowth>,
+    ) -> Result<Verdict, Obstacle> {
+        let bounds = self.current(view);
+        let estimate = estimate_growth(view, write.operation, &bounds);
+
+        // An earlier leader's entries have no reservations. Until they are applied, estimate their growth from the size
+        // of the log.
+        let mut reserved = self.reservations.total();
+        reserved.quota += view.inherited_log_bytes.unwrap_or(0) * MAP_GROWTH_PER_LOG_BYTE;
+
+        let exceeded = bounds.exceeded_by(reserved, estimate);
+        if exceeded.is_empty() {
+            return Ok(Verdict::Fits(Reservation { bytes: estimate, exemption: None }));
+        }
+
+        // While the map lacks an earlier leader's entries, a measurement against it would be unreliable.
+        if view.inherited_log_bytes.is_some() {
+            return Err(Obstacle::TEMPORARY);
+        }
+
+        let stores_values = write.operation.stores_values();
+        let write = NearWrite { request: write.into(), stores_values, estimate, exceeded };
+        self.check_near_write(now, view, &write, measured)
+    }
+
+    /// Counts the write that was proposed at `index` against the bounds, until it is released.
+    #[inline]
+    pub(super) fn reserve(&mut self, index: Index, reservation: Reservation) {
+        self.reservations.add(index, reservation);
+    }
+
+    /// Releases the reservations of the writes up to `index`, which are applied or never will be.
+    #[inline]
+    pub(super) fn release_through(&mut self, index: Index) {
+        self.reservations.release_through(index);
+    }
+}
+
+/// Returns the most bytes that `operation` can add to each bound, without reading the map.
+#[inline]
+fn estimate_growth(view: &BoundsView<'_>, operation: WriteOperation<'_>, bounds: &Bounds) -> PerBound<u64> {
+    let mut estimate = PerBound { quota: operation.footprint_growth_bound(), ttls: 0, merge: 0 };
+    if view.disks.is_none() {
+        return estimate;
+    }
+
+    if bounds.ttls.is_some() {
+        estimate.ttls = view.map.ttl_bytes_growth_bound(operation);
+    }
+    // A touch sets the TTL of an existing key.
+    if operation.stores_values() || (view.map.allows_ttls_in_tables() && operation.has_touch()) {
+        estimate.merge = DiskBudget::cost_of_write(estimate.quota);
+    }
+    estimate
+}

@@ -1,0 +1,154 @@
+//! Chooses the refusal for a write that does not fit a [bound](super) on the map's growth.
+//!
+//! A client retries after `Busy`, but reports `AtQuota` to the application. So a write gets `Busy` whenever the
+//! obstacle may be temporary:
+//!
+//! | obstacle                                       | what may remove it                               |
+//! |------------------------------------------------|--------------------------------------------------|
+//! | the bytes reserved for unapplied writes        | those writes add less than they have reserved    |
+//! | this node's disk                               | a snapshot, a merge, or a fresh measurement      |
+//! | a follower's disk                              | the follower merges its tables within 5 seconds  |
+//! | the memory for TTLs                            | an upgrade of the cluster moves the TTLs to disk |
+//!
+//! *Tables* are the sorted files in which a large map is kept. A *merge* rewrites them without the overwritten and
+//! deleted pairs, and the *merge bound* keeps the disk space for it free.
+//!
+//! A bound's `set_by`, a [`QuotaSource`], says where its limit comes from. `sometimes!` only marks a rare branch, so
+//! that tests can check that they reach it.
+
+use std::time::Duration;
+
+use super::kinds::Bound;
+use super::{BoundsView, WriteBounds};
+use crate::wire::client::Refusal;
+use crate::wire::quota::QuotaSource;
+
+/// How long writes get `Busy` while a follower could still free disk space by a merge, or catch up. After that, the
+/// refusal names the follower.
+const FOLLOWER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Times how long writes have waited for a follower to free disk space.
+#[derive(Debug, Default)]
+pub(super) struct SpaceWait {
+    /// When the first write had to wait. `None` while no write waits.
+    since: Option<Duration>,
+}
+
+impl SpaceWait {
+    /// Begins the wait unless it has begun already, and returns the time at which it runs out.
+    fn begin(&mut self, now: Duration) -> Duration {
+        *self.since.get_or_insert(now) + FOLLOWER_SPACE_TIMEOUT
+    }
+
+    /// Ends the wait if the `merge` bound is no longer reached, or no longer applies.
+    pub(super) fn end_if_relieved(&mut self, merge: Option<Bound>) {
+        if merge.is_none_or(|merge| merge.used < merge.limit) {
+            self.since = None;
+        }
+    }
+}
+
+/// What the rest of the replica may do so that a write fits soon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::node::core) enum Relief {
+    /// Measure this node's disk again, which may raise the quota.
+    Measure,
+    /// Free space on this node's disk, or find it by a new measurement.
+    MakeSpace,
+    /// Upgrade to cluster version 5, at which TTLs go into tables and need no bound.
+    MoveTtls,
+}
+
+/// Why a write cannot be proposed now.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::node::core) struct Obstacle {
+    /// The refusal if no relief comes.
+    refusal: Refusal,
+    relief: Option<Relief>,
+}
+
+impl Obstacle {
+    /// An obstacle that ends by itself.
+    pub(super) const TEMPORARY: Self = Self { refusal: Refusal::Busy, relief: None };
+
+    /// Returns the refusal for the client. `begin` begins a relief, and returns whether it may help soon.
+    pub(in crate::node::core) fn into_refusal(self, begin: impl FnOnce(Relief) -> bool) -> Refusal {
+        let is_relief_coming = self.relief.is_some_and(begin);
+        if is_relief_coming {
+            return Refusal::Busy;
+        }
+
+        if let Refusal::AtQuota { set_by: QuotaSource::Merge { .. }, .. } = self.refusal {
+            sometimes!("a write was refused to keep room for a merge");
+        } else if let Refusal::AtQuota { .. } = self.refusal {
+            sometimes!("a write was refused for the quota");
+        }
+        self.refusal
+    }
+}
+
+/// Returns the obstacle for a write that may fit once the earlier writes are applied.
+pub(super) fn wait_for_earlier_writes() -> Obstacle {
+    sometimes!("a write near the quota waited for earlier writes");
+    Obstacle::TEMPORARY
+}
+
+impl WriteBounds {
+    /// Returns the obstacle for a write whose growth of `bytes` does not fit `bound`.
+    pub(super) fn obstacle_at(
+        &mut self,
+        now: Duration,
+        view: &BoundsView<'_>,
+        bound: Bound,
+        bytes: u64,
+    ) -> Obstacle {
+        // Only the reservations of unapplied writes are in the way, and those may be too high.
+        if bound.used + bytes <= bound.limit {
+            return wait_for_earlier_writes();
+        }
+
+        // A sole member's disk is named without an id.
+        let is_own = |id: Option<u64>| id.is_none_or(|id| id == view.own_id.0);
+        let relief = match bound.set_by {
+            QuotaSource::Disk { id, .. } if is_own(id) => Some(Relief::Measure),
+            QuotaSource::Merge { id, .. } if is_own(id) => Some(Relief::MakeSpace),
+            QuotaSource::Ttls => Some(Relief::MoveTtls),
+
+            // A follower whose disk would be large enough after a merge gets some time for it.
+            QuotaSource::Merge { space: capacity, needed, .. } if needed < capacity => {
+                let deadline = self.space_wait.begin(now);
+                if now < deadline {
+                    return Obstacle::TEMPORARY;
+                }
+                None
+            }
+
+            QuotaSource::Disk { .. }
+            | QuotaSource::Merge { .. }
+            | QuotaSource::Setting
+            | QuotaSource::Member { .. }
+            | QuotaSource::Process { .. } => None,
+        };
+
+        Obstacle { refusal: final_refusal(view, bound, bytes), relief }
+    }
+}
+
+/// Returns the refusal that tells the application that `bytes` do not fit `bound`.
+fn final_refusal(view: &BoundsView<'_>, bound: Bound, bytes: u64) -> Refusal {
+    let QuotaSource::Merge { id, space: capacity, needed } = bound.set_by else {
+        return Refusal::AtQuota { used: bound.used, quota: bound.limit, set_by: bound.set_by };
+    };
+
+    // The merge bound is reported in terms of the disk. A follower's disk may be large enough once that follower has
+    // merged, but "900 MB needed, 1,000 MB available" would make no sense. It needs its full disk plus that merge.
+    let mut needed = needed + bytes;
+    if needed <= capacity {
+        needed = capacity + view.map.bytes_after_full_merge();
+    }
+    Refusal::AtQuota {
+        used: needed,
+        quota: capacity,
+        set_by: QuotaSource::Merge { id, space: capacity, needed },
+    }
+}
