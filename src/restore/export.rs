@@ -54,7 +54,7 @@ impl<'a> ExportedItem<'a> {
     }
 
     /// Returns whether the item covers any key that starts with `prefix`.
-    fn may_have_prefix(self, prefix: &[u8]) -> bool {
+    pub(super) fn may_have_prefix(self, prefix: &[u8]) -> bool {
         match self {
             Self::Pair { key, .. } | Self::LostKey(key) => key.starts_with(prefix),
             Self::LostKeys { from, below } => {
@@ -91,8 +91,7 @@ pub struct Remains(Found);
 /// ```
 ///
 /// # Errors
-/// The same as for [`look`](super::look). Also [`RestoreError::Snapshot`] if the log clears a range of keys after an
-/// entry that needs a damaged block.
+/// The same as for [`look`](super::look).
 #[doc(alias("salvage", "skip_damaged"))]
 pub fn look_past_damage(dir: impl AsRef<Path>) -> Result<Remains, RestoreError> {
     look_past_damage_with_progress(dir.as_ref(), drop)

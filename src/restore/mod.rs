@@ -54,11 +54,13 @@
 // | `create`      | writes the data directory of the new cluster                           |
 // | `export`      | lists the recovered pairs, as an alternative to creating a directory   |
 // | `past_damage` | lists the pairs that are still certain if tables have damaged blocks   |
+// | `later_writes`| follows the log entries that cannot be applied to such tables          |
 mod create;
 mod error;
 mod evidence;
 mod export;
 mod in_file;
+mod later_writes;
 mod lineage;
 mod past_damage;
 mod recovered;

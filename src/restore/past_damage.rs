@@ -7,8 +7,8 @@
 //!
 //! Instead, a key is left out and reported as lost whenever its state is not certain:
 //!
-//! 1. The log is replayed until an entry needs a damaged block. Every key that this entry or a later entry may write
-//!    becomes uncertain.
+//! 1. The log is replayed until an entry needs a damaged block. [`LaterWrites`] follows that entry and all later
+//!    ones, and knows which keys they leave uncertain.
 //! 2. All layers are merged in key order. A damaged block yields a lost range of keys, which makes the records of older
 //!    layers in that range uncertain.
 //!
@@ -23,7 +23,6 @@
 //! The export has `a=1`, the lost range from `b` to `d`, `c=3` and `e=1`. It omits `b=1`, which the damaged block may
 //! have overwritten or deleted. `c=3` is certain, because it is newer than the damage.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,37 +31,37 @@ use raftmap_storage::table::{SalvagedTableItem, TableError, TablePart, TableReco
 use raftmap_storage::types::Entry;
 
 use super::export::ExportedItem;
+use super::later_writes::LaterWrites;
 use super::snapshot::table_read_error;
 use super::{RestoreError, source};
-use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, TransactionWriteStep};
+use crate::kv::StateMachine;
 
-/// A replay of the log that continues after an entry has needed a damaged block. The outcome of that entry is unknown,
-/// and so is the outcome of every later entry, which may depend on it. All these entries are skipped.
+/// The depth of the pairs of [`LaterWrites`], which lie above all layers of the map.
+const LATER_WRITES_DEPTH: usize = 0;
+
+/// A replay of the log that continues after an entry has needed a damaged block. The map skips that entry and all
+/// later ones, which may depend on it.
 #[derive(Default)]
 pub(super) struct DamageTolerantReplay {
-    /// The damage that the first skipped entry ran into, or `None` while no entry has been skipped.
-    damage: Option<SnapshotError>,
-    /// The keys that the skipped entries may have changed.
-    uncertain: BTreeSet<Bytes>,
-    /// The highest log time among the skipped entries. Log time is the clock by which TTLs expire.
-    log_time: LogTime,
+    /// The writes of the skipped entries, or `None` while no entry has been skipped.
+    skipped: Option<LaterWrites>,
 }
 
 impl DamageTolerantReplay {
     /// Applies the next entry to `map`. If this entry or an earlier entry has needed a damaged block, skips the entry
-    /// instead and records its keys as uncertain.
+    /// instead and records its writes.
     pub(super) fn apply_or_skip_entry(
         &mut self,
         map: &mut StateMachine,
         entry: &Entry,
     ) -> Result<(), RestoreError> {
         // Apply the entry to a clone, so that a failure leaves no partial change.
-        if self.damage.is_none() {
+        if self.skipped.is_none() {
             let mut after = map.clone();
             match source::apply_entry(&mut after, entry) {
                 Err(RestoreError::Snapshot(
-                    damage @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
-                )) => self.damage = Some(damage),
+                    SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. },
+                )) => {}
                 Err(error) => return Err(error),
                 Ok(_) => {
                     *map = after;
@@ -71,17 +70,7 @@ impl DamageTolerantReplay {
             }
         }
 
-        // Skip the entry, and remember what it could have changed.
-        for (position, Proposal { at, request }) in source::decode_proposals(map, entry)? {
-            self.log_time = self.log_time.max(at);
-            let keys = keys_written_by(&request, position.index.0);
-            // A cleared range could affect keys that cannot be listed, so the export fails.
-            let Some(keys) = keys else {
-                return self.damage.take().map_or(Ok(()), |damage| Err(RestoreError::Snapshot(damage)));
-            };
-            self.uncertain.extend(keys);
-        }
-
+        self.skipped.get_or_insert_with(|| LaterWrites::after(map)).follow(entry)?;
         map.jump_to_position(entry.position);
         Ok(())
     }
@@ -93,8 +82,8 @@ impl DamageTolerantReplay {
         map: &StateMachine,
         mut visit: impl FnMut(ExportedItem<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
-        // First report the keys of the skipped entries.
-        if let Err(error) = self.uncertain.iter().try_for_each(|key| visit(ExportedItem::LostKey(key))) {
+        // First report the keys that the skipped entries leave uncertain.
+        if let Err(error) = self.skipped.iter().flat_map(LaterWrites::losses).try_for_each(&mut visit) {
             return Ok(Err(error));
         }
 
@@ -103,6 +92,9 @@ impl DamageTolerantReplay {
         map.freeze();
         let map = map.clone_allowing_blocking_reads();
         let mut cursors = layer_cursors(&map).map_err(table_read_error)?;
+        let later_pairs = Box::new(self.skipped.iter().flat_map(LaterWrites::certain_pairs));
+        let later_pairs = LayerSalvageCursor::new(TablePart::Pairs, LATER_WRITES_DEPTH, later_pairs);
+        cursors.push(later_pairs.map_err(table_read_error)?);
 
         // Merge the layers. Each round takes the lowest item among all cursors.
         let mut previous_key: Option<Bytes> = None;
@@ -126,7 +118,11 @@ impl DamageTolerantReplay {
                         continue;
                     }
 
-                    let Some(pair) = self.with_ttl(&map, &key, &value, version)? else { continue };
+                    let ttls = match &self.skipped {
+                        Some(later) if depth == LATER_WRITES_DEPTH => later.map(),
+                        Some(_) | None => &map,
+                    };
+                    let Some(pair) = self.with_ttl(ttls, &key, &value, version)? else { continue };
                     visit(pair)
                 }
             };
@@ -141,7 +137,8 @@ impl DamageTolerantReplay {
     /// Returns whether a record of `key` in the layer at `depth` may be out of date: a skipped entry may have
     /// written the key, or a newer layer has lost a range that contains the key.
     fn is_in_doubt(&self, key: &Bytes, depth: usize, cursors: &[LayerSalvageCursor<'_>]) -> bool {
-        self.uncertain.contains(key)
+        let is_rewritten = self.skipped.as_ref().is_some_and(|later| later.may_have_changed(key));
+        (is_rewritten && depth > LATER_WRITES_DEPTH)
             || cursors.iter().any(|cursor| cursor.depth < depth && *key < cursor.lost_below)
     }
 
@@ -160,9 +157,10 @@ impl DamageTolerantReplay {
         };
 
         // The skipped entries would have advanced the map's clock by this many milliseconds.
-        let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
+        let end = self.skipped.as_ref().map_or(map, LaterWrites::map).log_time();
+        let time_passed = end.0.saturating_sub(map.log_time().0);
         let has_expired =
-            self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
+            self.skipped.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
         let ttl = ttl.map(|ttl| ttl.saturating_sub(Duration::from_millis(time_passed)));
         Ok((!has_expired).then_some(ExportedItem::Pair { key, value, version, ttl }))
     }
@@ -172,39 +170,6 @@ impl DamageTolerantReplay {
 fn lost_item<'a>(from: &'a Bytes, below: &'a Bytes) -> ExportedItem<'a> {
     let is_single_key = *below == next_possible_key(from);
     if is_single_key { ExportedItem::LostKey(from) } else { ExportedItem::lost_keys(from, below) }
-}
-
-/// Returns the keys that a request at log index `index` may change, or `None` if the request clears a range of keys.
-fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
-    match request {
-        Request::Open { .. } | Request::Close { .. } | Request::Tick => Some(Vec::new()),
-        Request::Transact { .. } if !request.is_client_write() => Some(Vec::new()),
-        Request::Write { write, .. } => {
-            let (Command::Put { key, .. }
-            | Command::Append { key, .. }
-            | Command::Delete { key }
-            | Command::CompareAndPut { key, .. }) = &write.command;
-            Some(vec![key.clone()])
-        }
-        Request::Transact { transact, .. } => {
-            // Some steps of a transaction generate their keys from the log index. The others name their keys.
-            let mut keys = transact.transaction.pushed_keys(index);
-            for step in transact.transaction.parts().1 {
-                match step {
-                    TransactionWriteStep::Put { key, .. }
-                    | TransactionWriteStep::Append { key, .. }
-                    | TransactionWriteStep::Delete { key }
-                    | TransactionWriteStep::Add { key, .. }
-                    | TransactionWriteStep::Replace { key, .. }
-                    | TransactionWriteStep::Touch { key, .. } => keys.push(key.clone()),
-                    // `pushed_keys` has already listed the keys that these steps generate.
-                    TransactionWriteStep::Insert { .. } => {}
-                    TransactionWriteStep::Clear { .. } => return None,
-                }
-            }
-            Some(keys)
-        }
-    }
 }
 
 /// The records and lost ranges that a cursor has yet to read.
@@ -224,7 +189,12 @@ struct LayerSalvageCursor<'a> {
     lost_below: Bytes,
 }
 
-impl LayerSalvageCursor<'_> {
+impl<'a> LayerSalvageCursor<'a> {
+    /// Opens a cursor at the first of `items`.
+    fn new(part: TablePart, depth: usize, mut items: SalvagedItems<'a>) -> Result<Self, TableError> {
+        Ok(Self { part, depth, next_item: items.next().transpose()?, rest: items, lost_below: Bytes::new() })
+    }
+
     /// Returns the sort key of the cursor's next item, or `None` at the end. It consists of the item's key, whether the
     /// item is a record, and the layer's depth. Among equal keys a lost range thus comes first, and then the records
     /// from newest to oldest.
@@ -271,14 +241,8 @@ fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, Tabl
             map.tables().iter().rev().map(|table| Box::new(table.salvage_cursor(part)) as SalvagedItems<'_>);
 
         let newest_first = std::iter::once(Box::new(frozen) as SalvagedItems<'_>).chain(tables);
-        for (depth, mut rest) in newest_first.enumerate() {
-            cursors.push(LayerSalvageCursor {
-                part,
-                depth,
-                next_item: rest.next().transpose()?,
-                rest,
-                lost_below: Bytes::new(),
-            });
+        for (items, depth) in newest_first.zip(LATER_WRITES_DEPTH + 1..) {
+            cursors.push(LayerSalvageCursor::new(part, depth, items)?);
         }
     }
 
@@ -297,7 +261,8 @@ mod tests {
 
     use super::*;
     use crate::kv::{
-        Condition, Limits, RequestId, Scan, SessionId, SessionOwner, SnapshotDecoder, Transact, Transaction,
+        Condition, Limits, LogTime, Proposal, Request, RequestId, Scan, SessionId, SessionOwner,
+        SnapshotDecoder, Transact, Transaction,
     };
     use crate::raft::entry;
 
@@ -338,7 +303,11 @@ mod tests {
         let key = &pairs.iter().find(|pair| pair.version == 4).unwrap().key;
         let before = map.remaining_ttl(key).unwrap().unwrap();
 
-        let past = DamageTolerantReplay { log_time: LogTime(map.log_time().0 + 4), ..Default::default() };
+        let mut later = LaterWrites::after(&map);
+        for index in 5..=8 {
+            later.follow(&entry(index, &mut random)).unwrap();
+        }
+        let past = DamageTolerantReplay { skipped: Some(later) };
         let ttl = Some(before - Duration::from_millis(4));
         let exported = past.with_ttl(&map, key, b"value", 4).unwrap();
         assert_eq!(exported, Some(ExportedItem::Pair { key, value: b"value", version: 4, ttl }));
@@ -409,7 +378,7 @@ mod tests {
                     "{at}: {missing:?}"
                 );
                 partial += usize::from((1..right.len() / 2).contains(&missing.len()));
-                cut_short += usize::from(past.damage.is_some());
+                cut_short += usize::from(past.skipped.is_some());
             }
             fs::write(&path, sound).unwrap();
         }

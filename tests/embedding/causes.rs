@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap::blocking::Map;
 use raftmap::restore::{self, AcceptLostWrites, ExportedItem, RestoreError};
-use raftmap::{Error, OpenOptions, Transaction};
+use raftmap::{Error, Keys, OpenOptions, Transaction};
 use support::noise;
 
 const PAIRS: u32 = 900;
@@ -117,6 +117,40 @@ fn count_remains(dir: &Path) -> (u32, u32) {
     };
     restore::look_past_damage(dir).unwrap().for_each(b"", count).unwrap().unwrap();
     (pairs, losses)
+}
+
+#[test]
+fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = open_with_tables(dir.path());
+    map.compact().unwrap();
+    map.put(key(400), "needs the block").unwrap();
+    map.apply(Transaction::new().clear(Keys::prefix("key/000"))).unwrap();
+    map.put(key(5), "in the cleared range").unwrap();
+    map.append(key(20), "uncertain").unwrap();
+    map.delete(key(30)).unwrap();
+    let right = Vec::from_iter(map.range(Keys::all()).map(Result::unwrap));
+    map.crash();
+
+    let table = files(dir.path(), "table-").remove(0);
+    let mut bytes = std::fs::read(&table).unwrap();
+    let value = noise(400_u32, 2_000);
+    let at = bytes.windows(16).position(|found| *found == value[100..116]).unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(table, bytes).unwrap();
+
+    let mut missing = right.clone();
+    let check = |item: ExportedItem<'_>| {
+        if let ExportedItem::Pair { key, value, version, .. } = item {
+            let pair = missing.remove(missing.iter().position(|pair| pair.key == key).unwrap());
+            assert_eq!((&pair.value[..], pair.version), (value, version));
+        }
+        Ok::<_, ()>(())
+    };
+    restore::look_past_damage(dir.path()).unwrap().for_each(b"", check).unwrap().unwrap();
+    let is_missing = |number| missing.iter().any(|pair| pair.key == key(number));
+    assert_eq!([5, 20, 400].map(is_missing), [false, true, false]);
+    assert!(missing.len() < 10, "{} of {} pairs are missing", missing.len(), right.len());
 }
 
 #[test]

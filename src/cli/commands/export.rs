@@ -43,7 +43,6 @@ use raftmap::lines::pairs;
 use raftmap::restore::{self, ExportedItem, Found, Remains, RestoreError};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::snapshot::SnapshotError;
 use raftmap::{Clerk, Page, Scan, WithTtl};
 use serde_json::Value;
 
@@ -77,8 +76,8 @@ deleted key. The keys that may be left out are named on standard error. The last
 Exit codes: 0 all pairs were read, 1 the source is damaged or no backup, 4 the servers failed part way, and the last line is \
 missing, 5 the source cannot be read.
 
-If an entry of the log needs a damaged block, --skip-damaged leaves out and names the keys of that entry and of all later ones. \
-Nothing is exported if one of those entries clears a range. If a table is missing, or its last blocks are damaged, only the \
+If an entry of the log needs a damaged block, --skip-damaged leaves out and names the keys and ranges that this entry \
+and later ones may have changed, except for plain puts and deletes. If a table is missing, or its last blocks are damaged, only the \
 pairs of newer tables are certain. `raftmap restore --help` lists what a source may be.
 
 Examples:
@@ -167,7 +166,7 @@ pub(super) fn has_certain_pair(dir: &Path) -> bool {
 
 /// Returns the failure for a data directory at `path` that cannot be read, with advice on what may still work. Damage
 /// gets `CliExitCode::No`, which is exit code 1.
-fn directory_failure(error: RestoreError, path: &Path, skip_damaged: bool) -> CliFailure {
+fn directory_failure(error: RestoreError, path: &Path) -> CliFailure {
     match error {
         RestoreError::Damaged { what, is_in_tables, .. } => {
             let advice = if is_in_tables && has_certain_pair(path) {
@@ -176,14 +175,6 @@ fn directory_failure(error: RestoreError, path: &Path, skip_damaged: bool) -> Cl
                 "no pair in it is certain: use a backup, or another member's directory"
             };
             CliFailure::new(CliExitCode::No, what).append_message(advice)
-        }
-        // Even `--skip-damaged` fails if a log entry needs a damaged block, and a later entry clears a range of keys.
-        RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
-            if skip_damaged =>
-        {
-            CliFailure::new(CliExitCode::No, chain(&error)).append_message(
-                "a later entry of the log clears a range, and its outcome is unknown: use a backup",
-            )
         }
         error => super::restore::to_failure(error),
     }
@@ -214,7 +205,7 @@ impl ExportSource {
             restore::look_with_progress(std::slice::from_ref(&path), progress)
                 .map(|found| Self::Directory(found.unlocked().into()))
         };
-        let source = source.map_err(|error| directory_failure(error, &path, skip_damaged))?;
+        let source = source.map_err(|error| directory_failure(error, &path))?;
 
         // With damage elsewhere, such as in the log, any pair may be older than the node's.
         match source.damage_outside_tables() {
