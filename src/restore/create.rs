@@ -86,6 +86,12 @@ impl<F: Fs> Found<F> {
         record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
         remove_marker(&fs, dir).map_err(failed)?;
 
+        // The first open as a private map removes the leased keys, such as locks, whose holders never open this map.
+        match &in_file {
+            Some(file) => files.store_leased_keys_at(index, file.leased.iter().cloned()),
+            None => files.store_leased_keys_at(index, map.leased_keys()),
+        }
+
         // Step 3: write the map as a snapshot. The pairs of a large backup were never loaded, and are streamed from its
         // file.
         let target = save::SnapshotWriteDestination {

@@ -33,6 +33,7 @@ use super::snapshot::{SourceReadOptions, SourceSnapshot};
 use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
+use crate::node::io::snapshot::lease_marks::LeaseMarks;
 use crate::node::io::snapshot::load;
 use crate::progress::ProgressReporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
@@ -191,8 +192,16 @@ fn starting_state_for_replay<F: Fs>(
         };
 
         // A snapshot that cannot be decoded is skipped in favour of an older snapshot.
-        if let (Some(map), Ok(configuration)) = (map, load::read_snapshot_configuration(&snapshot.reader)) {
-            let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline));
+        if let (Some(mut map), Ok(mut configuration)) =
+            (map, load::read_snapshot_configuration(&snapshot.reader))
+        {
+            // The replay keeps track of the leased keys from here on.
+            let leased = snapshot.leased_keys(&LeaseMarks::take_from(&mut configuration))?;
+            for key in &leased {
+                map.restore_leased_key(key);
+            }
+
+            let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline, leased));
             let cluster = snapshot.reader.header().cluster;
             return Ok(Some(StartingState { cluster, configuration, map, in_file }));
         }

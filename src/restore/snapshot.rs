@@ -25,15 +25,18 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::UnnamedFileFs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
-use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TableFormat};
+use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TableFormat, TablePart, TableRecord};
 use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
-use crate::kv::{SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
+use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
 use crate::node::core::tables::sizes::TableSizeLimits;
+use crate::node::io::private_files::read_leased_keys;
+use crate::node::io::snapshot::lease_marks::LeaseMarks;
 use crate::node::io::snapshot::load::{self, SnapshotLoadError};
 use crate::node::io::snapshot::tables::{self, TableConverter};
 use crate::node::start::memory;
@@ -91,6 +94,8 @@ pub(super) struct SourceSnapshot {
     /// The path of the source that the snapshot belongs to, for error messages.
     source: PathBuf,
     pairs: SnapshotPairStorage,
+    /// The leased keys that the snapshot's data directory lists. Empty for a backup.
+    leased: Vec<LeasedKeyExpiry>,
     progress: ProgressReporter,
 }
 
@@ -124,7 +129,13 @@ impl SourceSnapshot {
         } else {
             SnapshotPairStorage::Large
         };
-        Ok(Self { reader, source: source.into(), pairs, progress: options.progress.clone() })
+        Ok(Self {
+            reader,
+            source: source.into(),
+            pairs,
+            leased: Vec::new(),
+            progress: options.progress.clone(),
+        })
     }
 
     /// Wraps a snapshot file in the data directory `dir`. `disk` is the directory's id, or `None` if damage has
@@ -136,8 +147,10 @@ impl SourceSnapshot {
         disk: Option<DiskId>,
         options: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
+        let leased = disk.and_then(|disk| read_leased_keys(fs, dir, disk, reader.id().position.index));
+        let leased = leased.unwrap_or_default();
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
-            return Self::from_backup(reader, dir, options);
+            return Ok(Self { leased, ..Self::from_backup(reader, dir, options)? });
         }
 
         // Open the tables that hold the map up to the snapshot's index. An export of damaged tables accepts missing
@@ -156,6 +169,7 @@ impl SourceSnapshot {
             reader,
             source: dir.into(),
             pairs: SnapshotPairStorage::InTables(tables),
+            leased,
             progress: options.progress.clone(),
         })
     }
@@ -179,6 +193,28 @@ impl SourceSnapshot {
         let Ok(outline) = decoder.finish_without_pairs() else { return Ok(None) };
         let has_right_position = outline.to_map().applied() == self.position();
         Ok(has_right_position.then_some(outline))
+    }
+
+    /// Returns the keys that the leases of a private map held, such as locks. `marks` are those of the snapshot's header.
+    /// If there are any, the whole snapshot is read to find their keys.
+    pub(super) fn leased_keys(&self, marks: &LeaseMarks) -> Result<Vec<LeasedKeyExpiry>, RestoreError> {
+        let mut leased = self.leased.clone();
+        if marks.is_empty() {
+            return Ok(leased);
+        }
+
+        let mut collect = |record: TableRecord<'_>| {
+            if record.part == TablePart::Expiries
+                && let Ok(end) = record.value.try_into().map(u64::from_le_bytes).map(LogTime)
+                && marks.contains(record.key, end)
+            {
+                leased.push((Bytes::copy_from_slice(record.key), end));
+            }
+        };
+        let mut decoder = SnapshotDecoder::without_keeping_ttls();
+        self.read(|chunk| _ = decoder.feed_and_pass_pairs(chunk, &mut collect))
+            .map_err(RestoreError::Snapshot)?;
+        Ok(leased)
     }
 
     /// Passes the snapshot's content to `feed` in chunks, and reports the progress.

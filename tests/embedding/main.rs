@@ -36,6 +36,7 @@ mod options;
 mod read_only;
 mod read_snapshots;
 mod reads;
+mod restored_leases;
 mod runs;
 mod shared_guests;
 mod shared_maps;

@@ -26,7 +26,7 @@ pub mod log_threads;
 pub mod node_state;
 pub mod peers;
 pub(super) mod permissions;
-pub(super) mod private_files;
+pub(crate) mod private_files;
 pub mod process;
 pub(super) mod reachability;
 pub(super) mod remote_client;

@@ -5,6 +5,7 @@
 //! lists them beside the snapshot. If that file is missing or corrupt, those keys live until their TTLs end, and
 //! nothing else is lost. `storage/FORMAT.md` has the file's layout.
 
+use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::names::LEASED_KEYS_FILE;
 use raftmap_storage::types::{DiskId, Index};
 
-use super::state_files::StateFiles;
+use super::state_files::{StateFiles, read_up_to};
 use crate::clerk::clock::time_since_boot;
 use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
 use crate::node::core::membership::files::{append_hash, strip_magic_and_hash};
@@ -56,12 +57,14 @@ impl<F: Fs> StateFiles<F> {
     /// Writes the leased keys of `image` to `LEASES`, if there are any. The caller writes the image's snapshot next,
     /// which syncs the directory for both files.
     pub(in crate::node) fn store_leased_keys(&self, image: &SnapshotImage) {
-        let mut leased = image.keys_held_by_leases().peekable();
+        self.store_leased_keys_at(image.applied().index, image.keys_held_by_leases());
+    }
+
+    /// Does the same for the `leased` keys of the snapshot at `index`.
+    pub(crate) fn store_leased_keys_at(&self, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) {
+        let mut leased = leased.peekable();
         if leased.peek().is_some() {
-            self.replace_or_warn(
-                LEASED_KEYS_FILE,
-                &encode_leases_file(self.disk_id(), image.applied().index, leased),
-            );
+            self.replace_or_warn(LEASED_KEYS_FILE, &encode_leases_file(self.disk_id(), index, leased));
         }
     }
 
@@ -84,6 +87,19 @@ impl<F: Fs> StateFiles<F> {
             map.restore_leased_key(key);
         }
     }
+}
+
+/// Returns the leased keys of the snapshot at `snapshot` in a stopped node's directory, by the rules of
+/// [`StateFiles::load_leased_keys`]. Returns `None` without a usable file.
+pub(crate) fn read_leased_keys(
+    fs: &impl Fs,
+    dir: &Path,
+    disk: DiskId,
+    snapshot: Index,
+) -> Option<Vec<LeasedKeyExpiry>> {
+    let bytes = read_up_to(fs, dir, LEASED_KEYS_FILE, LEASES_FILE_BYTES_MAX).ok()??;
+    let (owner, (index, leased)) = decode_leases_file(&bytes)?;
+    (owner == disk && index >= snapshot).then_some(leased)
 }
 
 /// Encodes the magic, the disk id and the snapshot's log index, then each key's expiry time, length and bytes, and last

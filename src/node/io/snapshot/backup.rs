@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftmap_storage::table::TableError;
 
+use super::lease_marks::LeaseMarks;
 use super::save::encode_configuration;
 use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
 use crate::node::core::effects::Requester;
@@ -87,7 +88,9 @@ impl BackupImages {
     ) -> Result<ResponseBody, Refusal> {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
-        let configuration = encode_configuration(configuration).map_err(bad_request)?;
+        let mut configuration = configuration.clone();
+        LeaseMarks::add_to(&mut configuration, image.keys_held_by_leases());
+        let configuration = encode_configuration(&configuration).map_err(bad_request)?;
 
         let number = self.next_id;
         let position = image.applied();

@@ -34,6 +34,7 @@
 //! the node writes no file.
 
 pub mod backup;
+pub(crate) mod lease_marks;
 pub mod load;
 pub(in crate::node) mod pace;
 pub mod receive;
