@@ -213,6 +213,8 @@ pub use crate::config::NodeConfig;
 pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 pub use crate::local::{free_addresses, local_cluster};
 #[doc(hidden)]
+pub use crate::node::start::state::{check_has_map, check_not_restoring};
+#[doc(hidden)]
 pub use crate::node::start::whole::verify_directory;
 pub use crate::node::{Node, NodeOptions, OpenOptions};
 pub use crate::raft::membership::configuration::Address;

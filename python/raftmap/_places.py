@@ -5,7 +5,6 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 
 from . import _native
-from ._errors import NotDone
 
 
 @dataclass(frozen=True)
@@ -18,9 +17,7 @@ class Directory:
     timeout: float | None
 
     def connect(self, connector: _native.Connector) -> _native.Connection:
-        if not self.may_create and not os.path.exists(os.path.join(self.path, "NODE")):
-            raise NotDone(f"there is no map in {self.path}, and read_only=True creates none: check the path")
-        return connector.open(self.path, self.memory, self.timeout).wait()
+        return connector.open(self.path, self.memory, self.may_create, self.timeout).wait()
 
     def sharing_key(self) -> Hashable | None:
         """Returns what the handles that share a connection have in common. A path may get another directory."""

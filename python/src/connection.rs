@@ -43,13 +43,18 @@ impl Connector {
         Ok(Self(Arc::new(Runtime::start(shared_dir.as_deref())?)))
     }
 
-    fn open(&self, dir: PathBuf, memory: u64, timeout: Option<Seconds>) -> Call {
+    fn open(&self, dir: PathBuf, memory: u64, may_create: bool, timeout: Option<Seconds>) -> Call {
         // Workers come and go, and a session or a rate limit must end by the clock even while none of them runs.
         let mut options = OpenOptions::new().shared().wall_clock_ttls().memory(memory);
         if let Some(Seconds(timeout)) = timeout {
             options = options.lock_timeout(timeout);
         }
-        self.connect_with(Duration::ZERO, || Ok(Map::open_with(dir, options)?))
+        self.connect_with(Duration::ZERO, move || {
+            if !may_create {
+                raftmap::check_has_map(&raftmap::storage::os::OsFs, &dir)?;
+            }
+            Ok(Map::open_with(dir, options)?)
+        })
     }
 
     fn start(

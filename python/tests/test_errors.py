@@ -159,6 +159,13 @@ def test_a_read_only_handle_reads_and_watches_but_refuses_every_write(m, open_ha
     assert m == {"a": 1}
 
 
+@pytest.mark.parametrize("read_only", [False, True])
+def test_an_unfinished_restore_is_named(tmp_path, read_only):
+    (tmp_path / "RAFTMAP-RESTORING").touch()
+    with pytest.raises(raftmap.NotDone, match="a restore into it has not finished"):
+        raftmap.open(tmp_path, read_only=read_only)
+
+
 def test_read_only_creates_no_map_but_may_host_one(tmp_path):
     for path in tmp_path, tmp_path / "absent":
         with pytest.raises(raftmap.NotDone, match="there is no map in"):

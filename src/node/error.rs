@@ -150,11 +150,13 @@ pub enum StartError {
         path: PathBuf,
     },
     /// A [read-only](crate::OpenOptions::read_only) open or a [guest](crate::OpenOptions::guest) found no map. Nothing was created.
-    #[error("there is no map in {}, and this kind of open creates none: check the path", dir.display())]
+    #[error("there is no map in {}, and this kind of open creates none: {advice}", dir.display())]
     #[non_exhaustive]
     NoMap {
         /// The directory.
         dir: PathBuf,
+        /// What the path holds instead, if that is known, and what to do.
+        advice: String,
     },
     /// The map does not fit the node's memory, and moving it to tables on disk cannot help. The text says why, and how
     /// much memory the map needs. Nothing is lost.

@@ -28,6 +28,7 @@ use crate::kv::{self, Limits, MultiWriteSpan, Proposal, StateMachine};
 use crate::node::core::stop::chain;
 use crate::node::core::tables::damage::TableDamage;
 use crate::node::io::snapshot::load;
+use crate::node::start::state::check_not_restoring;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::source::{self, SourceKind};
@@ -105,7 +106,13 @@ impl<F: Fs> OpenedSource<F> {
             (None, vec![path.to_path_buf()])
         } else {
             // Read what is left of the log, and keep its configuration entries in memory.
-            let log = salvage(fs.clone(), path, CONFIGURATION).map_err(unreadable)?;
+            let log = salvage(fs.clone(), path, CONFIGURATION);
+            let has_entries = log.as_ref().is_ok_and(|log| log.last(Index(u64::MAX)) != Position::ZERO);
+            if !has_entries {
+                check_not_restoring(fs, path).map_err(unreadable)?;
+            }
+
+            let log = log.map_err(unreadable)?;
             let files = log.snapshots().map_err(unreadable)?;
             (Some(log), files)
         };

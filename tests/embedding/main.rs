@@ -18,6 +18,7 @@ mod crashes;
 mod daemons;
 mod deadlines;
 mod directory;
+mod directory_states;
 mod dropped;
 mod drops;
 mod durations;

@@ -177,6 +177,7 @@ fn dump_log(dir: &Path, style: OutputStyle) -> CliCommandResult {
     // The callback cannot stop the dump, so it keeps the first error in printing, and prints nothing after it.
     let mut printed = Ok(());
     let read = read_without_lock(dir, |fs| {
+        raftmap::check_not_restoring(&fs, dir)?;
         storage::dump(fs, dir, |line| {
             if printed.is_ok() {
                 printed = list.push(|| dump_line_text(&line), || dump_line_json(&line));

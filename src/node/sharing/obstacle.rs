@@ -15,16 +15,19 @@
 //! | `Guests` | guests that may write, and have no host at the moment |
 //! | `Nobody` | no process, or only guests that may not write |
 
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use raftmap_storage::OpenError;
 use raftmap_storage::fs::LOCK;
 use raftmap_storage::os::socket::SOCKET;
 use raftmap_storage::os::{Occupant, SharedDir};
-use raftmap_storage::{OpenError, has_log};
 
 use super::guest::JoinError;
 use super::succession::Role;
 use crate::node::StartError;
+use crate::node::start::state::{self, DirectoryState};
 
 /// A failed search for a host, with what is needed to explain it.
 pub(super) struct Obstacle<'a> {
@@ -43,14 +46,21 @@ impl Obstacle<'_> {
     pub(super) fn into_open_error(self) -> StartError {
         let dir = self.path.to_path_buf();
 
+        // Without a map there is no host. A process that may create the map was kept from doing so by something else.
+        let checked = match self.state() {
+            Some(DirectoryState::NoMap) if self.role.may_write_files() => Ok(()),
+            Some(DirectoryState::NoMap | DirectoryState::UnfinishedRestore) => {
+                state::check_has_map(self.dir.fs(), self.path)
+            }
+            Some(DirectoryState::Map) | None => Ok(()),
+        };
+        if let Err(error) = checked {
+            return error;
+        }
+
         // A host has answered, or the connection has failed for a reason of its own.
         if !self.error.is_absence() {
             return StartError::NotShared { dir, why: self.error.to_string() };
-        }
-
-        // There is no map, and this process may not create it.
-        if !self.role.may_write_files() && self.lacks_log() {
-            return StartError::NoMap { dir };
         }
 
         // A host exists, but cannot be reached.
@@ -76,8 +86,8 @@ impl Obstacle<'_> {
         let occupant = self.dir.occupant();
 
         // Take the first cause that applies, beginning with the most specific.
-        let why = if self.lacks_log() {
-            "its directory was deleted or emptied while it was open: close this map, and open what is at that path now".into()
+        let why = if let Some(why) = self.describe_lost_directory() {
+            why
         } else if let Some(failure) = failed_takeover {
             format!("{}; this process cannot take over: {failure}", self.error)
         } else if !self.error.is_absence() {
@@ -91,9 +101,30 @@ impl Obstacle<'_> {
         format!("the map in {} cannot be used: {why}", self.path.display())
     }
 
-    /// Returns whether the directory is known to hold no log, and so no map.
-    fn lacks_log(&self) -> bool {
-        matches!(has_log(self.dir.fs(), self.path), Ok(false))
+    /// Returns the state of the directory that this process holds, or `None` if it cannot be listed.
+    fn state(&self) -> Option<DirectoryState> {
+        DirectoryState::of(self.dir.fs(), self.path).ok()
+    }
+
+    /// Describes what has become of the directory, if the path no longer leads to the map that was opened.
+    fn describe_lost_directory(&self) -> Option<String> {
+        let fate = match self.state() {
+            Some(DirectoryState::NoMap) => "deleted or emptied",
+            Some(DirectoryState::UnfinishedRestore) => "emptied for a restore, which has not finished,",
+            _ if has_left_path(self.dir, self.path) => "moved or replaced",
+            Some(DirectoryState::Map) | None => return None,
+        };
+
+        let at_path = SharedDir::new(self.path);
+        let is_hosted = has_left_path(self.dir, self.path) && at_path.occupant() == Occupant::Host;
+        let host = if is_hosted {
+            format!(", and {} hosts another in its place", name_writer(&at_path))
+        } else {
+            String::new()
+        };
+        Some(format!(
+            "its directory was {fate} while it was open{host}: close this map, and open what is at that path now"
+        ))
     }
 
     /// Describes a host that exists, or may exist, but that this process cannot join. Returns `None` if there is no
@@ -101,7 +132,7 @@ impl Obstacle<'_> {
     fn describe_unreachable_host(&self, occupant: Occupant) -> Option<String> {
         const OTHER_PATH: &str = "through another path to the same files, such as a second mount of the volume, or a copy that is \
                                   made of hard links: open it by that path on that machine, or stop that process";
-        let host = self.writer();
+        let host = name_writer(self.dir);
 
         match (occupant, &self.error) {
             // A host of release 0.5.0 takes fewer locks, so through another path it looks like a guest.
@@ -130,7 +161,7 @@ impl Obstacle<'_> {
     fn advice_without_host(&self, occupant: Occupant) -> String {
         match occupant {
             Occupant::UnsharedWriter => {
-                format!("{} has it open unshared, and calls work again after it", self.writer())
+                format!("{} has it open unshared, and calls work again after it", name_writer(self.dir))
             }
             Occupant::Readers => {
                 "a takeover waits until the read-only opens of other processes are closed".into()
@@ -142,9 +173,18 @@ impl Obstacle<'_> {
             _ => "only a process of the files' owner with write access can take over".into(),
         }
     }
+}
 
-    /// Names the process that writes to the directory, or that has written to it last.
-    fn writer(&self) -> String {
-        self.dir.latest_writer_pid().map_or("another process".into(), |pid| format!("process {pid}"))
+/// Names the process that writes to `dir`, or that has written to it last.
+fn name_writer(dir: &SharedDir) -> String {
+    dir.latest_writer_pid().map_or("another process".into(), |pid| format!("process {pid}"))
+}
+
+/// Returns whether `path`, by which `dir` was opened, now leads to another directory or to none.
+pub(super) fn has_left_path(dir: &SharedDir, path: &Path) -> bool {
+    let Some(held) = dir.device_and_inode() else { return false };
+    match path.metadata() {
+        Ok(found) => [found.dev(), found.ino()] != held,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }

@@ -56,7 +56,7 @@ use tokio::time::Instant;
 
 use super::guest::{HostConnection, JoinError};
 use super::host::Host;
-use super::obstacle::Obstacle;
+use super::obstacle::{Obstacle, has_left_path};
 use super::seat::{Recovery, Seat};
 use super::stand_in::{self, Doorkeeper, RequestGate, StandInEnd, WaitingProgram};
 use super::succession::{Role, Succession, Vacancy};
@@ -204,6 +204,11 @@ impl SharingProcess {
     /// - `Err`: the initial open has failed.
     async fn follow_hosts(&mut self) -> Result<Option<StopReason>, StartError> {
         while self.ending.borrow().is_none() {
+            // An open that still waits has seen no map yet, so it means whichever directory its path has now.
+            if !self.succession.has_joined() && has_left_path(&self.dir, &self.path) && self.path.is_dir() {
+                self.dir = SharedDir::new(&self.path);
+            }
+
             // Step 1: try to become the host. A failure ends the initial open, but a former guest carries on, because
             // another process may succeed in taking over.
             if self.succession.tries_lock() {

@@ -20,15 +20,15 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use raftmap_process::socket::AsyncSocket;
+use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::socket::SOCKET;
 use raftmap_storage::os::{HostLock, Interruption, SharedDir};
-use raftmap_storage::{OpenError, has_log};
 
 use super::host_options;
 use super::succession::{Role, Succession};
-use crate::node::start::directory;
 use crate::node::start::offline::recover_private_map;
+use crate::node::start::{directory, state};
 use crate::node::{Node, NodeOptions, OpenOptions, StartError};
 
 /// The host's locks and its listening socket.
@@ -79,7 +79,7 @@ impl Seat {
             Err(_) if !succession.has_joined() && !path.is_dir() => {
                 directory::check_directory(fs, &options)?;
                 if !opening.creates {
-                    return Err(StartError::NoMap { dir: path.into() });
+                    state::check_has_map(fs, path)?;
                 }
                 fs.create_dir_all(path).map_err(|error| io_error("make", path, error))?;
                 dir.try_lock()
@@ -91,8 +91,8 @@ impl Seat {
 
         // Check the contents before creating any file. A takeover must find an existing map.
         directory::check_directory(fs, &options)?;
-        if !opening.creates && !has_log(fs, path)? {
-            return Err(StartError::NoMap { dir: path.into() });
+        if !opening.creates {
+            state::check_has_map(fs, path)?;
         }
 
         // A stand-in is the `raftmap` command running the map for itself. The command may be run on a map that is not

@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{PinnedDirFs, absolute_path_if_accessible};
-use raftmap_storage::{PathKind, find_conflicting_foreign_file, has_log, stored_bytes};
+use raftmap_storage::{PathKind, find_conflicting_foreign_file, stored_bytes};
 
+use super::state;
 use crate::node::options::NodeOptions;
 use crate::node::{Node, StartError, StartFuture};
 
@@ -79,10 +80,11 @@ pub(in crate::node) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> 
         return Err(StartError::ForeignFile { path });
     }
 
-    if options.is_read_only() && !has_log(fs, dir)? {
-        return Err(StartError::NoMap { dir: dir.clone() });
+    if options.is_read_only() {
+        state::check_has_map(fs, dir)
+    } else {
+        Ok(state::check_not_restoring(fs, dir)?)
     }
-    Ok(())
 }
 
 /// Returns whether a path of this `kind` may be meant as the node's data directory.

@@ -44,4 +44,5 @@ pub(super) mod restored;
 mod settings;
 pub mod sizes;
 mod snapshot;
+pub(crate) mod state;
 pub mod whole;

@@ -352,7 +352,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         // configuration entries.
         let starts_alone =
             options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
-        whole::check_not_restoring(fs, dir)?;
+        super::state::check_not_restoring(fs, dir)?;
         let check_whole = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, starts_alone);
         let check = LogCheck { keep: Some(CONFIGURATION), check: &check_whole };
         let (mut wal, log, configuration_entries) =

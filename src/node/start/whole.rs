@@ -8,11 +8,9 @@
 //!
 //! The checks run before recovery changes any file, so a directory that is refused stays as it was.
 
-use std::io;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::RESTORE_MARKER_FILE;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::table::{BlockCache, TableDir, tables_covering_index};
 use raftmap_storage::types::{Position, SnapshotId};
@@ -20,27 +18,12 @@ use raftmap_storage::{
     Damage, InspectedLog, LogCheck, OpenError, VerifiedDirectorySummary, VerifiedLogFile, VerifiedTableFile,
 };
 
+use super::state::{check_not_restoring, unfinished_restore};
 use crate::node::io::snapshot::tables::snapshot_needs_tables;
 use crate::node::io::state_files::read_restore_lineage;
 use crate::raft::Incarnation;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::Configuration;
-
-/// The explanation for a directory whose restore was interrupted.
-const UNFINISHED_RESTORE: &str = "a restore into it has not finished, so it holds no map: run the same restore again, or empty the directory";
-
-/// Returns the error for a directory whose restore was interrupted.
-fn unfinished_restore(dir: &Path) -> OpenError {
-    OpenError::Io { op: "use", path: dir.into(), source: io::Error::other(UNFINISHED_RESTORE) }
-}
-
-/// Refuses a directory that has the marker file of an unfinished restore.
-pub(super) fn check_not_restoring(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
-    match fs.open(&dir.join(RESTORE_MARKER_FILE), false) {
-        Ok(_) => Err(unfinished_restore(dir)),
-        Err(_) => Ok(()),
-    }
-}
 
 /// Refuses a directory that is not whole, given the summary of its `log`.
 ///

@@ -61,6 +61,15 @@ pub fn is_data_dir_file_name(name: &str) -> bool {
         || stop_mark::parse_file_name(name).is_some()
 }
 
+/// Returns whether a restored directory gets a file of this name only once its map is written: a snapshot, a stop mark,
+/// or the counter of a node's starts.
+#[doc(hidden)]
+pub fn follows_restore(name: &str) -> bool {
+    name == boots::FILE_NAME
+        || snapshot::parse_file_name(name).is_some()
+        || stop_mark::parse_file_name(name).is_some()
+}
+
 /// Returns whether a data directory may need `name`: for one of its data files, for its lock, or for a quarantine.
 pub(crate) fn is_reserved_name(name: &str) -> bool {
     is_data_dir_file_name(name)
