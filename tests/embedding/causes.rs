@@ -124,7 +124,8 @@ fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_key
     let dir = tempfile::tempdir().unwrap();
     let map = open_with_tables(dir.path());
     map.compact().unwrap();
-    map.put(key(400), "needs the block").unwrap();
+    // One of these needs the block in the middle of the table.
+    map.put_many((420..480).map(|number| (key(number), "new"))).unwrap();
     map.apply(Transaction::new().clear(Keys::prefix("key/000"))).unwrap();
     map.put(key(5), "in the cleared range").unwrap();
     map.append(key(20), "uncertain").unwrap();
@@ -134,8 +135,7 @@ fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_key
 
     let table = files(dir.path(), "table-").remove(0);
     let mut bytes = std::fs::read(&table).unwrap();
-    let value = noise(400_u32, 2_000);
-    let at = bytes.windows(16).position(|found| *found == value[100..116]).unwrap();
+    let at = bytes.len() / 2;
     bytes[at] ^= 1;
     std::fs::write(table, bytes).unwrap();
 
@@ -148,9 +148,7 @@ fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_key
         Ok::<_, ()>(())
     };
     restore::look_past_damage(dir.path()).unwrap().for_each(b"", check).unwrap().unwrap();
-    let is_missing = |number| missing.iter().any(|pair| pair.key == key(number));
-    assert_eq!([5, 20, 400].map(is_missing), [false, true, false]);
-    assert!(missing.len() < 10, "{} of {} pairs are missing", missing.len(), right.len());
+    assert_eq!(Vec::from_iter(missing.into_iter().map(|pair| pair.key)), [key(20)]);
 }
 
 #[test]

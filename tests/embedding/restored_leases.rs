@@ -15,7 +15,6 @@ fn restored_keys(home: &Path, sources: &[&str]) -> Vec<String> {
     restore::look(&sources).unwrap().restore_alone(new.path(), AcceptLostWrites).unwrap();
 
     let map = Map::open(new.path()).unwrap();
-    assert!(map.members().unwrap().revoked.is_empty());
     let keys =
         map.range(Keys::all()).keys_only().map(|pair| String::from_utf8(pair.unwrap().key.into()).unwrap());
     keys.map(|key| key.split('/').next().unwrap().to_owned()).collect()

@@ -78,7 +78,10 @@ mod tests {
     #[test]
     fn a_mark_has_its_golden_bytes() {
         let mark = marked(2).revoked.pop_first().unwrap();
-        assert_eq!(blake3::Hash::from(mark).to_string(), "GOLDEN");
+        assert_eq!(
+            blake3::Hash::from(mark).to_string(),
+            "524146544c534401c79ac97b07c60c6be214545d1f1bd76a0000000000000000"
+        );
     }
 
     #[test]
