@@ -70,7 +70,7 @@ impl PartialBackup {
         name.push(format!("{:032x}", u128::from_le_bytes(random)));
         let folder = parent_directory(&file).join(name);
         std::fs::create_dir(&folder).map_err(|source| failed(&folder, source))?;
-        let lock = OsFs.claim(&folder, DirectoryLockMode::Write).ok();
+        let lock = OsFs.lock(&folder.join(LOCK)).ok();
 
         Ok(Self { file, folder, _lock: lock })
     }

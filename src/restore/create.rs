@@ -46,15 +46,31 @@ impl<F: Fs> Found<F> {
     pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
         let Self(state, fs) = self;
         let dir = &absolute_path_if_accessible(&config.dir);
+        target::check_target_directory(&fs, &state, dir)?;
+
+        // A pinned directory also notices if another writer takes over during a pause of this process.
+        match fs.pinned_to(dir) {
+            Some(pinned) => Self::write_directory(state, pinned, dir, config, address),
+            None => Self::write_directory(state, fs, dir, config, address),
+        }
+    }
+
+    /// Takes the steps that the module's documentation lists, in `dir` on the file system `fs`.
+    fn write_directory(
+        state: RecoveredState<F>,
+        fs: impl Fs,
+        dir: &Path,
+        config: &NodeConfig,
+        address: Address,
+    ) -> Result<Restored, RestoreError> {
         let node = NodeId(config.id);
         let identity = DataDirIdentity { cluster: state.cluster, node };
         let payload_max = u32::try_from(sizes::entry_payload_max(state.map.limits())).unwrap_or(u32::MAX);
         let log_options = WalOptions::new(config.max_raft_state, payload_max);
-        let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
+        let not_empty = || RestoreError::NotEmpty { dir: dir.into() };
 
         // Step 1: create an empty log, and refuse a directory that already has a log.
-        target::check_target_directory(&fs, &state, dir)?;
-        let failed = |source| OpenError::Io { op: "begin the restore in", path: dir.clone(), source };
+        let failed = |source| OpenError::Io { op: "begin the restore in", path: dir.into(), source };
         mark_unless_used(&fs, dir).map_err(failed)?;
         let (mut wal, recovered, _) =
             match raftmap_storage::open_keeping(fs.clone(), dir, identity, log_options, CONFIGURATION) {

@@ -256,6 +256,7 @@ fn advice_after_log_failure(source: &io::Error) -> &'static str {
         io::ErrorKind::NotFound => {
             "its files were deleted or replaced while they were in use: close the map or stop the node, and open what is at that path now"
         }
+        io::ErrorKind::ResourceBusy => "close the map or stop the node",
         _ => "stop, fix the disk, restart",
     }
 }

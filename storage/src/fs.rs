@@ -44,6 +44,13 @@ pub trait File: Send + Sync + 'static {
     /// disk. The request may be ignored.
     fn evict_from_page_cache(&self, _range: Range<u64>) {}
 
+    /// Asks a copy-on-write file system to overwrite this empty file in place, so that its blocks really hold space.
+    /// Returns whether that has changed anything.
+    #[doc(hidden)]
+    fn exempt_from_copy_on_write(&self) -> bool {
+        false
+    }
+
     /// Fills `buf` if the whole range is in the page cache, and returns whether it did. The call does not wait for
     /// missing bytes, but may ask the disk for them. **That request can block**, on a device whose queue is full or
     /// while the file system reads its own blocks.
@@ -197,6 +204,19 @@ pub trait Fs: Clone + Send + Sync + 'static {
         self.lock(&dir.join(LOCK))
     }
 
+    /// Returns the handle by which the latest writer that has [claimed](Fs::claim) a directory checks that no other has
+    /// taken over. Returns `None` if this file system has no such check.
+    #[doc(hidden)]
+    fn tenure(&self) -> Option<crate::os::Tenure> {
+        None
+    }
+
+    /// Returns a file system that holds `dir` open and checks its [tenure](Fs::tenure), if one can replace this one.
+    #[doc(hidden)]
+    fn pinned_to(&self, _dir: &Path) -> Option<crate::os::PinnedDirFs> {
+        None
+    }
+
     /// Returns the reason why even synced data in `dir` may not survive a power cut, if a reason is known.
     fn fleeting(&self, _dir: &Path) -> Option<String> {
         None
@@ -211,6 +231,13 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// copy of its directory.
     #[doc(hidden)]
     fn has_other_name(&self, _path: &Path) -> bool {
+        false
+    }
+
+    /// Returns whether the file at `path` lacks an [exemption](File::exempt_from_copy_on_write) that its file system
+    /// offers.
+    #[doc(hidden)]
+    fn is_copied_on_write(&self, _path: &Path) -> bool {
         false
     }
 

@@ -225,6 +225,9 @@ pub(crate) fn rewrite<F: Fs>(
     }
 
     let temp = fs.temp(dir).map_err(failed())?;
+    if path.extension().is_some_and(|extension| extension == "wal") {
+        temp.exempt_from_copy_on_write();
+    }
     for offset in (0..length).step_by(COPY_STEP_BYTES) {
         let bytes = read(offset, (length - offset).min(COPY_STEP_BYTES as u64) as usize).map_err(failed())?;
         write_all_at(&temp, &bytes, offset).map_err(failed())?;

@@ -102,6 +102,10 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
         self.file.sync_data()
     }
 
+    fn exempt_from_copy_on_write(&self) -> bool {
+        self.file.exempt_from_copy_on_write()
+    }
+
     fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
         self.file.read_if_cached(buf, offset)
     }
@@ -180,6 +184,10 @@ impl<F: Fs> Fs for QuotaFs<F> {
         self.inner.claim(dir, claim)
     }
 
+    fn tenure(&self) -> Option<crate::os::Tenure> {
+        self.inner.tenure()
+    }
+
     fn fleeting(&self, dir: &Path) -> Option<String> {
         self.inner.fleeting(dir)
     }
@@ -190,6 +198,10 @@ impl<F: Fs> Fs for QuotaFs<F> {
 
     fn has_other_name(&self, path: &Path) -> bool {
         self.inner.has_other_name(path)
+    }
+
+    fn is_copied_on_write(&self, path: &Path) -> bool {
+        self.inner.is_copied_on_write(path)
     }
 
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {

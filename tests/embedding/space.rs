@@ -217,23 +217,38 @@ async fn a_disk_without_room_for_the_next_segment_refuses_a_write_and_a_compacti
     node.shutdown().await.unwrap();
 }
 
-/// Each open writes an election to the log, whose files are small.
+/// Each open appends an election to the log, whose files are small. A copy-on-write disk takes no write at all.
 #[tokio::test]
-async fn an_open_fails_when_a_full_disk_has_no_room_for_its_election() {
+async fn a_map_on_a_full_disk_opens_again_and_again_and_takes_writes_once_there_is_space() {
+    use raftmap_storage::model::{FaultEffect, FsOperation, ScheduledFsFault};
+
     let disk = ModelFs::new(1);
     let open = || within_deadline(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()));
     let node = open().await.unwrap();
-    node.put("key", vec![7; 12_000]).await.unwrap();
-    node.shutdown().await.unwrap();
     disk.set_quota(Some(disk.used()));
-    for run in 0.. {
-        match open().await {
-            Ok(node) => node.shutdown().await.unwrap(),
-            Err(StartError::Storage(OpenError::NoSpace { .. })) if run > 0 => break,
-            Err(error) => panic!("run {run}: {error}"),
+    while within_deadline(node.put("key", vec![7; 1_000])).await.is_ok() {}
+    node.shutdown().await.unwrap();
+
+    for runs in [100, 2] {
+        for _ in 0..runs {
+            let node = open().await.unwrap();
+            assert!(node.get("key").await.unwrap().is_some());
+            node.shutdown().await.unwrap();
         }
-        assert!(run < 2_000, "the log never fills");
+        let node = open().await.unwrap();
+        assert!(matches!(within_deadline(node.put("new", "v")).await, Err(Error::NoSpace)));
+        disk.set_quota(None);
+        disk.heal();
+        within_deadline(async {
+            while node.put("new", "v").await.is_err() {
+                tokio::task::yield_now().await;
+            }
+        })
+        .await;
+        node.shutdown().await.unwrap();
+
+        let on = Some(FsOperation::WriteAt);
+        disk.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Enospc, lasting: true });
     }
-    disk.set_quota(None);
-    assert!(open().await.unwrap().get("key").await.unwrap().is_some());
+    assert!(open().await.unwrap().get("new").await.unwrap().is_some());
 }

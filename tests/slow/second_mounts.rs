@@ -72,26 +72,31 @@ fn a_second_mount_gives_no_second_writer_and_takes_over_once_the_first_is_done()
 }
 
 #[test]
-fn a_mount_that_keeps_its_locks_is_refused_unless_it_is_promised_to_be_the_only_one() {
+fn a_mount_that_keeps_its_locks_has_one_writer_at_a_time() {
     let volume = Volume::mount_twice(&[]);
-    let mount = &volume.mounts[0];
+    let kinds = [OpenOptions::new(), OpenOptions::new().shared()];
+
+    for (round, options) in kinds.iter().enumerate() {
+        let map = Map::open_with(&volume.mounts[round], options.clone()).unwrap();
+        for other_path in [&volume.mounts[1 - round], &volume.folder] {
+            for options in kinds.iter().cloned().chain([OpenOptions::new().read_only()]) {
+                let refusal = refusal(other_path, options);
+                assert!(refusal.contains("is in use"), "{refusal}");
+            }
+        }
+        assert_eq!(map.add("sum", 1).unwrap(), round as i64 + 1);
+        map.close().unwrap();
+    }
+}
+
+#[test]
+fn neither_a_local_disk_nor_a_mount_that_is_promised_to_be_the_only_one_gets_a_token() {
+    let volume = Volume::mount_twice(&[]);
     Map::open(&volume.folder).unwrap().close().unwrap();
 
-    for options in [OpenOptions::new(), OpenOptions::new().shared()] {
-        let refusal = refusal(mount, options);
-        assert!(
-            refusal.contains("keeps file locks to itself") && refusal.contains("RAFTMAP_SINGLE_MOUNT=1"),
-            "{refusal}"
-        );
+    for (promise, has_token) in [("1", false), ("", true)] {
+        let mut put = raftmap_command(&["put", "key", "value", "--dir"]);
+        CommandOutput::run(put.arg(&volume.mounts[0]).env("RAFTMAP_SINGLE_MOUNT", promise)).expect_code(0);
+        assert_eq!(volume.folder.join("RAFTMAP-OWNER").exists(), has_token);
     }
-    let put = || {
-        let mut put = raftmap_command(&["put", "key", "after", "--dir"]);
-        put.arg(mount);
-        put
-    };
-    CommandOutput::run(&mut put()).expect_code(5);
-    CommandOutput::run(put().env("RAFTMAP_SINGLE_MOUNT", "1")).expect_code(0);
-
-    let reader = Map::open_with(mount, OpenOptions::new().read_only()).unwrap();
-    assert_eq!(reader.get("key").unwrap().unwrap().value, "after");
 }

@@ -84,6 +84,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::kv",
             "crate::wire",
             "raftmap_net",
+            "raftmap_storage::os::Tenure",
             "raftmap_storage::random",
             "raftmap_storage::table::PageCacheBan",
             "raftmap_storage::types",

@@ -35,6 +35,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use raftmap_storage::os::Tenure;
 use raftmap_storage::table::PageCacheBan;
 use raftmap_storage::types::Index;
 
@@ -54,6 +55,8 @@ pub(crate) struct LentMapCell {
     stamp: ArcSwapOption<ReadStamp>,
     /// Whether the node has stopped lending for good, so that `loan` and `stamp` must be ignored.
     is_closed: AtomicBool,
+    /// The node's hold on its directory, if a pause of this process can cost it that hold.
+    pub(crate) tenure: OnceLock<Tenure>,
     /// The number of reads served, spread over several counters. Only the node's metrics use it.
     reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
 }
@@ -98,6 +101,12 @@ impl LentMapCell {
         self.is_closed.store(true, Ordering::SeqCst);
     }
 
+    /// Returns whether another node may have the data directory by now.
+    #[inline]
+    fn may_be_superseded(&self) -> bool {
+        self.is_closed.load(Ordering::SeqCst) || self.tenure.get().is_some_and(|tenure| !tenure.is_certain())
+    }
+
     /// Answers a request from a *guest*, another process that shares this map. Returns `None` if the replica must
     /// handle the request, because it is not a read that a linearizable loan can serve without waiting.
     pub(crate) fn serve(&self, request: &RequestBody) -> Option<ResponseBody> {
@@ -107,7 +116,7 @@ impl LentMapCell {
         if !loan.lent.is_linearizable || loan.lent.is_overdue(time_since_boot) {
             return None;
         }
-        if self.is_closed.load(Ordering::SeqCst) || query.longest_key_len() > KEY_BYTES_MAX as usize {
+        if self.may_be_superseded() || query.longest_key_len() > KEY_BYTES_MAX as usize {
             return None;
         }
 
@@ -213,7 +222,7 @@ impl LentMapReader {
     pub(in crate::clerk) fn read_stamp(&self) -> Option<ReadStamp> {
         let shelf = self.shelf.get()?;
         let stamp = *shelf.stamp.load().as_deref()?;
-        if shelf.is_closed.load(Ordering::SeqCst) { None } else { Some(stamp) }
+        if shelf.may_be_superseded() { None } else { Some(stamp) }
     }
 
     /// Returns the client's count of cluster changes, or `None` if that count is not final yet.
@@ -251,7 +260,7 @@ impl LentMapReader {
         if !loan.lent.is_fresh_enough(reads, floor, now) {
             return None;
         }
-        if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
+        if shelf.may_be_superseded() || bound.is_some_and(|bound| bound != changes) {
             return None;
         }
         // A private map with TTLs gives its loan a deadline, after which keys may have expired. The node sets that

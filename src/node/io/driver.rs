@@ -18,6 +18,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use raftmap_storage::os::Tenure;
+
 use super::local::LocalLinksGuard;
 use super::ticker::Ticker;
 use crate::clerk::connection::inline::CallerThreadReplica;
@@ -166,6 +168,16 @@ impl<E: ReplicaEnvironment> ReplicaDriverState<E> {
 
         // This may be the application's thread, which a bug in the replica must not unwind.
         let advanced = catch_unwind(AssertUnwindSafe(|| {
+            // After a pause of this process, another may have the directory, and newer writes.
+            if let Some(Err(error)) = shared.shelf.tenure.get().map(Tenure::check) {
+                let fault = StopReason::Storage(error.to_string());
+                shared.failure.set(&fault);
+                for input in inputs {
+                    refuse_at_shutdown(input, &mut self.effects);
+                }
+                return Err(fault);
+            }
+
             self.ticker.deliver_inputs_and_ticks(
                 self.started.elapsed(),
                 inputs,

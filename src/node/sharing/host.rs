@@ -21,11 +21,10 @@ mod long_reads;
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use raftmap_process::socket::{AsyncSocket, run_on_socket_thread};
+use raftmap_process::socket::run_on_socket_thread;
 use raftmap_storage::os::{Access, HostLock, ParentOnly, SharedDir, socket};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -34,6 +33,7 @@ use tokio::task::JoinSet;
 use self::long_reads::{LongReadObserver, LongReads};
 use super::SESSION_OWNER;
 use super::holdings::{Holdings, Verdict};
+use super::listener::Listener;
 use super::stream::{FrameReader, FrameStream};
 use crate::node::core::replica::{ClientId, ReplicaInput};
 use crate::node::io::clients::ResponseSink;
@@ -117,15 +117,11 @@ impl Host {
     }
 
     /// Accepts connections, and spawns a task in `guests` for each of them. Never returns.
-    pub(super) async fn accept_guests(
-        self: &Arc<Self>,
-        listener: &AsyncSocket<UnixListener>,
-        guests: &mut JoinSet<()>,
-    ) {
+    pub(super) async fn accept_guests(self: &Arc<Self>, listener: &Listener, guests: &mut JoinSet<()>) {
         loop {
             // Accept while there is a free connection, and meanwhile collect the tasks that have ended.
             tokio::select! {
-                accepted = accept(listener), if guests.is_empty() || guests.len() < self.connections_max => match accepted {
+                accepted = listener.next_connection(), if guests.is_empty() || guests.len() < self.connections_max => match accepted {
                     Ok(socket) => _ = guests.spawn(run_on_socket_thread(self.clone().serve(FrameStream::new(socket)))),
                     Err(error) => {
                         tracing::debug!(%error, "cannot accept a guest");
@@ -211,13 +207,6 @@ impl Host {
             .map_err(|_| "it has as many guests as it may: close some, or raise its `ulimit -n`")?;
         Ok((access, place))
     }
-}
-
-/// Accepts one connection, and makes it non-blocking.
-pub(super) async fn accept(listener: &AsyncSocket<UnixListener>) -> io::Result<AsyncSocket<UnixStream>> {
-    let socket = listener.read(|listener| ParentOnly::open(|| Ok(listener.accept()?.0))).await?;
-    socket.set_nonblocking(true)?;
-    AsyncSocket::new(socket)
 }
 
 /// Receives a guest's hello, and the descriptor that it has sent as its proof, if one has arrived.

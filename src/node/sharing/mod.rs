@@ -21,6 +21,7 @@
 //! | `succession` | decides, without I/O, when a process tries to host and how long its calls wait for a host |
 //! | `process` | the task that carries out those decisions, from the open to the close |
 //! | `seat` | takes a new host's locks, opens its socket, and recovers the map |
+//! | `listener` | accepts connections, also on a disk that is too full for the socket |
 //! | `stand_in` | lets the `raftmap` command write to a map without a host, until a program wants the map |
 //! | `obstacle` | explains why no host was found |
 //! | `host` | the host's side of the socket |
@@ -31,6 +32,7 @@
 mod guest;
 mod holdings;
 mod host;
+mod listener;
 mod obstacle;
 mod process;
 mod seat;

@@ -305,9 +305,11 @@ impl SharingProcess {
         if !self.files_allow_hosting() {
             return Ok(AfterAttempt::Search);
         }
-        let Some(seat) =
-            Seat::try_take(&self.dir, &self.path, &self.options, &self.succession, self.known_host)?
-        else {
+        let seat = tokio::select! {
+            seat = Seat::try_take(&self.dir, &self.path, &self.options, &self.succession, self.known_host) => seat?,
+            _ = self.wait_for_ending() => return Ok(AfterAttempt::End(None)),
+        };
+        let Some(seat) = seat else {
             return Ok(AfterAttempt::Search);
         };
 

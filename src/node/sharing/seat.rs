@@ -14,18 +14,19 @@
 //! process has been the guest of a host that has exited.
 
 use std::io;
-use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use raftmap_process::socket::AsyncSocket;
+use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::socket::SOCKET;
-use raftmap_storage::os::{HostLock, Interruption, SharedDir};
+use raftmap_storage::os::{FileLock, HostLock, Interruption, SharedDir};
 
 use super::host_options;
+use super::listener::Listener;
 use super::succession::{Role, Succession};
 use crate::node::start::offline::recover_private_map;
 use crate::node::start::{directory, state};
@@ -40,12 +41,14 @@ pub(super) struct Seat {
     dir: SharedDir,
     /// The locks on the directory and on its two lock files.
     pub(super) lock: Arc<HostLock>,
-    pub(super) listener: AsyncSocket<UnixListener>,
+    pub(super) listener: Listener,
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.dir.remove_socket();
+        if !self.lock.may_be_replaced() {
+            self.dir.remove_socket();
+        }
     }
 }
 
@@ -61,7 +64,7 @@ impl Seat {
     /// Tries to take the locks and to listen on the socket. Returns `None` if another process holds the directory.
     ///
     /// `known_host` is the process id of the last host that has welcomed this process as its guest.
-    pub(super) fn try_take(
+    pub(super) async fn try_take(
         dir: &SharedDir,
         path: &Path,
         options: &OpenOptions,
@@ -71,6 +74,7 @@ impl Seat {
         let fs = dir.fs();
         // Only `opening.creates` matters here, which does not depend on whether this process is alone (`false`).
         let opening = succession.opening(false);
+        let timeout = options.lock_timeout_or_default();
         let is_stand_in = options.role() == Role::StandIn;
         let options = host_options(path, options.clone(), opening);
 
@@ -102,12 +106,19 @@ impl Seat {
         }
 
         // Lock the two lock files, and listen.
-        let lock = dir.try_host(directory_lock, known_host).map_err(|error| io_error("lock", path, error))?;
+        let lock = lock_files(dir, directory_lock, known_host, timeout).await.map_err(|error| match error.kind() {
+            io::ErrorKind::ResourceBusy => StartError::NotShared {
+                dir: path.into(),
+                why: "it is in use by a process in another container or on another mount of the volume: open it there, or \
+                      stop that process".into(),
+            },
+            _ => io_error("lock", path, error),
+        })?;
         let Some(lock) = lock else {
             return Ok(None);
         };
 
-        let listener = dir.listen().and_then(AsyncSocket::new).map_err(|error| match error.kind() {
+        let listener = Listener::open(dir).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => StartError::ForeignFile { path: path.join(SOCKET) },
             _ => io_error("make a socket in", path, error),
         })?;
@@ -151,6 +162,26 @@ impl Seat {
             }
         }
     }
+}
+
+/// Completes the host's locks. Waits up to `timeout` for a writer whom they do not reach, unless the future is dropped.
+async fn lock_files(
+    dir: &SharedDir,
+    directory: FileLock,
+    known_host: Option<u32>,
+    timeout: Duration,
+) -> io::Result<Option<HostLock>> {
+    if !dir.may_wait_to_host(&directory) {
+        return dir.try_host(directory, known_host);
+    }
+
+    // The current thread serves the sockets of all maps, and must not block.
+    let waiting = Arc::new(());
+    let waiter = Arc::downgrade(&waiting);
+    let dir = dir.clone();
+    let wait =
+        move || dir.try_host_waiting(directory, known_host, timeout, move || waiter.strong_count() > 0);
+    spawn_blocking(wait).await.map_err(io::Error::other)?
 }
 
 /// Wraps the failure of the operation `op` on the map's directory at `path`.

@@ -15,7 +15,7 @@
 //! | any other guest | ends the connection, as if there were no host |
 
 use std::io;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use raftmap_process::{ParentOnly, without_forks};
 use raftmap_storage::os::socket::KNOCK;
 use tokio::task::JoinSet;
 
-use super::host::accept;
+use super::listener::Listener;
 use super::seat::Seat;
 use super::stream::FrameStream;
 use crate::clerk::Clerk;
@@ -175,10 +175,10 @@ pub(super) struct Doorkeeper {
 
 impl Doorkeeper {
     /// Accepts connections until a program wants the directory. Cancel safe.
-    pub(super) async fn wait_for_program(&mut self, listener: &AsyncSocket<UnixListener>) -> WaitingProgram {
+    pub(super) async fn wait_for_program(&mut self, listener: &Listener) -> WaitingProgram {
         loop {
             tokio::select! {
-                accepted = accept(listener), if self.callers.len() < CALLERS_MAX => match accepted {
+                accepted = listener.next_connection(), if self.callers.len() < CALLERS_MAX => match accepted {
                     Ok(socket) => _ = self.callers.spawn(identify_caller(socket)),
                     Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
                 },

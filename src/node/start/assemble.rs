@@ -23,6 +23,7 @@ use raftmap_net::{
 };
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
+use raftmap_storage::os::Tenure;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -133,6 +134,9 @@ pub(in crate::node) fn start_node<F: Fs>(
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
 
     let dir_guard = opened.wal.guard();
+    if let Some(tenure) = fs.tenure().filter(Tenure::can_lapse) {
+        shared.shelf.tenure.get_or_init(|| tenure);
+    }
 
     // After an error, closing the inbox stops the threads that were already started.
     assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())
@@ -241,7 +245,15 @@ fn start_replica<F: Fs>(
     let receive_progress = links.snapshot_receiver.progress();
 
     // 3. The threads for the log and for slow jobs.
-    let log = if options.private.is_some() { LogWriter::for_private_map(wal) } else { LogWriter::new(wal) };
+    let mut log =
+        if options.private.is_some() { LogWriter::for_private_map(wal) } else { LogWriter::new(wal) };
+    let members = replica.raft().configuration().members_and_leaving_voters();
+    let is_settled =
+        replica.raft().newest_irrevocable_configuration().members_and_leaving_voters().count() == 1;
+    if members.map(|(id, _)| *id).eq([NodeId(options.config.id)]) && (is_settled || options.private.is_some())
+    {
+        log.start_alone();
+    }
     let (writer, writer_threads) =
         log_threads::start_log_writer(log, shared.clone(), threading).map_err(io_error)?;
     let job_resources = JobResources {

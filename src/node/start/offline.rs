@@ -55,8 +55,7 @@ impl Node {
     ///
     /// A write that is in the log already waits for space when the disk fills, or when a user's disk quota refuses the next file.
     /// If snapshots keep failing for any other reason, which is logged, the log fills, and writes wait until one succeeds. On a
-    /// full disk the removal of earlier runs' locks waits, and precedes the next write; once the log has no room for an election
-    /// either, only a read-only open succeeds.
+    /// full disk the removal of earlier runs' locks waits, and precedes the next write.
     ///
     /// Leases follow the clock: after a pause longer than its TTL, the holder of a lock counts it as lost.
     ///

@@ -403,10 +403,6 @@ impl<F: Fs> NodeOpener<'_, F> {
             u64::MAX
         };
         wal.recycle_segments(recycled_bytes_max);
-
-        if options.private.is_some() {
-            reserve_space_for_election(wal)?;
-        }
         Ok(())
     }
 
@@ -627,22 +623,6 @@ fn log_new_directory(options: &NodeOptions) {
     } else {
         tracing::info!(node, %dir, "a new log begins in this directory");
     }
-}
-
-/// Creates log files until the log can record an election, or fails if the disk is too full for that.
-///
-/// The open of a private map returns only after its election, so it would hang while the election waits for disk space.
-fn reserve_space_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
-    while !wal.has_room_for_election()
-        && let Some(job) = wal.next_maintenance_job()
-    {
-        wal.finish_maintenance_job(job.run()?)?;
-    }
-
-    if wal.no_space() && !wal.has_room_for_election() {
-        return Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into());
-    }
-    Ok(())
 }
 
 /// Makes all queued batches of `wal` durable. If a batch needs a new segment file, creates that file on this thread.

@@ -91,6 +91,11 @@ impl RaftCore {
         self.preallocated_bytes.is_none_or(|free| free >= frame_len(payload_len as u64))
     }
 
+    /// Returns whether no entry fits in the log's files, and no further file is expected.
+    pub(in crate::raft) fn is_disk_exhausted(&self) -> bool {
+        !self.expects_spare && !self.has_disk_space_for(0)
+    }
+
     /// Reserves disk space for an entry, and returns whether the entry may be appended.
     ///
     /// An entry that waited for space would block the votes queued after it, so an entry that does not fit is normally

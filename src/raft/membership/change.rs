@@ -81,6 +81,11 @@ impl Leader {
             next.leaderships = Some(Leadership { first, id: core.random.random_id() }.into());
         }
 
+        // A sole member whose log takes no more entries may not have stored its term, and so must not tell of it.
+        if core.is_disk_exhausted() && self.peers.is_empty() && next.members.len() > 1 {
+            return Err(ChangeError::UnderWay);
+        }
+
         // At cluster version 1, configurations have no *origin*: the 32 bytes that identify the cluster's history, and
         // that begin with the cluster id. So the configuration that ends version 1 must be given one here.
         let position = if core.configuration().cluster_version.has_static_membership() {

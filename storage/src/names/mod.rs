@@ -20,6 +20,8 @@ pub const FENCED: &str = "FENCED";
 /// The lock file of the process that runs a shared map (its *host*). It holds the process id of the latest host. This
 /// file alone does not make a directory count as used.
 pub const HOST_LOCK_FILE: &str = "RAFTMAP-HOST";
+/// The folder by which writers exclude each other where file locks may not reach them all.
+pub(crate) const OWNER_RECORD_DIR: &str = "RAFTMAP-OWNER";
 /// The file that lists the keys in the snapshot that belong to leases of a private map.
 pub const LEASED_KEYS_FILE: &str = "LEASES";
 /// The file that records what a restored cluster was made from.

@@ -29,7 +29,7 @@ pub(crate) fn temp_file_name(number: u64) -> String {
 }
 
 /// Returns whether [`temp_file_name`] produces this name for some number.
-fn is_temporary(name: &str) -> bool {
+pub(crate) fn is_temporary(name: &str) -> bool {
     let Some(rest) = name.strip_prefix(TEMP_FILE_PREFIX) else { return false };
     let Some(digits) = rest.get(..NUMBER_DIGITS) else { return false };
     let Ok(number) = u64::from_str_radix(digits, 16) else { return false };

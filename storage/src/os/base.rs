@@ -177,12 +177,12 @@ impl BaseDir {
     }
 
     /// Gives the file at `from` a temporary name and opens it for writing, so that it can be reused. Fails with
-    /// `Unsupported` if the file has another hard link.
+    /// `Unsupported` if the file has another name.
     pub(super) fn rename_to_temp_file(&self, from: &Path) -> io::Result<OsTemp> {
         let file = self.open(from, true)?;
 
         // The other link may belong to a copy of the directory, which must not change.
-        if file.0.metadata()?.nlink() > 1 {
+        if file.0.metadata()?.nlink() > 1 || self.has_other_name(from) {
             return Err(io::ErrorKind::Unsupported.into());
         }
 

@@ -12,6 +12,8 @@
 //! - [`Locking`] determines how a *claim*, a call of [`Fs::claim`], locks the directory.
 //! - An [`Interruption`] is a switch that makes all later calls fail, and so cancels a long recovery.
 //!
+//! Once a writer has claimed the directory, each change and each sync checks the writer's [`Tenure`].
+//!
 //! Nearly every method of [`Fs`] has the same shape here. It translates its path with [`PinnedDirFs::resolve`], and
 //! then calls the overlay if there is one, or else the [`BaseDir`], which makes the system call.
 
@@ -28,6 +30,7 @@ use super::interruption::Interruption;
 use super::lock::{self, LockRequest};
 use super::overlay::{OverlayFile, WriteOverlay};
 use super::shared::HostLock;
+use super::tenure::Tenure;
 use super::unlocked::UnlockedReading;
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
@@ -51,6 +54,8 @@ pub struct PinnedDirFs {
     /// directory. It is set by [`Self::refuse_local_lockers_while`], and shared by all clones.
     stays: Arc<Mutex<Option<Stays>>>,
     locking: Locking,
+    /// The tenure of the latest claim for writing. Clones share it.
+    tenure: Arc<Mutex<Option<Tenure>>>,
     /// The switch that cancels a recovery by making calls fail. `Some` only for the host of a shared map.
     interruption: Option<Interruption>,
 }
@@ -89,6 +94,7 @@ impl PinnedDirFs {
             overlay: None,
             stays: Arc::default(),
             locking: Locking::Wait,
+            tenure: Arc::default(),
             interruption: None,
         }
     }
@@ -138,12 +144,22 @@ impl PinnedDirFs {
 
     /// Makes the file system reuse the locks of a shared map's host, and fail after `interruption` is triggered.
     pub(super) fn under_host_lock(self, lock: Weak<HostLock>, interruption: Interruption) -> Self {
-        Self { locking: Locking::Host(lock), interruption: Some(interruption), ..self }
+        Self {
+            locking: Locking::Host(lock),
+            interruption: Some(interruption),
+            tenure: Arc::default(),
+            ..self
+        }
     }
 
-    /// Wraps an open file, and attaches this file system's interruption.
+    /// Wraps an open file, and attaches this file system's interruption and tenure.
     fn wrap<T>(&self, backing: Backing<T>) -> PinnedDirFile<T> {
-        PinnedDirFile { backing, interruption: self.interruption.clone() }
+        PinnedDirFile { backing, interruption: self.interruption.clone(), tenure: self.tenure() }
+    }
+
+    /// Fails if another writer has taken the directory over.
+    fn confirm_change(&self) -> io::Result<()> {
+        self.tenure().as_ref().map_or(Ok(()), Tenure::confirm_change)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -251,6 +267,11 @@ impl Fs for PinnedDirFs {
             Some(overlay) => Backing::InMemory(overlay.open(base, path, writable)?),
             None => Backing::OnDisk(base.open(path, writable)?),
         };
+
+        // Check after the open, which may have found the file of a successor.
+        if writable && let Some(tenure) = self.tenure() {
+            tenure.confirm()?;
+        }
         Ok(self.wrap(backing))
     }
 
@@ -265,6 +286,7 @@ impl Fs for PinnedDirFs {
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
         let ResolvedPath { base, path, overlay } = self.resolve(to)?;
+        self.confirm_change()?;
         let backing = match (temp.backing, overlay) {
             (Backing::OnDisk(temp), None) => Backing::OnDisk(base.persist(temp, path)?),
             (Backing::InMemory(temp), Some(overlay)) => {
@@ -284,11 +306,13 @@ impl Fs for PinnedDirFs {
         if overlay.is_some() {
             return Err(io::ErrorKind::Unsupported.into());
         }
+        self.confirm_change()?;
         Ok(self.wrap(Backing::OnDisk(base.rename_to_temp_file(path)?)))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let ResolvedPath { base, path, overlay } = self.resolve(path)?;
+        self.confirm_change()?;
         match overlay {
             Some(overlay) => overlay.remove(base, path),
             None => base.remove(path),
@@ -301,6 +325,7 @@ impl Fs for PinnedDirFs {
         if from.overlay.is_some() || to.overlay.is_some() {
             return Err(io::ErrorKind::ReadOnlyFilesystem.into());
         }
+        self.confirm_change()?;
         from.base.link(from.path, to.base, to.path)
     }
 
@@ -331,7 +356,7 @@ impl Fs for PinnedDirFs {
         let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
         let mut request = LockRequest::new(claim, self.lock_timeout);
 
-        match &self.locking {
+        let lock = match &self.locking {
             // The host has the locks already, unless it has stopped and released them.
             Locking::Host(lock) => match lock.upgrade() {
                 Some(lock) => Ok(OsLock::of_host(lock)),
@@ -343,9 +368,7 @@ impl Fs for PinnedDirFs {
                 Ok(OsLock::NONE)
             }
             Locking::Wait => {
-                // A writer also checks that its locks reach other mounts of the volume.
                 if claim == DirectoryLockMode::Write {
-                    request.guards_a_log = true;
                     request.stays = self.stays_callback();
                 }
                 // A read-only open shares the locks with other readers.
@@ -354,7 +377,16 @@ impl Fs for PinnedDirFs {
                 }
                 lock::lock_directory(base, dir, path, request)
             }
+        }?;
+
+        if let Some(tenure) = lock.tenure() {
+            *self.tenure.lock().unwrap_or_else(PoisonError::into_inner) = Some(tenure.clone());
         }
+        Ok(lock)
+    }
+
+    fn tenure(&self) -> Option<Tenure> {
+        self.tenure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
@@ -380,6 +412,14 @@ impl Fs for PinnedDirFs {
         overlay.is_none() && base.has_other_name(path)
     }
 
+    #[cfg(target_os = "linux")]
+    fn is_copied_on_write(&self, path: &Path) -> bool {
+        use super::in_place::{is_btrfs, is_exempt};
+
+        let Ok(ResolvedPath { base, path, overlay: None }) = self.resolve(path) else { return false };
+        is_btrfs(base.fd()) && base.open(path, false).is_ok_and(|file| !is_exempt(&file.0))
+    }
+
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
         OsFs.path_kind(path)
     }
@@ -401,6 +441,8 @@ impl Fs for PinnedDirFs {
 #[derive(Debug)]
 pub struct PinnedDirFile<T> {
     backing: Backing<T>,
+    /// The tenure under which the file was opened, if any.
+    tenure: Option<Tenure>,
     /// The switch that makes reads of the mapped file fail, if the file system has one.
     interruption: Option<Interruption>,
 }
@@ -431,11 +473,17 @@ impl<T: File> File for PinnedDirFile<T> {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
+        self.tenure.as_ref().map_or(Ok(()), Tenure::check_write)?;
         self.file().write_at(buf, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file().sync_data()
+        self.file().sync_data()?;
+        self.tenure.as_ref().map_or(Ok(()), Tenure::confirm)
+    }
+
+    fn exempt_from_copy_on_write(&self) -> bool {
+        self.file().exempt_from_copy_on_write()
     }
 
     fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {

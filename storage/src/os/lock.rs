@@ -49,8 +49,8 @@
 //! One gap remains. A host of release 0.5.0 that comes by another path meets only `LOCK`, so it can start beside a host
 //! that holds `LOCK` shared.
 //!
-//! Two more checks protect the log where locks cannot. A node refuses a file system that [keeps its locks within one
-//! mount](super::mounts::check_locks_reach_other_mounts). And if a copy of the directory shares the log's files but not
+//! Two more checks protect the log where locks cannot. Unless the locks are known to reach every mount of the
+//! volume, a writer also takes a [token](super::tenure). And if a copy of the directory shares the log's files but not
 //! the lock files, [recovery](crate::recover) gives the copy its own files before writing to it.
 
 use std::fs;
@@ -67,6 +67,7 @@ use super::base::{self, BaseDir};
 use super::file_lock::{FileLock, LockMode};
 use super::holders::{self, LocalLockState, LockHolderRegistration, Stays};
 use super::shared::HostLock;
+use super::tenure::{self, Tenure, TenureGuard};
 use super::{mounts, occupant, socket};
 use crate::fs::{DirectoryLockMode, LOCK, LockError};
 use crate::lock_file::{self, LockFileContent};
@@ -92,7 +93,9 @@ const KNOCK_INTERVAL: Duration = Duration::from_millis(200);
 /// The held locks of a directory. They are released when the value is dropped, or when the process exits in any way.
 #[derive(Debug)]
 pub struct OsLock {
-    /// The lock file. It is declared first, and therefore released first, so that the next holder of the directory
+    /// A writer's tenure, which ends before its locks.
+    tenure: Option<TenureGuard>,
+    /// The lock file. It is released before the directory, so that the next holder of the directory
     /// finds the file free.
     _file: Option<FileLock>,
     /// The directory itself. `None` if its file system cannot lock directories, or if only a file was locked.
@@ -100,16 +103,25 @@ pub struct OsLock {
     /// The entry in this process's list of lock holders.
     _listed: Option<LockHolderRegistration>,
     /// The locks of a shared map's host, which take the place of the other fields.
-    _host: Option<Arc<HostLock>>,
+    host: Option<Arc<HostLock>>,
 }
 
 impl OsLock {
     /// No locks at all, as a reader holds them that must not delay any writer.
-    pub(super) const NONE: Self = Self { _file: None, _directory: None, _listed: None, _host: None };
+    pub(super) const NONE: Self =
+        Self { tenure: None, _file: None, _directory: None, _listed: None, host: None };
 
     /// Returns a value that keeps the locks of a shared map's host held.
     pub(super) fn of_host(lock: Arc<HostLock>) -> Self {
-        Self { _host: Some(lock), ..Self::NONE }
+        Self { host: Some(lock), ..Self::NONE }
+    }
+
+    /// Returns the tenure of a writer, or `None` for a reader.
+    pub(super) fn tenure(&self) -> Option<&Tenure> {
+        match &self.host {
+            Some(host) => Some(host.tenure.tenure()),
+            None => self.tenure.as_ref().map(TenureGuard::tenure),
+        }
     }
 }
 
@@ -125,9 +137,6 @@ pub(super) struct LockRequest {
     /// The time from which `timeout` counts.
     began: Instant,
     timeout: Duration,
-    /// Whether the locks protect a log that will be written. If so, a file system whose locks do not reach other mounts
-    /// of the volume is refused, because a second writer could start on another mount.
-    pub(super) guards_a_log: bool,
     /// A callback that returns whether the caller is still running. It is asked in two phases:
     ///
     /// 1. While the caller waits for the locks, this request asks. `false` means that the caller has given up, and ends
@@ -153,7 +162,6 @@ impl LockRequest {
             mode: LockMode::Exclusive,
             began: Instant::now(),
             timeout,
-            guards_a_log: false,
             stays: None,
         }
     }
@@ -165,10 +173,19 @@ impl LockRequest {
         !left.is_zero()
     }
 
+    pub(super) fn is_overdue(&self) -> bool {
+        self.began.elapsed() >= self.timeout
+    }
+
+    /// Returns whether the caller has given up.
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.stays.as_ref().is_some_and(|is_still_wanted| !is_still_wanted())
+    }
+
     /// Converts the request into that of a read-only open, which shares the locks with other readers and writes
     /// nothing.
     pub(super) fn shared(self) -> Self {
-        Self { writes: false, mode: LockMode::Shared, guards_a_log: false, ..self }
+        Self { writes: false, mode: LockMode::Shared, ..self }
     }
 }
 
@@ -203,14 +220,29 @@ pub(super) fn lock_directory(
     // attempts (see `try_lock_all`), and so must take both locks anew.
     let file = PidFile::open(base, &dir.join(LOCK), request.writes).map_err(LockError::Io)?;
     if let Some(file) = &file {
-        acquirer.lock_and_write_pid(file, directory.as_ref())?;
+        acquirer.lock(file, directory.as_ref())?;
     }
 
+    // Look for a writer whom the locks do not reach.
+    let tenure = match &file {
+        Some(file) if request.writes => {
+            let tenure =
+                TenureGuard::begin(base, dir, mounts::are_locks_trusted(file.lock.file()), &request)?;
+            file.write_pid(shown);
+            Some(tenure)
+        }
+        Some(_) | None => {
+            tenure::await_no_writer(base, dir, &request)?;
+            None
+        }
+    };
+
     Ok(OsLock {
+        tenure,
         _file: file.map(|file| file.lock),
         _directory: directory,
         _listed: Some(LockHolderRegistration::new(&metadata, request.stays)),
-        _host: None,
+        host: None,
     })
 }
 
@@ -223,11 +255,12 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     let file = PidFile::open_or_create(base, path).map_err(LockError::Io)?;
     let metadata = &file.lock.file().metadata().map_err(LockError::Io)?;
     let acquirer = LockAcquirer { base, shown: dir, dir, metadata, request };
-    acquirer.lock_and_write_pid(&file, None).map_err(|error| match error {
+    acquirer.lock(&file, None).map_err(|error| match error {
         // The file need not be named `LOCK`, so read the holder's id from this file. Every holder records its id.
         LockError::Held { pid } => LockError::Held { pid: read_holder_pid(base, path).or(pid) },
         LockError::Io(error) => LockError::Io(error),
     })?;
+    file.write_pid(dir);
 
     Ok(OsLock {
         _file: Some(file.lock),
@@ -327,19 +360,12 @@ struct LockAcquirer<'a> {
 }
 
 impl LockAcquirer<'_> {
-    /// Waits until both `directory` and `file` are locked, and then records this process's id in `file`.
-    fn lock_and_write_pid(&self, file: &PidFile, directory: Option<&FileLock>) -> Result<(), LockError> {
+    /// Waits until both `directory` and `file` are locked.
+    fn lock(&self, file: &PidFile, directory: Option<&FileLock>) -> Result<(), LockError> {
         match directory {
-            Some(directory) => self.wait_for(&[directory, &file.lock])?,
-            None => self.wait_for(&[&file.lock])?,
+            Some(directory) => self.wait_for(&[directory, &file.lock]),
+            None => self.wait_for(&[&file.lock]),
         }
-
-        if self.request.guards_a_log {
-            mounts::check_locks_reach_other_mounts(file.lock.file()).map_err(LockError::Io)?;
-        }
-
-        file.write_pid(self.shown);
-        Ok(())
     }
 
     /// Waits until this process holds all of `locks`. Fails with [`LockError::Held`] if the time runs out first.
@@ -400,10 +426,8 @@ impl LockAcquirer<'_> {
     /// Returns how much longer to wait, which is zero if the caller has cancelled. `local_holder` is the state of any
     /// holder in this process.
     fn time_left(&self, local_holder: LocalLockState) -> Duration {
-        let LockRequest { began, timeout, stays, .. } = self.request;
-        if let Some(is_still_wanted) = stays
-            && !is_still_wanted()
-        {
+        let LockRequest { began, timeout, .. } = self.request;
+        if self.request.is_cancelled() {
             return Duration::ZERO;
         }
 
@@ -580,7 +604,8 @@ mod tests {
         let lock = FileLock::new(base.open_with(path, flags, Mode::empty()).unwrap());
         let file = PidFile { lock, takes_pid: true };
         let metadata = &path.metadata().unwrap();
-        LockAcquirer { base, shown: path, dir: path, metadata, request }.lock_and_write_pid(&file, None)?;
+        LockAcquirer { base, shown: path, dir: path, metadata, request }.lock(&file, None)?;
+        file.write_pid(path);
         Ok(file)
     }
 

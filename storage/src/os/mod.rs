@@ -9,7 +9,7 @@
 //!   it. It can also open the directory read-only.
 //! - `UnnamedFileFs` creates only scratch files that have no name.
 //!
-//! The module also has the locks that give a data directory a single writer (`lock.rs`), and the means by which several
+//! The module also has the locks that give a data directory a single writer (`lock.rs`, `tenure/`), and the means by which several
 //! processes share one map (`shared.rs`, `socket.rs`). Every descriptor is wrapped in a `ParentOnly`, which closes the
 //! descriptor in a forked child.
 //!
@@ -20,6 +20,8 @@ mod dir;
 mod file_lock;
 mod holders;
 mod identify;
+#[cfg(target_os = "linux")]
+mod in_place;
 mod interruption;
 mod lock;
 mod map;
@@ -31,6 +33,7 @@ mod shared;
 #[doc(hidden)]
 pub mod socket;
 mod sync;
+mod tenure;
 mod unlocked;
 mod unnamed;
 
@@ -61,6 +64,8 @@ pub use raftmap_process::ParentOnly;
 use rustix::process::{Resource, getrlimit};
 #[doc(hidden)]
 pub use shared::{Access, AccessProof, HostLock, Presence, SharedDir};
+#[doc(hidden)]
+pub use tenure::Tenure;
 #[doc(hidden)]
 pub use unnamed::UnnamedFileFs;
 
@@ -168,6 +173,11 @@ impl File for OsTemp {
         self.file.sync_data()
     }
 
+    #[cfg(target_os = "linux")]
+    fn exempt_from_copy_on_write(&self) -> bool {
+        in_place::try_exempt(&self.file.0)
+    }
+
     fn map(&self) -> io::Result<Bytes> {
         self.file.map()
     }
@@ -245,6 +255,10 @@ impl Fs for OsFs {
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
         // The path serves both to open the directory and to name it in messages.
         lock::lock_directory(&BaseDir::CURRENT, dir, dir, lock::LockRequest::new(claim, None))
+    }
+
+    fn pinned_to(&self, dir: &Path) -> Option<PinnedDirFs> {
+        Some(PinnedDirFs::new(dir))
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {

@@ -2,38 +2,98 @@
 //!
 //! The module reads Linux's list of mounts (`/proc/self/mountinfo`, see proc(5)) to answer three questions:
 //!
-//! 1. Do file locks reach other mounts of the same volume? If not, two writers could destroy the log, so
-//!    [`check_locks_reach_other_mounts`] refuses the file system.
+//! 1. Are file locks known to reach every process that can reach the files ([`are_locks_trusted`])? If not, a writer
+//!    also needs a [token](super::tenure).
 //! 2. Does synced data survive a power cut? If not, [`volatile_storage_reason`] gives the text for a warning.
 //! 3. Might a quota stop writes although free space is reported? If so, [`hidden_quota`] describes the quota.
 //!
-//! Where the list is unavailable, as on other systems, no problem is reported.
+//! Where the list is unavailable, as on other systems, the last two report no problem.
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::num::NonZeroU64;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use raftmap_process::{read_proc_file, without_forks};
 
-use crate::error::AdvisedIoError;
+use super::base::BaseDir;
 
 /// The environment variable by which an operator promises that a volume is reached through one mount only.
 const SINGLE_MOUNT_VARIABLE: &str = "RAFTMAP_SINGLE_MOUNT";
 
-/// Fails if the lock on the file `locked` would not keep out a process that comes through another mount of the volume.
-/// The caller must already hold the lock.
-pub(super) fn check_locks_reach_other_mounts(locked: &File) -> io::Result<()> {
-    if !may_be_mounted_twice(locked.as_fd()) || is_single_mount_promised() {
-        return Ok(());
+/// The file systems whose files only one kernel reaches, and which has one lock for each of them.
+const LOCAL_KINDS: [&str; 22] = [
+    "apfs",
+    "bcachefs",
+    "btrfs",
+    "exfat",
+    "ext2",
+    "ext3",
+    "ext4",
+    "f2fs",
+    "fuse.fuse-overlayfs",
+    "fuseblk",
+    "hfs",
+    "jfs",
+    "msdos",
+    "ntfs3",
+    "overlay",
+    "ramfs",
+    "rootfs",
+    "tmpfs",
+    "ubifs",
+    "vfat",
+    "xfs",
+    "zfs",
+];
+
+/// Returns whether a lock on `file` is known to keep out every other writer. Whatever cannot be found out is distrusted.
+pub(super) fn are_locks_trusted(file: &File) -> bool {
+    is_local(file) == Some(true) || is_single_mount_promised()
+}
+
+/// Returns whether `file` is on one of the [`LOCAL_KINDS`], or `None` if that is unknown.
+#[cfg(target_os = "linux")]
+fn is_local(file: &File) -> Option<bool> {
+    const EXT4: u32 = 0xEF53;
+    const XFS: u32 = 0x5846_5342;
+
+    // The usual file systems need no list. A magic number counts only on a block device, as 9p reports its server's.
+    let magic = rustix::fs::fstatfs(file).ok()?.f_type as u32;
+    if [EXT4, XFS].contains(&magic) && rustix::fs::major(file.metadata().ok()?.dev()) != 0 {
+        return Some(true);
     }
 
-    let Some(reason) = local_locks_reason(locked) else { return Ok(()) };
-    let advice = format!(
-        "{reason}, so a second writer could come through another mount and destroy the log: use a local disk; or, if nothing \
-         reaches this volume in another way, set {SINGLE_MOUNT_VARIABLE}=1"
-    );
-    Err(io::Error::new(io::ErrorKind::Unsupported, AdvisedIoError(advice)))
+    let list = read_mount_list()?;
+    Some(LOCAL_KINDS.contains(&find_mount(&list, mount_id_of(file).ok()?)?.kind))
+}
+
+/// Returns whether `file` is on one of the [`LOCAL_KINDS`], or `None` if that is unknown.
+#[cfg(not(target_os = "linux"))]
+fn is_local(file: &File) -> Option<bool> {
+    let name = rustix::fs::fstatfs(file).ok()?.f_fstypename;
+    let kind: String =
+        name.iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte as u8)).collect();
+    Some(LOCAL_KINDS.contains(&kind.as_str()))
+}
+
+/// Returns a number for `dir` on this mount of this running kernel, or `None` if the kernel cannot be identified.
+/// Processes that get the same number see each other's locks.
+pub(super) fn lock_domain(base: &BaseDir, dir: &Path) -> Option<NonZeroU64> {
+    let kernel = match read_proc_file("/proc/sys/kernel/random/boot_id") {
+        Ok(boot_id) => boot_id,
+        // gVisor may have no boot id. Its files in `/proc` bear the nanosecond of the sandbox's start.
+        Err(_) => {
+            let made = rustix::fs::stat("/proc/version").ok().filter(|made| made.st_ctime_nsec != 0)?;
+            format!("{}.{}", made.st_ctime, made.st_ctime_nsec)
+        }
+    };
+
+    let dir = base.open_dir(dir).ok()?.metadata().ok()?;
+    let hash = blake3::hash(format!("{kernel} {} {}", dir.dev(), dir.ino()).as_bytes());
+    NonZeroU64::new(u64::from_le_bytes(*hash.as_bytes().first_chunk()?))
 }
 
 /// Returns whether the operator has set [`SINGLE_MOUNT_VARIABLE`] to 1.
@@ -58,16 +118,6 @@ pub(super) fn may_be_mounted_twice(file: BorrowedFd<'_>) -> bool {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn may_be_mounted_twice(_file: BorrowedFd<'_>) -> bool {
     false
-}
-
-/// Returns the reason why other mounts cannot see the lock on `locked`, or `None` if no reason is known.
-fn local_locks_reason(locked: &File) -> Option<String> {
-    let list = read_mount_list()?;
-    let id = mount_id_of(locked).ok()?;
-
-    // The description of a descriptor lists the locks that the kernel itself keeps for it.
-    let is_listed_by_kernel = describe_descriptor(locked).ok()?.lines().any(|line| line.starts_with("lock:"));
-    find_mount(&list, id)?.local_locks_reason(is_listed_by_kernel)
 }
 
 /// Returns the kernel's list of mounts, one per line, or `None` if it cannot be read.
@@ -175,30 +225,6 @@ impl<'a> Mount<'a> {
         Some(format!("{} has quotas for users or groups (`{}`)", self.at, option))
     }
 
-    /// Returns the reason why locks taken on this mount stay invisible to other mounts, or `None` if no reason is
-    /// known. `is_listed_by_kernel` is whether the kernel itself keeps a lock that was taken here.
-    fn local_locks_reason(&self, is_listed_by_kernel: bool) -> Option<String> {
-        let Self { at, kind, .. } = self;
-
-        // These FUSE volumes have no second mount. A block device is mounted by one daemon at a time, and a container's
-        // own layer belongs to that container.
-        if matches!(*kind, "fuseblk" | "fuse.fuse-overlayfs") || kind.starts_with("fuseblk.") {
-            return None;
-        }
-
-        // The kernel either passes a lock on to the FUSE daemon or keeps it, but never both. So the daemon does not
-        // know of a lock that the kernel lists.
-        if kind.starts_with("fuse") || *kind == "virtiofs" {
-            return is_listed_by_kernel
-                .then(|| format!("{at} is a FUSE mount ({kind}) that keeps file locks to itself"));
-        }
-
-        // NFS and SMB pass locks on to their server, unless an option prevents it.
-        let local_lock_options = ["nolock", "local_lock=all", "local_lock=flock", "nobrl"];
-        let option = self.option(|option| local_lock_options.contains(&option))?;
-        Some(format!("{at} is mounted `{option}`, which keeps file locks from its server"))
-    }
-
     /// Returns whether the mount stores its files in RAM.
     fn is_memory(&self) -> bool {
         matches!(self.kind, "tmpfs" | "ramfs" | "rootfs" | "devtmpfs")
@@ -297,25 +323,17 @@ garbage
         assert!(!is_hidden("xfs /dev/sda rw,noquota", true));
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
-    fn mounts_that_keep_their_locks_are_told_from_those_that_pass_them_on() {
-        let keeps_locks = |file_system: &str, is_listed_by_kernel: bool| {
-            let line = format!("1 1 0:44 / /mnt rw - {file_system}");
-            Mount::parse(&line).unwrap().local_locks_reason(is_listed_by_kernel).is_some()
-        };
-        assert!(keeps_locks("fuse.sshfs host:/ rw", true) && keeps_locks("virtiofs share rw", true));
-        assert!(!keeps_locks("fuse /data rw", false));
-        assert!(!keeps_locks("fuseblk /dev/sda1 rw", true) && !keeps_locks("fuse.fuse-overlayfs x rw", true));
-        assert!(keeps_locks("nfs host:/ rw,vers=3,nolock,local_lock=all", true));
-        assert!(keeps_locks("cifs //host/share rw,nobrl", true));
-        assert!(!keeps_locks("nfs4 host:/ rw,vers=4.2,local_lock=none", true));
+    fn a_file_system_that_is_not_listed_does_not_count_as_local() {
+        assert_eq!(is_local(&File::open("/proc").unwrap()), Some(false));
     }
 
     /// The kernel's own list, wherever the tests run.
     #[cfg(target_os = "linux")]
     #[test]
     fn the_mount_of_a_directory_is_found() {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
+        let mounts = read_mount_list().unwrap();
         let of = |dir: &str| {
             let id = mount_id_of(&File::open(dir).unwrap()).unwrap();
             mounts.lines().filter_map(Mount::parse).find(|mount| mount.id == id).map(|mount| mount.kind)

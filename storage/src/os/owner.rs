@@ -9,7 +9,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 
 use raftmap_process::without_forks;
@@ -51,6 +51,14 @@ pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error:
         "{error}: {name} has the owner {owner} and the mode {mode:04o}, and this process runs as {own}; {advice}"
     );
     io::Error::new(error.kind(), AdvisedIoError(why))
+}
+
+/// Gives `new` the owner and the mode of `model`, as far as this process and the file system may.
+pub(super) fn copy_ownership(model: &fs::File, new: &fs::File) {
+    if let Ok(model) = model.metadata() {
+        let _may_be_refused = new.set_permissions(fs::Permissions::from_mode(model.mode() & 0o777));
+        let _may_be_refused = fchown(new, Some(model.uid()), Some(model.gid()));
+    }
 }
 
 /// Returns `path` and then each of its parents. A relative path ends with `.`.
@@ -136,6 +144,11 @@ impl ChownTargetUser {
             base = BaseDir::from(dir);
         }
 
+        let record = Path::new(crate::names::OWNER_RECORD_DIR);
+        if let Ok(record) = base.open_with(record, flags | OFlags::DIRECTORY, Mode::empty()) {
+            self.chown(&record)?;
+        }
+
         let names = base.list(Path::new("."))?;
         let raftmap_names =
             names.iter().filter(|name| *name == LOCK || crate::names::is_data_dir_file_name(name));
@@ -165,7 +178,7 @@ impl std::fmt::Display for ChownTargetUser {
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsFd;
-    use std::os::unix::fs::{PermissionsExt, chown, symlink};
+    use std::os::unix::fs::{chown, symlink};
 
     use rustix::io::Errno;
 

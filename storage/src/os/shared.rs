@@ -2,7 +2,7 @@
 //!
 //! One process, the *host*, runs the map and writes its files. The others are *guests*, which send their requests to
 //! the host over a Unix socket in the directory. When the host exits, a guest takes over. This module has the file
-//! system's part of that scheme. It never waits: the caller retries.
+//! system's part of that scheme. It never waits for a lock: the caller retries.
 //!
 //! A process becomes the host in two steps:
 //!
@@ -41,6 +41,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, Mode, OFlags, fcntl_getfl, fstat, statat};
 use rustix::process::geteuid;
@@ -48,11 +49,13 @@ use rustix::process::geteuid;
 use super::file_lock::{FileLock, LockMode};
 use super::holders::LockHolderRegistration;
 use super::interruption::Interruption;
-use super::lock::{PidFile, read_holder_pid};
+use super::lock::{LockRequest, PidFile, read_holder_pid};
 use super::occupant::{self, Occupant};
 use super::socket::SOCKET;
+use super::tenure::{self, TenureGuard};
 use super::{ParentOnly, PinnedDirFs, mounts};
-use crate::fs::LOCK;
+use crate::error::is_no_space;
+use crate::fs::{DirectoryLockMode, LOCK, LockError};
 use crate::names::HOST_LOCK_FILE;
 use crate::node_file::NODE_FILE_NAME;
 
@@ -87,17 +90,27 @@ impl Presence {
 /// finds the two lock files free.
 #[derive(Debug)]
 pub struct HostLock {
+    /// Keeps out the writers whom the locks do not reach.
+    pub(super) tenure: TenureGuard,
     /// The host's hold on `LOCK`.
     pub presence: Presence,
-    /// The exclusive lock on `RAFTMAP-HOST`.
-    _host_file: FileLock,
+    /// The exclusive lock on `RAFTMAP-HOST`. `None` if the disk was too full to create that file.
+    _host_file: Option<FileLock>,
     /// The exclusive lock on the directory.
     _directory: FileLock,
     /// The entry in this process's list of lock holders.
     _listed: LockHolderRegistration,
     /// Whether no other process held `LOCK` at the host's start, so that none can have a session or a lease. This is
-    /// `false` if `LOCK` was missing, because other processes may still hold the deleted file.
+    /// `false` if `LOCK` was missing, because other processes may still hold the deleted file, and after a writer
+    /// on another mount that may only be paused.
     pub is_alone: bool,
+}
+
+impl HostLock {
+    /// Returns whether a process on another mount may have taken the directory over, and made a socket of its own.
+    pub fn may_be_replaced(&self) -> bool {
+        self.tenure.tenure().confirm().is_err()
+    }
 }
 
 /// A clone of the presence may outlive the host's locks, as it does after the host's node has failed. That clone keeps
@@ -105,6 +118,9 @@ pub struct HostLock {
 /// to a shared one.
 impl Drop for HostLock {
     fn drop(&mut self) {
+        // Guests hold `LOCK`. They have leases, so they must take over before a process that cannot see them.
+        self.tenure.bequeath_if(|| matches!(self.presence.0.try_lock(LockMode::Exclusive), Ok(false)));
+
         if Arc::strong_count(&self.presence.0) > 1 {
             let _ends_with_the_process = self.presence.admit_others();
         }
@@ -188,19 +204,45 @@ impl SharedDir {
     /// `known_host` is the process id of the last host that the caller reached through this directory, if any.
     ///
     /// # Errors
-    /// A file cannot be opened or locked, or its lock would not keep a second host out.
+    /// A file cannot be opened or locked, or [`io::ErrorKind::ResourceBusy`] if a process on another mount writes.
     pub fn try_host(&self, directory: FileLock, known_host: Option<u32>) -> io::Result<Option<HostLock>> {
+        self.try_host_waiting(directory, known_host, Duration::ZERO, || true)
+    }
+
+    /// Returns whether [`Self::try_host`] may block for seconds, because it needs the owner's token.
+    pub fn may_wait_to_host(&self, directory: &FileLock) -> bool {
+        !mounts::are_locks_trusted(directory.file())
+            || self.0.base().is_ok_and(|base| tenure::is_recorded(base, Path::new(HERE)))
+    }
+
+    /// Does the work of [`Self::try_host`], but waits up to `timeout` for a writer on another mount, as long as
+    /// `is_wanted` returns `true`.
+    ///
+    /// # Errors
+    /// As [`Self::try_host`].
+    pub fn try_host_waiting(
+        &self,
+        directory: FileLock,
+        known_host: Option<u32>,
+        timeout: Duration,
+        is_wanted: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> io::Result<Option<HostLock>> {
         let base = self.0.base()?;
         // Look before the file is created below: `is_alone` must be `false` if `LOCK` was missing.
         let had_lock_file = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
 
-        // Exclude every other host, by whatever path it comes.
-        let host_file = PidFile::open_or_create(base, Path::new(HOST_LOCK_FILE))?;
-        let is_only_host = host_file.lock.try_lock(LockMode::Exclusive)?;
+        // Exclude every other host, by whatever path it comes. Without space for the file, do as an old host does.
+        let host_file = match PidFile::open_or_create(base, Path::new(HOST_LOCK_FILE)) {
+            Err(error) if is_no_space(&error) && !base.has_other_name(Path::new(LOCK)) => None,
+            opened => Some(opened?),
+        };
+        let is_only_host = match &host_file {
+            Some(file) => file.lock.try_lock(LockMode::Exclusive)?,
+            None => true,
+        };
         if !is_only_host {
             return Ok(None);
         }
-        mounts::check_locks_reach_other_mounts(host_file.lock.file())?;
 
         // An exclusive `LOCK` shows that this process is alone. Other holders may be guests, with which it can share
         // the lock, or a host of release 0.5.0 that came by another path.
@@ -216,15 +258,27 @@ impl SharedDir {
             }
         }
 
+        let mut request = LockRequest::new(DirectoryLockMode::Write, Some(timeout));
+        request.stays = Some(Arc::new(is_wanted));
+        let is_trusted = mounts::are_locks_trusted(directory.file());
+        let tenure =
+            TenureGuard::begin(base, Path::new(HERE), is_trusted, &request).map_err(|error| match error {
+                LockError::Held { .. } => io::ErrorKind::ResourceBusy.into(),
+                LockError::Io(error) => error,
+            })?;
+
         // Record the same id in both files. Other processes conclude from this that the host has taken `RAFTMAP-HOST`.
         lock_file.write_pid(self.0.path());
-        host_file.write_pid(self.0.path());
+        if let Some(host_file) = &host_file {
+            host_file.write_pid(self.0.path());
+        }
         Ok(Some(HostLock {
             presence: Presence(Arc::new(lock_file.lock)),
-            _host_file: host_file.lock,
+            _host_file: host_file.map(|file| file.lock),
             _listed: LockHolderRegistration::new(&directory.file().metadata()?, None),
             _directory: directory,
-            is_alone: had_lock_file && is_only_holder,
+            is_alone: had_lock_file && is_only_holder && !tenure.follows_silent_writer(),
+            tenure,
         }))
     }
 
@@ -347,10 +401,8 @@ fn is_refusal_to_write(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-    use crate::fs::{DirectoryLockMode, Fs};
+    use crate::fs::Fs;
 
     fn host(dir: &SharedDir) -> Option<HostLock> {
         dir.try_host(dir.try_lock().unwrap()?, None).unwrap()

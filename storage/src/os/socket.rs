@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-use raftmap_process::{ParentOnly, without_forks};
+use raftmap_process::{ParentOnly, peer_user, without_forks};
 use rustix::fs::{AtFlags, FileType, Mode, chmodat, fstat, statat};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -26,6 +26,7 @@ use super::base::{self, BaseDir};
 use super::file_lock::{LockMode, is_blocked};
 use super::occupant::is_host_file_locked;
 use super::shared::SharedDir;
+use crate::node_file::NODE_FILE_NAME;
 
 /// The socket's name in the directory.
 pub const SOCKET: &str = "SOCKET";
@@ -54,6 +55,18 @@ impl SharedDir {
 
         // Restrict the socket to its owner. This leaves no gap, because nobody can connect before `listen`.
         chmodat(self.0.base()?.fd(), SOCKET, Mode::RUSR | Mode::WUSR, AtFlags::empty())?;
+        rustix::net::listen(&socket, BACKLOG)?;
+        socket.convert(|socket| Ok(socket.into()))
+    }
+
+    /// Creates a non-blocking listener that takes no disk space. Every user can connect to it. The caller must hold the
+    /// directory's lock.
+    ///
+    /// # Errors
+    /// The system has no abstract sockets, or the address is taken.
+    pub fn listen_without_file(&self) -> io::Result<ParentOnly<UnixListener>> {
+        let socket = ParentOnly::open(new_socket)?;
+        rustix::net::bind(&socket, &abstract_address(self.0.base()?)?)?;
         rustix::net::listen(&socket, BACKLOG)?;
         socket.convert(|socket| Ok(socket.into()))
     }
@@ -110,8 +123,36 @@ fn send_knock(base: &BaseDir, named: &Path, dir: &Path) -> io::Result<usize> {
 /// Connects to the socket in `directory`, which was opened by the path `named`.
 fn connect_to(directory: &BaseDir, named: &Path) -> io::Result<ParentOnly<UnixStream>> {
     let socket = ParentOnly::open(new_socket)?;
-    with_socket_address(directory, named, |address| rustix::net::connect(&socket, address))?;
-    socket.convert(|socket| Ok(socket.into()))
+    match with_socket_address(directory, named, |address| rustix::net::connect(&socket, address)) {
+        Ok(()) => socket.convert(|socket| Ok(socket.into())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            connect_without_file(directory, socket).ok_or(error)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Connects `socket` to a host that had no disk space for the socket's file, if there is one.
+fn connect_without_file(directory: &BaseDir, socket: ParentOnly<OwnedFd>) -> Option<ParentOnly<UnixStream>> {
+    rustix::net::connect(&socket, &abstract_address(directory).ok()?).ok()?;
+    let stream = socket.convert(|socket| Ok(UnixStream::from(socket))).ok()?;
+
+    // Any user could have taken the address, but only the owner of the files can be the host.
+    let owner = statat(directory.fd(), NODE_FILE_NAME, AtFlags::SYMLINK_NOFOLLOW).ok()?.st_uid;
+    (peer_user(&stream).ok()? == owner).then_some(stream)
+}
+
+/// Returns the address, in Linux's abstract namespace, of the host of `directory`.
+#[cfg(target_os = "linux")]
+fn abstract_address(directory: &BaseDir) -> io::Result<SocketAddrUnix> {
+    let found = fstat(directory.fd())?;
+    let name = format!("raftmap-1-{:x}-{:x}", found.st_dev, found.st_ino);
+    Ok(SocketAddrUnix::new_abstract_name(name.as_bytes())?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn abstract_address(_directory: &BaseDir) -> io::Result<SocketAddrUnix> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Runs `call` with an address of the socket in `directory`, which was opened by the path `named`. The address may be

@@ -24,6 +24,7 @@ use rustix::fs::{AtFlags, statat};
 use super::base::BaseDir;
 use super::lock::LockRequest;
 use super::occupant::{self, Occupant};
+use super::tenure;
 use crate::fs::LockError;
 use crate::names;
 
@@ -43,8 +44,16 @@ impl UnlockedReading {
         loop {
             // Note the state before probing the locks. A writer that the probe misses starts later, and therefore
             // changes the noted state.
-            let state = DirectoryState::of(base, dir).ok();
+            let mut state = DirectoryState::of(base, dir).ok();
             if !Occupant::of(base, dir).writes() {
+                // Waiting for a writer on another mount also renews what this mount has cached of the state.
+                if tenure::is_recorded(base, dir) {
+                    tenure::await_no_writer(base, dir, request)?;
+                    state = DirectoryState::of(base, dir).ok();
+                    if Occupant::of(base, dir).writes() {
+                        continue;
+                    }
+                }
                 self.began_with.get_or_init(|| state);
                 return Ok(());
             }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::walk::WalkedLog;
-use crate::error::OpenError;
+use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs};
 use crate::{held, names};
 
@@ -39,6 +39,31 @@ pub(super) fn detach_linked_files<F: Fs>(fs: &F, dir: &Path, walked: &WalkedLog)
     Ok(())
 }
 
+/// Replaces the last segment by a copy whose zeros really hold space, if an earlier release or a copying tool has made
+/// it copy-on-write, and the disk has space for that.
+pub(super) fn exempt_tail_from_copy_on_write<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    walked: &WalkedLog,
+) -> Result<(), OpenError> {
+    let tail = &walked.tail;
+    if !fs.is_copied_on_write(&tail.path) {
+        return Ok(());
+    }
+
+    let Ok(temp) = fs.temp(dir) else { return Ok(()) };
+    let is_exempt = temp.exempt_from_copy_on_write();
+    if !is_exempt {
+        return Ok(());
+    }
+
+    let copied = crate::fs::write_all_at(&temp, &tail.bytes, 0).and_then(|()| temp.sync_data());
+    match copied.and_then(|()| fs.persist(temp, &tail.path)) {
+        Err(error) if is_no_space(&error) => Ok(()),
+        named => named.and_then(|_| fs.sync_dir(dir)).map_err(OpenError::io("copy", &tail.path)),
+    }
+}
+
 fn read_state_file<F: Fs>(fs: &F, path: &Path) -> io::Result<Bytes> {
     let file = fs.open(path, false)?;
     let length = file.len()?.min(STATE_FILE_BYTES_MAX);
@@ -49,6 +74,7 @@ fn read_state_file<F: Fs>(fs: &F, path: &Path) -> io::Result<Bytes> {
 fn replace<F: Fs>(fs: &F, dir: &Path, path: &Path, content: &[u8]) -> Result<(), OpenError> {
     let copy = || {
         let temp = fs.temp(dir)?;
+        temp.exempt_from_copy_on_write();
         crate::fs::write_all_at(&temp, content, 0)?;
         temp.sync_data()?;
         fs.persist(temp, path)?;

@@ -57,8 +57,13 @@ impl LogCheck<'_> {
         roster: &[u8],
     ) -> Result<(), OpenError> {
         let last = walked.replay.state.last;
+
+        // A sole member on a full disk may have applied the no-op of its election without logging it. A file that is
+        // ahead by one entry therefore shows a loss only if that entry is of the log's last term.
+        let next = Position::new(last.index.0.saturating_add(1), last.term.0);
+        let explained = if survey.snapshots.contains(&next) { last.index } else { next.index };
         let file_beyond_end = match &survey.furthest_file {
-            Some((index, name)) if *index > last.index => Some(survey.dir.join(name)),
+            Some((index, name)) if *index > explained => Some(survey.dir.join(name)),
             Some(_) | None => None,
         };
 

@@ -59,7 +59,7 @@ use crate::options::WalOptions;
 use crate::segment::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
-use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, StaleSpare, Wal};
+use crate::wal::{ActiveSegment, LiveSegment, PostponedRepair, RecoveredWalState, StaleSpare, Wal};
 use crate::{aside, forgot};
 use cases::TailWitness;
 pub use inspect::{InspectedLog, LogCheck};
@@ -206,6 +206,8 @@ struct RepairedLog {
     dropped_tail_bytes: u64,
     /// The offset at which the repair stopped zeroing the last segment, if it stopped before the end.
     unrepaired_from: Option<u64>,
+    /// What a full disk has kept the repair from writing.
+    postponed: Option<PostponedRepair>,
     cleanup: CleanupOutcome,
 }
 
@@ -226,13 +228,17 @@ fn repair_log<F: Fs>(
 
     let dir = &survey.dir;
     detach::detach_linked_files(fs, dir, &walked)?;
-    repair::apply_tail_repair(fs, &mut walked, ending, unrepaired_from)?;
-    let cleanup = repair::remove_obsolete_files(fs, survey, &walked)?;
+    detach::exempt_tail_from_copy_on_write(fs, dir, &walked)?;
+    let postponed = repair::apply_tail_repair(fs, &mut walked, ending, unrepaired_from)?;
+    let cleanup = match postponed {
+        Some(_) => CleanupOutcome::Partial,
+        None => repair::remove_obsolete_files(fs, survey, &walked)?,
+    };
 
     if dropped_tail_bytes > 0 {
         tracing::info!(dir = %dir.display(), "tail of {dropped_tail_bytes} unsynced bytes dropped");
     }
-    Ok(RepairedLog { walked, dropped_tail_bytes, unrepaired_from, cleanup })
+    Ok(RepairedLog { walked, dropped_tail_bytes, unrepaired_from, postponed, cleanup })
 }
 
 /// Returns the LSN at which the log ends, without changing anything. The caller must have locked the directory.
@@ -346,7 +352,7 @@ fn resume_wal<F: Fs>(
     repaired: RepairedLog,
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
-    let RepairedLog { walked, unrepaired_from, cleanup, .. } = repaired;
+    let RepairedLog { walked, unrepaired_from, postponed, cleanup, .. } = repaired;
 
     // The writer decides from this list which segments a snapshot has made obsolete.
     let mut live = VecDeque::new();
@@ -384,7 +390,7 @@ fn resume_wal<F: Fs>(
         CleanupOutcome::Partial => Position::ZERO,
     };
 
-    Ok(Wal::resume(RecoveredWalState {
+    let mut wal = Wal::resume(RecoveredWalState {
         fs,
         dir: survey.dir.clone(),
         options,
@@ -397,5 +403,9 @@ fn resume_wal<F: Fs>(
         durable,
         snapshots_purged_below,
         lock,
-    }))
+    });
+    if let Some(repair) = postponed {
+        wal.resume_repair(repair);
+    }
+    Ok(wal)
 }

@@ -23,6 +23,9 @@
 //! no torn write is visible, the repair zeroes only 64 KiB after the log's end. The writer zeroes the rest, from the
 //! offset `unrepaired_from` on, before the log gets there.
 //!
+//! On a copy-on-write file system even these writes can find the disk full. The repair is then [postponed](postpone): the
+//! writer takes the same steps before its first frame.
+//!
 //! These other fields of `walked` occur:
 //!
 //! - `start` is the oldest segment that recovery has needed, and `tail` is the last segment.
@@ -33,11 +36,12 @@
 use std::ops::Range;
 
 use crate::error::{OpenError, is_no_space};
-use crate::fs::{File, Fs, write_all_at};
+use crate::fs::{File, Fs, read_exact_at, write_all_at};
 use crate::lsn::Lsn;
 use crate::record::{self, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN};
 use crate::snapshot;
+use crate::wal::PostponedRepair;
 
 use super::cases::TailWitness;
 use super::replay::ReplayedSegment;
@@ -55,12 +59,13 @@ pub(super) fn unrepaired_offset(walked: &WalkedLog, bytes_max: u64) -> Option<u6
 /// Repairs the log's tail, and ends it with the witness `ending`. Zeroing stops at `unrepaired_from`, if that is given.
 ///
 /// Afterwards `walked.end` is the LSN of the next frame, and everything before `walked.durable` is durable.
+/// Returns what is left to the writer, if the disk is full.
 pub(super) fn apply_tail_repair<F: Fs>(
     fs: &F,
     walked: &mut WalkedLog,
     ending: TailWitness,
     unrepaired_from: Option<u64>,
-) -> Result<(), OpenError> {
+) -> Result<Option<PostponedRepair>, OpenError> {
     // If the last segment has no frame yet, the unproven frames are in the segment before it.
     if let Some(before) = &walked.before_tail {
         sometimes!("recovery rewrote the segment before the last");
@@ -75,20 +80,50 @@ pub(super) fn apply_tail_repair<F: Fs>(
     // Rewrite the unproven frames of the last segment, and zero what follows them.
     let tail = &walked.tail;
     let file = fs.open(&tail.path, true).map_err(OpenError::io("open", &tail.path))?;
-    rewrite_segment_range(&file, tail, first_unproven_offset(walked, tail)..walked.end.offset())?;
     let zeros_end = unrepaired_from.unwrap_or(tail.header.capacity);
-    // `None`: there is no background job whose progress must be recorded.
-    segment::fill_zeros(&file, walked.end.offset()..zeros_end, None)
-        .map_err(OpenError::io("write", &tail.path))?;
+    let unproven = first_unproven_offset(walked, tail)..walked.end.offset();
+    let written = rewrite_segment_range(&file, tail, unproven).and_then(|()| {
+        // `None`: there is no background job whose progress must be recorded.
+        segment::fill_zeros(&file, walked.end.offset()..zeros_end, None)
+            .map_err(OpenError::io("write", &tail.path))
+    });
+    if let Err(error) = written {
+        return postpone(&file, walked, error).map(Some);
+    }
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
     // Everything before the end is durable, so a witness may say so.
     append_witness(&file, walked, ending)
 }
 
+/// Leaves the repair to the writer, if a write to the last segment `file` has failed with `error` for lack of space.
+/// Otherwise returns that error.
+fn postpone(file: &impl File, walked: &WalkedLog, error: OpenError) -> Result<PostponedRepair, OpenError> {
+    let tail = &walked.tail;
+    let offset = first_unproven_offset(walked, tail);
+    let frames = tail.bytes.get(offset as usize..walked.end.offset() as usize).unwrap_or_default();
+    if !matches!(error, OpenError::NoSpace { .. }) || frames.is_empty() {
+        return Err(error);
+    }
+
+    // The node will rely on the unproven frames, so read them back from the disk.
+    let mut on_disk = vec![0; frames.len()];
+    file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
+    file.evict_from_page_cache(offset..walked.end.offset());
+    read_exact_at(file, &mut on_disk, offset).map_err(OpenError::io("read", &tail.path))?;
+    if on_disk != frames {
+        return Err(error);
+    }
+    Ok(PostponedRepair { offset, frames: on_disk, is_witness: walked.is_wholly_proven() })
+}
+
 /// Writes and syncs the witness `ending` at the log's end, and advances `walked` past it. `file` is the last
 /// segment.
-fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness) -> Result<(), OpenError> {
+fn append_witness(
+    file: &impl File,
+    walked: &mut WalkedLog,
+    ending: TailWitness,
+) -> Result<Option<PostponedRepair>, OpenError> {
     let tail = &walked.tail;
     let end = walked.end;
     // `witnessed` is the LSN before which the new frame declares everything synced.
@@ -100,13 +135,15 @@ fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness)
         // The log already ends with a witness.
         TailWitness::Keep => {
             walked.durable = end;
-            return Ok(());
+            return Ok(None);
         }
     };
 
     let mut frame = Vec::new();
     record::encode_wal_frame(&record, witnessed, &tail.seed, end.offset(), &mut frame);
-    write_all_at(file, &frame, end.offset()).map_err(OpenError::io("write", &tail.path))?;
+    if let Err(error) = write_all_at(file, &frame, end.offset()) {
+        return postpone(file, walked, OpenError::io("write", &tail.path)(error)).map(Some);
+    }
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
     // Account for the new frame as if recovery had read it. An OPEN frame adds its segment to the replayed ones.
@@ -118,7 +155,7 @@ fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness)
     }
     walked.end = Lsn(end.0 + frame.len() as u64);
     walked.durable = walked.end;
-    Ok(())
+    Ok(None)
 }
 
 /// Returns the offset in `segment` from which on no witness proves that the bytes are durable.

@@ -241,7 +241,20 @@ pub(crate) fn create_segment<F: Fs>(
 ) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
+    temp.exempt_from_copy_on_write();
+    create_segment_in(fs, dir, header, frames, progress, temp)
+}
 
+/// Does the work of [`create_segment`] in `temp`, which must not be longer than the segment.
+pub(crate) fn create_segment_in<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    header: &SegmentHeader,
+    frames: &[u8],
+    progress: &WalMaintenanceProgress,
+    temp: F::Temp,
+) -> Result<F::File, IoFailure> {
+    let path = dir.join(file_name(header.id));
     let mut head = vec![0; SEGMENT_HEADER_LEN as usize];
     head[..HEADER_FIELDS_LEN].copy_from_slice(&header.encode());
     head.extend_from_slice(frames);

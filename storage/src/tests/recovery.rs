@@ -420,7 +420,8 @@ fn a_full_disk_does_not_keep_a_log_from_opening() {
     log.entries(100, 1, 60);
     log.sync_all();
     drop(log);
-    fs.set_quota(Some(fs.used()));
+    // Not even an unlink gives space back.
+    fs.set_quota(Some(0));
     let mut log = open_model(&fs).unwrap();
     log.run_all_maintenance_jobs();
     log.hard_state(2, None);

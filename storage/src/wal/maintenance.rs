@@ -57,7 +57,7 @@ use super::growth::capacity_within;
 use super::recycle::{RecyclableSegment, RecyclePlan, SealedRecycleCandidate, SpareSegmentSource};
 use super::{FailureLatch, NoSpaceState, SpareSegment, Wal, WalMaintenanceProgress};
 use crate::error::{StoreError, is_no_space, is_out_of_file_descriptors};
-use crate::fs::Fs;
+use crate::fs::{File, Fs};
 use crate::lsn::{Lsn, SegmentId};
 use crate::segment::{self, IoFailure, SEGMENT_ID_LIMIT, SegmentHeader};
 use crate::snapshot;
@@ -364,7 +364,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
 
     /// Provides the spare `id`, by recycling a purged segment or by creating a new file.
     ///
-    /// On a full disk this unlinks the stale spare of the same name and tries again, because at startup that file may
+    /// On a full disk this reuses or unlinks the stale spare of the same name, because at startup that file may
     /// hold the only usable space.
     fn provide_spare_segment(
         &self,
@@ -393,8 +393,15 @@ impl<F: Fs> WalMaintenanceContext<F> {
             done => return done,
         }
 
-        // The disk is full. Try once more if a stale spare can be unlinked.
-        let has_freed_space = self.unlink_stale_spare_for_space(id)?;
+        // The disk is full. Write the stale spare anew, for the blocks of an unlinked file may never come back.
+        let path = self.dir.join(segment::file_name(id));
+        let has_freed_space = match self.retire(&path)? {
+            Some(stale) => match self.rewrite_stale_spare(id, sizes, stale) {
+                Err(failed) if failed.lacks_space() => true,
+                done => return done,
+            },
+            None => self.unlink_stale_spare_for_space(id)?,
+        };
         if !has_freed_space {
             return Ok(OutcomeKind::NoSpace { unlinked: None });
         }
@@ -404,10 +411,32 @@ impl<F: Fs> WalMaintenanceContext<F> {
         }
     }
 
+    /// Makes the spare `id` in the file of a `stale` one, which has just lost its name. A failure unlinks that file.
+    fn rewrite_stale_spare(
+        &self,
+        id: SegmentId,
+        sizes: &RangeInclusive<u64>,
+        stale: F::Temp,
+    ) -> Result<OutcomeKind<F>, IoFailure> {
+        sometimes!("a spare segment of an earlier run was reused");
+        let failed = |op| IoFailure::without_effect(op, &self.dir);
+        self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
+        let capacity = stale.len().map_err(failed("measure a segment in"))?;
+        if capacity < *sizes.start() {
+            return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));
+        }
+
+        let free = self.free_bytes()?;
+        let salt = segment::random_checksum_salt(&self.fs).map_err(failed("generate a salt for"))?;
+        let header = SegmentHeader { disk: self.disk, id, salt, capacity };
+        let file = segment::create_segment_in(&self.fs, &self.dir, &header, &[], &self.progress, stale)?;
+        Ok(OutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: false })
+    }
+
     /// Durably unlinks the stale spare `id`, to free its space. Returns whether a file was unlinked.
     fn unlink_stale_spare_for_space(&self, id: SegmentId) -> Result<bool, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
-            Ok(true) => sometimes!("a spare segment of an earlier run was unlinked"),
+            Ok(true) => {}
             Ok(false) => return Ok(false),
             Err(failed) if failed.lacks_space() => return Ok(false),
             Err(failed) => return Err(failed),
@@ -532,19 +561,26 @@ impl<F: Fs> WalMaintenanceContext<F> {
         path: &Path,
         candidate: Option<&SealedRecycleCandidate>,
     ) -> Result<Option<RecyclableSegment<F>>, IoFailure> {
-        if let Some(used) = candidate {
-            // `retire` renames the file to a temporary name, and opens it for writing.
-            match self.fs.retire(path) {
-                Ok(file) => return Ok(Some(RecyclableSegment { used: used.clone(), file })),
-                // These failures have renamed nothing, so fall back to unlinking the file.
-                Err(error) if is_no_space(&error) || is_out_of_file_descriptors(&error) => {}
-                Err(error)
-                    if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::NotFound) => {}
-                Err(error) => return Err(IoFailure::on_directory_change("rename", path)(error)),
-            }
+        if let Some(used) = candidate
+            && let Some(file) = self.retire(path)?
+        {
+            return Ok(Some(RecyclableSegment { used: used.clone(), file }));
         }
 
         self.unlink(path).map(|_| None)
+    }
+
+    /// Renames a file to a temporary name, and opens it for writing. Returns `None` after a failure that has renamed
+    /// nothing.
+    fn retire(&self, path: &Path) -> Result<Option<F::Temp>, IoFailure> {
+        match self.fs.retire(path) {
+            Ok(file) => Ok(Some(file)),
+            Err(error) if is_no_space(&error) || is_out_of_file_descriptors(&error) => Ok(None),
+            Err(error) if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::NotFound) => {
+                Ok(None)
+            }
+            Err(error) => Err(IoFailure::on_directory_change("rename", path)(error)),
+        }
     }
 
     /// Unlinks a file without syncing the directory, and returns whether the file existed.

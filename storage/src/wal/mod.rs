@@ -85,6 +85,7 @@ pub use maintenance::{WalMaintenanceJob, WalMaintenanceOutcome};
 pub(crate) use pace::WalMaintenanceProgress;
 pub use reclaim::{SpaceReclaimOutcome, SpaceReclaimStep};
 pub use stats::{Stats, WalCounters};
+pub(crate) use write::PostponedRepair;
 
 use crate::error::StoreError;
 use crate::fs::Fs;
@@ -111,6 +112,9 @@ const AMPLE_SPACE_SEGMENTS: u64 = 8;
 /// The bytes that stay reserved for hard states (term and vote) and for a new leader's empty entry, once the log
 /// accepts no other entries. They suffice for a few dozen elections.
 const VOTE_RESERVE_BYTES: u64 = 4096;
+/// A log with full-sized segments reserves one part in this many of a segment, if that is more. With 16 MiB that suffices
+/// for a thousand elections.
+const VOTE_RESERVE_DIVISOR: u64 = 64;
 
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
 /// clean shutdown, call [`Wal::close`] first.
@@ -546,7 +550,8 @@ impl<F: Fs> Wal<F> {
             Some(spare) => spare.header.capacity - segment::SEGMENT_CAPACITY_MIN,
             None => self.room(),
         };
-        Some(free_in_last_segment.saturating_sub(VOTE_RESERVE_BYTES))
+        let reserve = VOTE_RESERVE_BYTES.max(self.capacity_min() / VOTE_RESERVE_DIVISOR);
+        Some(free_in_last_segment.saturating_sub(reserve))
     }
 
     /// An alias of [`Self::preallocated_bytes_if_nearly_full`], kept for callers of earlier releases.

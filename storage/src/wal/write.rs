@@ -79,7 +79,25 @@ pub(super) struct PendingWalWrite {
     sealed: Option<Arc<SealedSegment>>,
 }
 
+/// The end of a log that recovery had no space to write again.
+pub(crate) struct PostponedRepair {
+    /// The offset of `frames` in the active segment.
+    pub(crate) offset: u64,
+    /// The log's last frames, which no witness follows.
+    pub(crate) frames: Vec<u8>,
+    /// Whether `frames` is itself a witness, and so needs none.
+    pub(crate) is_witness: bool,
+}
+
 impl<F: Fs> Wal<F> {
+    /// Takes over the repair of a log that was just opened, as a write that has found the disk full.
+    pub(crate) fn resume_repair(&mut self, repair: PostponedRepair) {
+        self.active.unrepaired_from = Some(self.active.offset);
+        self.active.offset = repair.offset;
+        self.buffer = repair.frames;
+        self.unfinished = Some(PendingWalWrite { durable: repair.is_witness, ..PendingWalWrite::default() });
+    }
+
     /// Makes as much of the queue durable as fits into one write, in order, with one positioned write and one
     /// fdatasync. A batch may be split between two calls.
     ///

@@ -79,3 +79,34 @@ fn a_lasting_full_disk_loses_nothing_and_writes_resume_when_it_has_space() {
         check(&world, "then some, and a crash");
     }
 }
+
+#[test]
+fn a_log_opens_without_space_for_its_repair_and_survives_any_crash_afterwards() {
+    let mut explorer = Explorer::new("a_log_opens_without_space_for_its_repair");
+    let full_after = |after| ScheduledFsFault {
+        on: Some(FsOperation::WriteAt),
+        after,
+        effect: FaultEffect::Enospc,
+        lasting: true,
+    };
+
+    // The disk fills before a batch, before its witness, or after both; and then at each write of the repair.
+    for (before_kill, in_repair) in [(0, 0), (1, 0), (1, 1), (1, 2), (2, 0), (2, 1)] {
+        let mut world = World::new(1, true);
+        world.run(&[Vote, Append(1, 300), Sync, Maintenance]).unwrap();
+        world.fs.schedule_fault(full_after(before_kill));
+        world.run(&[Append(2, 300), SyncOnce]).unwrap();
+
+        let disk = world.fs.fork_after_process_kill();
+        disk.heal();
+        disk.schedule_fault(full_after(in_repair));
+        world.recover_on(disk).unwrap();
+        assert!(world.wal().no_space());
+
+        world.fs.heal();
+        continue_writing(&mut world, before_kill);
+        for moment in world.finish().2.iter().step_by(sample(3, 1) as usize) {
+            explorer.crash(moment);
+        }
+    }
+}

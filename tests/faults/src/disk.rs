@@ -32,7 +32,7 @@ const SMALL_BTRFS_BYTES: u64 = 128 << 20;
 pub(crate) enum DiskFailure {
     /// A 16 MiB disk fills up, and has room again
     Full,
-    /// The same on btrfs, where writing over zeros wants space
+    /// The same on btrfs, a copy-on-write file system
     FullBtrfs,
     /// The same for all of three members at once
     FullCluster,

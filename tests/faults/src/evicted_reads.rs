@@ -56,6 +56,12 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
         ReadFault::Unreadable => device::make_btrfs(image, DISK_BYTES),
     })?;
     members.log_bytes = LOG_BYTES;
+    if reading == ReadFault::Unreadable {
+        // With this attribute btrfs exempts no file from copy-on-write, and so keeps checksums of the log.
+        for disk in members.dirs.values().filter_map(|dir| dir.parent()) {
+            tools::run("chattr", &["+m", &disk.display().to_string()])?;
+        }
+    }
     // The cgroup is declared before the processes, so that it is dropped after them: only an empty cgroup can be removed.
     let group;
     let mut processes = members.start_all()?;

@@ -24,6 +24,7 @@ use raftmap_storage::{
     SpaceReclaimStep, StoreError, Wal, WalMaintenanceJob, WalMaintenanceOutcome, WalSyncOutcome,
 };
 
+use super::election::SoleElection;
 use crate::kv::Proposal;
 use crate::node::core::effects::{LogSyncReport, ReplicaInput};
 use crate::raft::BatchNumber;
@@ -111,6 +112,7 @@ pub struct LogWriter<F: Fs> {
     is_private: bool,
     /// Whether the latest batch only closes a private map's session, and shares its sync with no other batch.
     ends_with_session_close: bool,
+    election: SoleElection,
 }
 
 impl<F: Fs> LogWriter<F> {
@@ -129,6 +131,7 @@ impl<F: Fs> LogWriter<F> {
             stopping: false,
             is_private: false,
             ends_with_session_close: false,
+            election: SoleElection::default(),
         }
     }
 
@@ -139,6 +142,11 @@ impl<F: Fs> LogWriter<F> {
     /// takeover of a shared map, such a session expires instead.
     pub fn for_private_map(wal: Wal<F>) -> Self {
         Self { is_private: true, ..Self::new(wal) }
+    }
+
+    /// Declares that the node starts as its cluster's only member, so that its election need not wait for disk space.
+    pub fn start_alone(&mut self) {
+        self.election = SoleElection::begin();
     }
 
     /// Accepts a command. Must not be called while a sync is running.
@@ -155,6 +163,7 @@ impl<F: Fs> LogWriter<F> {
 
                 self.ends_with_session_close =
                     self.is_private && !self.wal.queued() && only_closes_session(&batch);
+                self.election.on_batch(number.0, &batch);
                 self.wal.push(number.0, batch)
             }
             LogWriterCommand::MaintenanceJobDone(done) => self.on_maintenance_job_done(done?, now),
@@ -312,7 +321,12 @@ impl<F: Fs> LogWriter<F> {
         let took = now.saturating_sub(self.sync_started_at);
         self.fast_syncs = if took <= FAST_SYNC_DURATION_MAX { self.fast_syncs.saturating_add(1) } else { 0 };
 
-        synced.answered.then(|| self.sync_report(synced, took))
+        if !synced.answered {
+            return None;
+        }
+        let through =
+            self.election.on_synced(synced.through, synced.waiting_for_spare && self.wal.no_space());
+        Some(self.sync_report(WalSyncOutcome { through, ..synced }, took))
     }
 
     /// Builds the replica's input for the outcome of a sync.
@@ -327,11 +341,16 @@ impl<F: Fs> LogWriter<F> {
 
     /// Returns a report with only the state of the log's files filled in.
     fn disk_usage(&self) -> LogSyncReport {
+        let takes_entries = !self.election.is_unwritten();
         LogSyncReport {
             disk_bytes: self.wal.disk_bytes(),
             log_bytes: self.wal.log_bytes(),
-            log_capacity_bytes: self.wal.preallocated_bytes_if_nearly_full(),
-            expects_spare: self.wal.expects_spare(),
+            log_capacity_bytes: if takes_entries {
+                self.wal.preallocated_bytes_if_nearly_full()
+            } else {
+                Some(0)
+            },
+            expects_spare: takes_entries && self.wal.expects_spare(),
             free_bytes: self.wal.free_bytes(),
             counters: self.wal.counters(),
             ..LogSyncReport::default()

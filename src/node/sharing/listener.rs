@@ -1,0 +1,78 @@
+//! Accepts the connections to a shared map's host, also on a disk that is too full for the socket's file.
+//!
+//! On Linux such a host listens on an abstract address, which takes no file. That does not reach the processes of
+//! earlier releases or of other network namespaces, so the host keeps trying to make the file.
+
+use std::io;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use raftmap_process::socket::AsyncSocket;
+use raftmap_process::{ParentOnly, peer_user};
+use raftmap_storage::os::SharedDir;
+use rustix::process::geteuid;
+
+/// The pause between two attempts to make the socket's file.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The listening sockets of a host.
+pub(super) struct Listener {
+    dir: SharedDir,
+    /// The socket in the directory, once there was space for it.
+    in_directory: OnceLock<AsyncSocket<UnixListener>>,
+    /// The abstract socket, if the disk was full at the start and the system has such sockets.
+    without_file: Option<AsyncSocket<UnixListener>>,
+}
+
+impl Listener {
+    /// Starts to listen. The caller must hold the directory's lock for as long as it accepts connections.
+    pub(super) fn open(dir: &SharedDir) -> io::Result<Self> {
+        let (in_directory, without_file) = match dir.listen().and_then(AsyncSocket::new) {
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
+            {
+                (OnceLock::new(), dir.listen_without_file().and_then(AsyncSocket::new).ok())
+            }
+            socket => (OnceLock::from(socket?), None),
+        };
+        Ok(Self { dir: dir.clone(), in_directory, without_file })
+    }
+
+    /// Accepts one connection, and makes it non-blocking. Cancel safe.
+    pub(super) async fn next_connection(&self) -> io::Result<AsyncSocket<UnixStream>> {
+        let socket = tokio::select! {
+            socket = self.accept_in_directory() => socket?,
+            socket = self.accept_without_file() => socket?,
+        };
+        socket.set_nonblocking(true)?;
+        AsyncSocket::new(socket)
+    }
+
+    async fn accept_in_directory(&self) -> io::Result<ParentOnly<UnixStream>> {
+        loop {
+            if let Some(listener) = self.in_directory.get() {
+                return accept_on(listener).await;
+            }
+            match self.dir.listen().and_then(AsyncSocket::new) {
+                Ok(listener) => _ = self.in_directory.set(listener),
+                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn accept_without_file(&self) -> io::Result<ParentOnly<UnixStream>> {
+        let Some(listener) = &self.without_file else { return std::future::pending().await };
+        let socket = accept_on(listener).await?;
+
+        // An abstract socket has no mode. Admit whom the file's mode would admit: its owner, and root.
+        if ![geteuid().as_raw(), 0].contains(&peer_user(&socket)?) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        Ok(socket)
+    }
+}
+
+async fn accept_on(listener: &AsyncSocket<UnixListener>) -> io::Result<ParentOnly<UnixStream>> {
+    listener.read(|listener| ParentOnly::open(|| Ok(listener.accept()?.0))).await
+}

@@ -1,0 +1,340 @@
+//! Keeps a second writer out where file locks may not reach it: in another sandbox, or on another mount of the volume.
+//!
+//! Unless the file system is [known to be local](super::mounts::are_locks_trusted), a writer that has the
+//! [locks](super::lock) also takes the *token*: the one empty file in the folder `RAFTMAP-OWNER`. The time for which a
+//! process is the writer is its *tenure*.
+//!
+//! The token is taken, renewed and released by renaming it, and no name comes twice. So each step is a
+//! compare-and-swap. No cache can answer a rename, it needs no free block, and no two clocks are compared.
+//!
+//! 1. The writer renews the token twice a second.
+//! 2. A newcomer takes the token at once if it is released, or if its holder was of the newcomer's *lock domain* (the
+//!    same mount of the same kernel). Otherwise the name must stay the same for five seconds.
+//! 3. A silent holder may only be paused, so the newcomer [takes its files away](handover::cut_off_predecessor).
+//! 4. The writer also renews the token after each sync. If that succeeds, any successor reads the log later, and finds
+//!    the write. If the token is gone, the sync fails, and the write is not acknowledged.
+//!
+//! A writer on a local file system takes part if the folder exists, since a sandbox may use the same volume. Otherwise
+//! it has no token and no thread, and in step 4 only checks that the folder has not appeared.
+
+mod handover;
+mod record;
+#[cfg(test)]
+mod tests;
+mod token;
+
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use raftmap_process::fork::Origin;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::base::BaseDir;
+use super::lock::LockRequest;
+use super::{OsFs, mounts};
+use crate::error::{AdvisedIoError, is_no_space};
+use crate::fs::{Fs, LockError};
+use crate::names::OWNER_RECORD_DIR;
+use record::OwnerRecord;
+use token::{LockDomain, Predecessor, STALE_AFTER, Token};
+
+/// The pause between two renewals of the token. Nine in a row may be late.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+/// The milliseconds after a renewal in which no other process can take the token, even if its clock is twice as fast.
+const CERTAIN_MILLIS: u64 = STALE_AFTER.as_millis() as u64 / 2;
+
+/// A handle by which a writer checks that it is still the only one. Clones share the state.
+#[derive(Clone, Debug)]
+pub struct Tenure(Arc<TenureState>);
+
+#[derive(Debug)]
+struct TenureState {
+    record: OwnerRecord,
+    origin: Origin,
+    standing: Mutex<Standing>,
+    /// Wakes the renewing thread at the end of the tenure.
+    ended: Condvar,
+    /// The [`uptime_millis`] before which the token cannot have been taken. `u64::MAX` if there is no token to renew.
+    certain_until: AtomicU64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    /// The locks are trusted, and the directory has no record.
+    LocksOnly,
+    /// The disk is too full to create the record with this token. Until that succeeds, nothing may be written.
+    AwaitsSpace(Token),
+    Holds(Token),
+    /// Another process has taken the directory.
+    Lost,
+    Ended,
+}
+
+impl Tenure {
+    fn new(record: OwnerRecord, standing: Standing) -> Self {
+        Self(Arc::new(TenureState {
+            record,
+            origin: Origin::current(),
+            standing: Mutex::new(standing),
+            ended: Condvar::new(),
+            certain_until: AtomicU64::new(if standing == Standing::LocksOnly { u64::MAX } else { 0 }),
+        }))
+    }
+
+    /// Returns whether the tenure needs renewals, so that a pause of this process can end it.
+    pub fn can_lapse(&self) -> bool {
+        self.0.certain_until.load(Ordering::Acquire) != u64::MAX
+    }
+
+    /// Returns whether the last renewal is so recent that no other process can have taken over. Never waits.
+    pub fn is_certain(&self) -> bool {
+        !self.can_lapse() || uptime_millis() < self.0.certain_until.load(Ordering::Acquire)
+    }
+
+    /// Checks that this process has the newest data. Asks the file system only if a renewal is overdue.
+    ///
+    /// # Errors
+    /// Another process has taken the directory, or the token cannot be renewed.
+    pub fn check(&self) -> io::Result<()> {
+        if self.is_certain() { Ok(()) } else { self.confirm() }
+    }
+
+    /// Checks that this process may write into a file that it has open.
+    pub(super) fn check_write(&self) -> io::Result<()> {
+        if self.is_certain() { Ok(()) } else { self.confirm_change() }
+    }
+
+    /// Asks the file system whether the tenure lasts. This trusts no clock, for that of a paused machine stands still.
+    pub(super) fn confirm(&self) -> io::Result<()> {
+        self.renew().map(drop)
+    }
+
+    /// Asks the file system whether this process may change the directory.
+    pub(super) fn confirm_change(&self) -> io::Result<()> {
+        if matches!(self.renew()?, Standing::AwaitsSpace(_)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
+    fn standing(&self) -> MutexGuard<'_, Standing> {
+        self.0.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn renew(&self) -> io::Result<Standing> {
+        self.renew_in(None)
+    }
+
+    /// Renews the token, and returns the new standing. If a `domain` is given, the token names it from now on.
+    fn renew_in(&self, domain: Option<LockDomain>) -> io::Result<Standing> {
+        self.0.origin.check_is_current()?;
+        let record = &self.0.record;
+        let mut standing = self.standing();
+        let began = uptime_millis();
+
+        let current = *standing;
+        let exchange = |names: &[String], token: Token| {
+            let renewals = token.renewals.map(|count| count + 1);
+            let next = Token { renewals, domain: domain.or(token.domain), ..token };
+            match record.exchange(names, &next) {
+                Ok(true) => Ok(Standing::Holds(next)),
+                Ok(false) => Ok(Standing::Lost),
+                // A rename that lacks space has found its source, so the token is still there.
+                Err(error) if is_no_space(&error) => Ok(current),
+                Err(error) => Err(error),
+            }
+        };
+        *standing = match current {
+            Standing::LocksOnly | Standing::AwaitsSpace(_) if record.exists() => Standing::Lost,
+            Standing::AwaitsSpace(token) => exchange(&[], token)?,
+            Standing::Holds(token) => exchange(&[token.name()], token)?,
+            Standing::LocksOnly | Standing::Lost | Standing::Ended => current,
+        };
+
+        if *standing == Standing::Lost {
+            self.0.certain_until.store(0, Ordering::Release);
+            let why = format!(
+                "a process in another container or on another mount has taken the directory over, or `{OWNER_RECORD_DIR}` \
+                 was deleted: run one writer at a time, and open the directory again"
+            );
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, AdvisedIoError(why)));
+        }
+        if *standing != current {
+            self.0.certain_until.store(began + CERTAIN_MILLIS, Ordering::Release);
+        }
+        Ok(*standing)
+    }
+
+    /// Renews the token at intervals until the tenure is over.
+    fn keep_fresh(&self) {
+        let lasts = |standing: &mut Standing| !matches!(standing, Standing::Lost | Standing::Ended);
+        loop {
+            let waited = self.0.ended.wait_timeout_while(self.standing(), RENEWAL_INTERVAL, lasts);
+            let is_due = waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
+            if !is_due {
+                return;
+            }
+            let _reported_by_the_next_check = self.confirm();
+        }
+    }
+}
+
+/// Keeps a tenure going until it is dropped. Drop it before the directory's locks.
+#[derive(Debug)]
+pub(super) struct TenureGuard {
+    tenure: Tenure,
+    renewer: Option<JoinHandle<()>>,
+    /// Whether the drop releases the token. If not, the token stays as a kill would leave it.
+    releases: bool,
+    follows_silent_writer: bool,
+}
+
+impl TenureGuard {
+    /// Begins a tenure of `dir`, whose locks the caller holds. `is_trusted` is whether those locks suffice.
+    pub(super) fn begin(
+        base: &BaseDir,
+        dir: &Path,
+        is_trusted: bool,
+        request: &LockRequest,
+    ) -> Result<Self, LockError> {
+        let record = OwnerRecord::of(base, dir);
+        if is_trusted && !record.exists() {
+            return Ok(Self::new(record, Standing::LocksOnly));
+        }
+        Self::take_token(record, mounts::lock_domain(base, dir), request)
+    }
+
+    fn new(record: OwnerRecord, standing: Standing) -> Self {
+        Self {
+            tenure: Tenure::new(record, standing),
+            renewer: None,
+            releases: false,
+            follows_silent_writer: false,
+        }
+    }
+
+    fn take_token(
+        record: OwnerRecord,
+        domain: Option<LockDomain>,
+        request: &LockRequest,
+    ) -> Result<Self, LockError> {
+        let holder = u128::from_le_bytes(OsFs.entropy().map_err(LockError::Io)?) as u64;
+        let token = Token { holder, domain: None, renewals: Some(0) };
+
+        let mut standing = Standing::Holds(token);
+        let predecessor =
+            record.await_vacancy(domain, request, |names| match record.exchange(names, &token) {
+                Err(error) if is_no_space(&error) && names.is_empty() => {
+                    standing = Standing::AwaitsSpace(Token { domain, ..token });
+                    Ok(true)
+                }
+                taken => taken,
+            })?;
+
+        let mut guard = Self::new(record, standing);
+        guard.take_over_from(predecessor, domain).map_err(LockError::Io)?;
+        Ok(guard)
+    }
+
+    /// Starts the renewals, and makes the files safe to use. Only then does the token get its `domain` and a release,
+    /// either of which lets the next writer skip this work.
+    fn take_over_from(&mut self, predecessor: Predecessor, domain: Option<LockDomain>) -> io::Result<()> {
+        let has_token = matches!(*self.tenure.standing(), Standing::Holds(_));
+        let renewed = self.tenure.clone();
+        self.renewer = Some(raftmap_process::threads::spawn("raftmap-owner", move || renewed.keep_fresh())?);
+
+        let OwnerRecord { base, dir, .. } = &self.tenure.0.record;
+        if predecessor != Predecessor::EndedHere {
+            handover::forget_cached_files(base, dir)?;
+        }
+        if has_token && matches!(predecessor, Predecessor::Silent | Predecessor::Unrecorded) {
+            handover::cut_off_predecessor(base, dir, &self.tenure)?;
+        }
+
+        self.tenure.renew_in(domain)?;
+        self.releases = true;
+        self.follows_silent_writer = predecessor == Predecessor::Silent;
+        Ok(())
+    }
+
+    pub(super) fn tenure(&self) -> &Tenure {
+        &self.tenure
+    }
+
+    /// Returns whether the last writer and its clients may only be paused.
+    pub(super) fn follows_silent_writer(&self) -> bool {
+        self.follows_silent_writer
+    }
+
+    /// Lets the drop leave the token held if `has_heirs` returns `true`, so that a process of this lock domain gets it
+    /// before any other.
+    pub(super) fn bequeath_if(&mut self, has_heirs: impl FnOnce() -> bool) {
+        if self.tenure.0.origin.is_ancestor() {
+            return;
+        }
+        let names_domain = matches!(*self.tenure.standing(), Standing::Holds(Token { domain: Some(_), .. }));
+        if names_domain && has_heirs() {
+            self.releases = false;
+        }
+    }
+}
+
+impl Drop for TenureGuard {
+    fn drop(&mut self) {
+        // A forked child has neither the thread nor the tenure.
+        let state = &self.tenure.0;
+        if state.origin.is_ancestor() {
+            std::mem::forget(self.renewer.take());
+            return;
+        }
+
+        let mut standing = self.tenure.standing();
+        if let Standing::Holds(token) = *standing
+            && self.releases
+        {
+            let _goes_stale = state.record.exchange(&[token.name()], &Token { renewals: None, ..token });
+        }
+        if *standing != Standing::Lost {
+            *standing = Standing::Ended;
+        }
+        drop(standing);
+
+        if let Some(renewer) = self.renewer.take() {
+            state.ended.notify_all();
+            let _has_no_result = renewer.join();
+        }
+    }
+}
+
+/// Returns whether `dir` has an owner's record.
+pub(super) fn is_recorded(base: &BaseDir, dir: &Path) -> bool {
+    OwnerRecord::of(base, dir).exists()
+}
+
+/// Waits until no process beyond the reach of the locks writes to `dir`. The caller only reads, and has found the locks
+/// free of writers. Changes nothing.
+pub(super) fn await_no_writer(base: &BaseDir, dir: &Path, request: &LockRequest) -> Result<(), LockError> {
+    let record = OwnerRecord::of(base, dir);
+    if !record.exists() {
+        return Ok(());
+    }
+
+    let predecessor = record.await_vacancy(mounts::lock_domain(base, dir), request, |_| Ok(true))?;
+    if predecessor != Predecessor::EndedHere {
+        handover::forget_cached_files(base, dir).map_err(LockError::Io)?;
+    }
+    Ok(())
+}
+
+/// Returns the milliseconds since the system's start, including its sleep.
+fn uptime_millis() -> u64 {
+    #[cfg(target_os = "linux")]
+    let now = clock_gettime(ClockId::Boottime);
+    #[cfg(not(target_os = "linux"))]
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
+}

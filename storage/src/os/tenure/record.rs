@@ -1,0 +1,142 @@
+//! The calls on the owner's record: the folder `RAFTMAP-OWNER`, and the [token](super) in it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use raftmap_process::fork::PerProcess;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, mkdirat, renameat, statat};
+use rustix::io::Errno;
+
+use super::token::{self, LockDomain, Predecessor, STALE_AFTER, Token};
+use crate::fs::{LOCK, LockError};
+use crate::names::OWNER_RECORD_DIR;
+use crate::os::base::{self, BaseDir};
+use crate::os::lock::{LockRequest, read_holder_pid};
+use crate::os::owner;
+
+/// The pause between two looks at a token that is held.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The tokens that this process has last found stale. A command may read a directory in several steps, and waits once.
+static KNOWN_STALE: PerProcess<Mutex<Vec<String>>> = PerProcess::new();
+
+/// The record of one data directory, which need not exist.
+#[derive(Debug)]
+pub(super) struct OwnerRecord {
+    pub(super) base: BaseDir,
+    /// The data directory, relative to `base`.
+    pub(super) dir: PathBuf,
+    /// The record's folder, relative to `base`.
+    folder: PathBuf,
+}
+
+impl OwnerRecord {
+    pub(super) fn of(base: &BaseDir, dir: &Path) -> Self {
+        Self { base: base.clone(), dir: dir.into(), folder: dir.join(OWNER_RECORD_DIR) }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        statat(self.base.fd(), &self.folder, AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Directory)
+    }
+
+    /// Returns the sorted names of the tokens. They may come from a cache.
+    fn tokens(&self) -> io::Result<Vec<String>> {
+        match self.base.list(&self.folder) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            names => Ok(names?.into_iter().filter(|name| name.starts_with(token::PREFIX)).collect()),
+        }
+    }
+
+    /// Waits until no writer seems to run, and `take` has returned `true` for the tokens that are there.
+    ///
+    /// The timeout of `request` applies only once a writer has shown itself. So however short the timeout is, an open
+    /// succeeds after a kill.
+    pub(super) fn await_vacancy(
+        &self,
+        domain: Option<LockDomain>,
+        request: &LockRequest,
+        mut take: impl FnMut(&[String]) -> io::Result<bool>,
+    ) -> Result<Predecessor, LockError> {
+        let known_stale = || KNOWN_STALE.get().lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = self.tokens().map_err(LockError::Io)?;
+        let mut seen_since = Instant::now();
+        let mut has_met_writer = false;
+
+        loop {
+            let unchanged_for = if *known_stale() == names { STALE_AFTER } else { seen_since.elapsed() };
+            let current = self.tokens().map_err(LockError::Io)?;
+            if current != names {
+                names = current;
+                seen_since = Instant::now();
+                has_met_writer = true;
+            } else if let Some(predecessor) = Predecessor::of(&names, unchanged_for, domain) {
+                if predecessor == Predecessor::Silent {
+                    known_stale().clone_from(&names);
+                }
+                if take(&names).map_err(LockError::Io)? {
+                    return Ok(predecessor);
+                }
+                has_met_writer = true;
+            }
+
+            if request.is_cancelled() || (has_met_writer && request.is_overdue()) {
+                let pid = read_holder_pid(&self.base, &self.dir.join(LOCK));
+                return Err(LockError::Held { pid: pid.filter(|pid| *pid != std::process::id()) });
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Replaces the tokens `names` by `token`. Returns `false` if they are no longer what the record holds.
+    pub(super) fn exchange(&self, names: &[String], token: &Token) -> io::Result<bool> {
+        let Some((first, others)) = names.split_first() else { return self.create(token) };
+        for other in others {
+            match self.base.remove(&self.folder.join(other)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+                removed => removed?,
+            }
+        }
+
+        let base = self.base.fd();
+        let to = self.folder.join(token.name());
+        match renameat(base, self.folder.join(first), base, &to) {
+            Ok(()) => Ok(true),
+            // A network file system may repeat a rename that has succeeded. No other process makes the new name.
+            Err(Errno::NOENT | Errno::STALE) => Ok(statat(base, &to, AtFlags::empty()).is_ok()),
+            Err(error) => Err(owner::explain_permission_error(base, &self.folder, error.into())),
+        }
+    }
+
+    /// Creates the folder together with its token, by a rename that fails if another process was first. Returns `false`
+    /// in that case.
+    fn create(&self, token: &Token) -> io::Result<bool> {
+        let base = &self.base;
+        let draft = base::unused_temp_path(&self.dir)?;
+        let file = draft.join(token.name());
+        mkdirat(base.fd(), &draft, Mode::from_raw_mode(0o777))?;
+
+        let publish = || -> io::Result<bool> {
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+            base.open_with(&file, flags, Mode::from_raw_mode(0o666))?;
+            let folder = base.open_with(&draft, OFlags::DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
+            owner::copy_ownership(&*base.open_dir(&self.dir)?, &folder);
+            drop(folder);
+
+            match renameat(base.fd(), &draft, base.fd(), &self.folder) {
+                Ok(()) => Ok(true),
+                Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(false),
+                Err(error) => Err(error.into()),
+            }
+        };
+
+        let published = publish();
+        if !matches!(published, Ok(true)) {
+            let _harmless = base.remove(&file);
+            let _harmless = base.remove_dir(&draft);
+        }
+        published
+    }
+}

@@ -1,0 +1,97 @@
+//! Writers that do not see each other's locks, on a real directory.
+
+use std::fs;
+
+use super::*;
+use crate::fs::{DirectoryLockMode, File};
+use crate::os::PinnedDirFs;
+
+const SEGMENT: &str = "seg-0000000000000001.wal";
+
+fn request() -> LockRequest {
+    LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO))
+}
+
+fn take(dir: &Path, domain: u64) -> Result<TenureGuard, LockError> {
+    TenureGuard::take_token(OwnerRecord::of(&BaseDir::CURRENT, dir), LockDomain::new(domain), &request())
+}
+
+fn tokens(dir: &Path) -> Vec<String> {
+    OsFs.list(&dir.join(OWNER_RECORD_DIR)).unwrap()
+}
+
+#[test]
+fn of_simultaneous_starts_exactly_one_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    for _without_and_with_a_record in 0..2 {
+        let guards = std::thread::scope(|scope| {
+            [(); 6].map(|()| scope.spawn(|| take(dir, 0))).map(|start| start.join().unwrap())
+        });
+        assert_eq!(guards.iter().flatten().filter(|guard| guard.tenure.confirm().is_ok()).count(), 1);
+    }
+    assert_eq!((fs::read_dir(dir).unwrap().count(), tokens(dir).len()), (1, 1));
+}
+
+#[test]
+fn a_token_is_released_unless_it_has_heirs() {
+    let temp = tempfile::tempdir().unwrap();
+    for has_heirs in [true, false] {
+        let mut guard = take(temp.path(), 1).unwrap();
+        assert!(!guard.follows_silent_writer());
+        guard.bequeath_if(|| has_heirs);
+        drop(guard);
+        assert_eq!(tokens(temp.path())[0].ends_with("free"), !has_heirs);
+    }
+}
+
+/// The first writer's clock has not advanced, as in a virtual machine that was paused.
+#[test]
+fn a_writer_that_was_replaced_changes_no_file_and_completes_no_sync() {
+    for has_token in [false, true] {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let segment = dir.join(SEGMENT);
+        fs::write(&segment, "old").unwrap();
+        if has_token {
+            drop(take(dir, 1));
+        }
+        let first = PinnedDirFs::new(dir);
+        let _lock = first.claim(dir, DirectoryLockMode::Write).unwrap();
+        let file = first.open(&segment, true).unwrap();
+        let unchecked = OsFs.open(&segment, true).unwrap();
+        let unnamed = OsFs.temp(dir).unwrap();
+
+        let tenure = first.tenure().unwrap();
+        let paused = tenure.standing();
+        let second = take(dir, 2).unwrap();
+        tenure.0.certain_until.store(u64::MAX - 1, Ordering::Release);
+        drop(paused);
+
+        unchecked.write_at(b"bad", 0).unwrap();
+        assert!(OsFs.persist(unnamed, &segment).is_err());
+        assert_eq!(file.sync_data().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+        assert!(file.write_at(b"bad", 0).is_err() && tenure.check().is_err());
+        assert!(first.persist(first.temp(dir).unwrap(), &segment).is_err());
+        assert!(first.open(&segment, true).is_err() && first.retire(&segment).is_err());
+        assert!(first.remove(&segment).is_err() && first.link(&segment, &dir.join("other")).is_err());
+        assert_eq!(fs::read(&segment).unwrap(), b"old");
+        second.tenure.confirm().unwrap();
+    }
+}
+
+#[test]
+fn a_copy_with_no_token_or_with_several_is_read_and_taken() {
+    for names in [&[][..], &["token-1-a", "token-2-b"]] {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path().join(OWNER_RECORD_DIR);
+        fs::create_dir(&folder).unwrap();
+        for name in names {
+            fs::write(folder.join(name), "").unwrap();
+        }
+        await_no_writer(&BaseDir::CURRENT, temp.path(), &request()).unwrap();
+        assert_eq!(tokens(temp.path()), names);
+        drop(take(temp.path(), 1).unwrap());
+        assert_eq!(tokens(temp.path()).len(), 1);
+    }
+}
