@@ -414,6 +414,9 @@ fn notes_between_peers_have_their_golden_bytes() {
         damaged_at: Some(8),
     };
     check(PeerNote::Tables(report), "030501060107010108");
+    check(PeerNote::Health(super::health::MemberHealth::Sound), "0400");
+    check(PeerNote::Health(super::health::MemberHealth::Impaired), "0401");
+    check(PeerNote::Health(super::health::MemberHealth::Full), "0402");
     check(PeerNote::CompareMark(mark), "010902fc0d0c0b0a");
     check(PeerNote::MarkCompared { mark, is_absent: false, leader_term: None }, "020902fc0d0c0b0a0000");
     check(

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::WireError;
 use super::cluster::{ClusterUuid, CommittedEntryFingerprint};
+use super::health::MemberHealth;
 use super::hello::{MEMBER_HELLO_BYTES_MAX, MemberHello};
 use super::table_report::MemberTableReport;
 use crate::codec;
@@ -110,6 +111,8 @@ pub enum PeerNote {
     /// The state of the sender's tables and disk. Sent only between members that support protocol version 4, which
     /// introduced tables.
     Tables(MemberTableReport),
+    /// What the sender cannot do. Sent at each change, between members that support protocol version 6.
+    Health(MemberHealth),
 }
 
 impl Handshake {

@@ -20,6 +20,7 @@ pub mod client;
 pub mod cluster;
 pub mod footprint;
 pub mod handshake;
+pub mod health;
 pub mod hello;
 pub mod members;
 pub mod pack;

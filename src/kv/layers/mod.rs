@@ -52,6 +52,7 @@
 
 mod clear;
 mod lookup;
+mod merging;
 mod scan;
 mod searches;
 
@@ -64,6 +65,7 @@ use raftmap_storage::table::{
 };
 
 pub(super) use self::lookup::FoundPair;
+pub use self::merging::FlushKind;
 pub(super) use self::scan::{LayeredSpace, MergedScan};
 use self::searches::TableSearches;
 use super::machine::StateMachine;
@@ -404,11 +406,12 @@ impl StateMachine {
         self.pairs.layers = Some(StorageLayers::new(older, name.through));
     }
 
-    /// Puts `table` in the place of the frozen tree, and returns that tree. Returns `None`, and changes nothing, if the
-    /// table was not written from this map's frozen tree.
+    /// Puts `table` in the place of the frozen tree and of any tables that it contains, and returns that tree. Returns
+    /// `None`, and changes nothing, if the table was not written from this map's frozen tree.
     pub fn replace_frozen(&mut self, table: &Table) -> Option<FrozenTree> {
-        let frozen = self.frozen().filter(|frozen| frozen.name == table.name())?.clone();
-        let tables = [self.tables(), std::slice::from_ref(table)].concat();
+        let frozen = self.frozen().filter(|frozen| frozen.name.through == table.name().through)?.clone();
+        let kept = self.tables().iter().filter(|older| !table.name().contains(older.name()));
+        let tables = kept.chain([table]).cloned().collect();
         self.pairs.layers.as_mut()?.older = ImmutableLayers::new(None, tables);
         Some(frozen)
     }

@@ -34,7 +34,7 @@ use super::format::{
     encode_session, encode_snapshot_tables_record, encode_ttl_record,
 };
 use crate::kv::command::{LogTime, SessionId};
-use crate::kv::layers::{FrozenTree, ReadResult, StorageLayers};
+use crate::kv::layers::{FlushKind, FrozenTree, ReadResult, StorageLayers};
 use crate::kv::machine::StateMachine;
 use crate::kv::query::scan::{Pair, Scan};
 use crate::kv::session::Session;
@@ -52,11 +52,26 @@ const TTLS_PER_READ: usize = 256;
 #[derive(Clone, Debug)]
 pub struct SnapshotImage {
     machine: StateMachine,
+    flush: FlushKind,
 }
 
 impl SnapshotImage {
     pub(in crate::kv) fn new(machine: StateMachine) -> Self {
-        Self { machine }
+        Self { machine, flush: FlushKind::PLAIN }
+    }
+
+    /// Sets how a snapshot of this image writes its [frozen tree](Self::own_frozen_tree).
+    pub(crate) fn flushed_as(self, flush: FlushKind) -> Self {
+        Self { flush, ..self }
+    }
+
+    pub(crate) fn flush_kind(&self) -> FlushKind {
+        self.flush
+    }
+
+    /// Returns the image's tables, oldest first.
+    pub(crate) fn tables(&self) -> &[raftmap_storage::table::Table] {
+        self.machine.tables()
     }
 
     /// Returns the position of the last entry whose effect the image contains.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::random::SplitMix64;
-use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TombstonePolicy};
+use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TableName, TombstonePolicy};
 use raftmap_storage::types::DiskId;
 
 use super::model::random_request;
@@ -45,6 +45,24 @@ impl LayeredMap {
         assert_eq!(self.map.replace_tables(&merged).map(|replaced| replaced.len()), Some(inputs.len()));
     }
 
+    /// Replaces all layers by one table.
+    fn flush_and_merge(&mut self) {
+        self.map.freeze_all();
+        self.map = self.map.clone_allowing_blocking_reads();
+        let Some(frozen) = self.map.frozen() else { return };
+
+        let through = frozen.name().through;
+        let mut writer = self.dir.create(TableName { after: 0, through }, through).unwrap();
+        writer.set_format(frozen.table_format());
+        writer.set_expiry_floor(frozen.expiry_floor());
+        frozen.for_each_live_record(self.map.tables(), |record| Ok(writer.add(record)?)).unwrap();
+        let table = writer.publish().unwrap();
+        table.verify().unwrap();
+
+        assert!(self.map.replace_frozen(&table).is_some());
+        assert_eq!((self.map.tables().len(), table.record_bytes()), (1, self.map.bytes_after_full_merge()));
+    }
+
     fn restart(&mut self) {
         self.flush();
         self.freeze();
@@ -70,6 +88,7 @@ impl LayeredMap {
                     [TombstonePolicy::KeepRecent, TombstonePolicy::DropAll][rng.below(2) as usize];
                 self.merge(rng.below(self.map.tables().len() as u64) as usize, tombstones);
             }
+            11 => self.flush_and_merge(),
             10 if rng.below(4) == 0 => {
                 self.restart();
                 return true;

@@ -22,6 +22,7 @@ mod backoff;
 mod bounds;
 pub mod cluster_view;
 pub mod effects;
+mod health;
 pub mod log;
 pub mod membership;
 pub mod replica;

@@ -93,6 +93,7 @@ pub use crate::node::core::effects::{
     BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot,
     ReplicaEnvironment, ReplicaInput, Requester,
 };
+use crate::node::core::health::HealthNotes;
 use crate::node::core::log::evicted::EvictedLogReader;
 use crate::node::core::log::sync_times::LogSyncLatencies;
 use crate::node::core::membership::Membership;
@@ -201,6 +202,8 @@ pub struct Replica {
     descriptors: DescriptorWatch,
     /// Detects that this node has stopped applying entries.
     stall_watch: StallWatch,
+    /// What the other members cannot do.
+    health_notes: HealthNotes,
     /// This node's latest snapshot, and the snapshot that is being written.
     snapshot: SnapshotState,
     /// The progress of a compaction that returns disk space early.
@@ -300,6 +303,7 @@ impl Replica {
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),
             stall_watch: StallWatch::default(),
+            health_notes: HealthNotes::default(),
             evicted: EvictedLogReader::new(sealed),
             no_lead: LeaderTransferSchedule::default(),
             rounds: Rounds::default(),

@@ -4,6 +4,7 @@
 
 mod applying;
 mod cold_reads;
+mod cramped;
 mod flushing;
 mod measuring;
 mod merging;
@@ -96,8 +97,12 @@ impl TableCluster {
     }
 
     fn of_three() -> Self {
+        Self::of_three_at(Version::V4)
+    }
+
+    fn of_three_at(version: Version) -> Self {
         let adjust = |config| ReplicaConfig { tables: small_table_sizes(), pending_max: 64, ..config };
-        Self::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust))
+        Self::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [version; 3], adjust))
     }
 
     fn from_cluster(mut cluster: TestCluster) -> Self {
@@ -193,10 +198,10 @@ impl TableCluster {
     fn run_ticks_with_reports(&mut self, ticks: u32) {
         for _ in 0..ticks {
             self.cluster.run_ticks(1);
-            for at in 0..3 {
+            for at in 0..self.disks.len() {
                 for (to, note) in std::mem::take(&mut self.cluster.nodes[at].1.notes) {
                     let to = to.0 as usize - 1;
-                    if let (PeerNote::Tables(_), false) =
+                    if let (PeerNote::Tables(_) | PeerNote::Health(_), false) =
                         (&note, self.cluster.partitioned.iter().any(|it| [at, to].contains(it)))
                     {
                         self.cluster

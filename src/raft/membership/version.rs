@@ -86,6 +86,11 @@ impl Version {
         self >= Self::V6
     }
 
+    /// Returns whether members tell each other what they cannot do.
+    pub(crate) fn has_health_notes(self) -> bool {
+        self >= Self::V6
+    }
+
     /// Returns the version that clients see in
     /// [`Members::client_visible_version`](crate::Members::client_visible_version). It is capped at 2, because released
     /// programs wait for it to equal 2, and later versions add nothing for them.

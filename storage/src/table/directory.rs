@@ -42,9 +42,9 @@ use super::parts::TableFormat;
 use super::read::Table;
 use super::removed::ScanSkipHints;
 use super::write::TableWriter;
-use crate::fs::{File, Fs};
+use crate::fs::{File, Fs, write_all_at};
 use crate::node_file::DataDirFormat;
-use crate::snapshot::{OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, SnapshotError};
+use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 use crate::wal::DirGuard;
 
@@ -268,6 +268,29 @@ impl<F: Fs> TableDir<F> {
         let file = self.open_file(name)?;
         file.sync_data().map_err(|error| SnapshotError::io("sync", &self.path_of(name), error))?;
         self.open_table_checking_identity(file, name)
+    }
+
+    /// Takes `bytes` of the disk until the result is dropped, so that a table that is written meanwhile leaves them free.
+    ///
+    /// # Errors
+    /// [`SnapshotError::NoSpace`], [`SnapshotError::Io`].
+    #[doc(hidden)]
+    pub fn set_aside(&self, bytes: u64) -> Result<Option<F::Temp>, SnapshotError> {
+        if bytes == 0 {
+            return Ok(None);
+        }
+
+        let temp = self
+            .fs
+            .temp(&self.path)
+            .map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &self.path, error))?;
+        let zeros = [0; TABLE_BLOCK_BYTES];
+        for offset in (0..bytes).step_by(zeros.len()) {
+            let length = (bytes - offset).min(zeros.len() as u64) as usize;
+            write_all_at(&temp, &zeros[..length], offset)
+                .map_err(|error| SnapshotError::io("write", &self.path, error))?;
+        }
+        Ok(Some(temp))
     }
 
     /// Starts a new table for changes that this node has applied. Tombstones up to the log index `horizon` may be left

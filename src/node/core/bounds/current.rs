@@ -14,6 +14,7 @@ use raftmap_storage::types::NodeId;
 
 use super::kinds::{Bound, Bounds};
 use super::{BoundsView, WriteBounds};
+use crate::node::core::tables::ChangeOutlook;
 use crate::node::core::tables::budget::DiskBudget;
 use crate::node::core::tables::sizes::ttl_memory_limit;
 use crate::wire::quota::QuotaSource;
@@ -25,6 +26,10 @@ pub(in crate::node::core) struct Disks {
     pub(in crate::node::core) own: Option<DiskBudget>,
     /// A follower whose disk is low, and without which no quorum can keep up.
     pub(in crate::node::core) low_follower: Option<(NodeId, DiskBudget)>,
+    /// What becomes of further changes, including deletes.
+    pub(in crate::node::core) changes: ChangeOutlook,
+    /// Whether this node's disk is so full that deleting every key would free nothing.
+    pub(in crate::node::core) is_past_shrinking: bool,
     /// Whether this node is the only member, and so is not named in a refusal.
     pub(in crate::node::core) is_sole_member: bool,
 }

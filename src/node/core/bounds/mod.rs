@@ -43,6 +43,7 @@ pub(super) use self::refusals::{Obstacle, Relief};
 use self::reservations::{Reservation, Reservations};
 use self::voter_limits::VoterLimits;
 use self::warning::NearlyFullWarning;
+use super::tables::ChangeOutlook;
 use super::tables::budget::DiskBudget;
 use super::tables::sizes::TableSizeLimits;
 use crate::kv::{FootprintGrowth, LogTime, StateMachine, WriteOperation, WriteRef};
@@ -155,6 +156,7 @@ impl WriteBounds {
         write: WriteRef<'_>,
         measured: Option<FootprintGrowth>,
     ) -> Result<Verdict, Obstacle> {
+        let amplifies = self.check_can_be_applied(view, write.operation)?;
         let bounds = self.current(view);
         let estimate = estimate_growth(view, write.operation, &bounds);
 
@@ -165,7 +167,7 @@ impl WriteBounds {
 
         let exceeded = bounds.exceeded_by(reserved, estimate);
         if exceeded.is_empty() {
-            return Ok(Verdict::Fits(Reservation { bytes: estimate, exemption: None }));
+            return Ok(Verdict::Fits(Reservation { bytes: estimate, exemption: None, amplifies }));
         }
 
         // While the map lacks an earlier leader's entries, a measurement against it would be unreliable.
@@ -174,8 +176,28 @@ impl WriteBounds {
         }
 
         let stores_values = write.operation.stores_values();
-        let write = NearWrite { request: write.into(), stores_values, estimate, exceeded };
+        let write = NearWrite { request: write.into(), stores_values, amplifies, estimate, exceeded };
         self.check_near_write(now, view, &write, measured)
+    }
+
+    /// Checks that there is disk space or memory for the changes of `operation`, since even a delete takes some. Returns
+    /// whether the write is an *amplifying* one on a cramped disk: an append or a clear, whose size is not known yet.
+    #[inline]
+    fn check_can_be_applied(
+        &self,
+        view: &BoundsView<'_>,
+        operation: WriteOperation<'_>,
+    ) -> Result<bool, Obstacle> {
+        let Some(disks) = &view.disks else { return Ok(false) };
+        match disks.changes {
+            ChangeOutlook::Flushed => Ok(false),
+            ChangeOutlook::Held if !operation.may_amplify_writes() => Ok(false),
+            ChangeOutlook::Held if self.reservations.has_amplifying_write() => Err(Obstacle::TEMPORARY),
+            ChangeOutlook::Held => Ok(true),
+            // A client must still be able to settle a write that is in doubt.
+            ChangeOutlook::Refused if operation.cancels_in_doubt_write() => Ok(false),
+            ChangeOutlook::Refused => Err(Obstacle::NO_SPACE),
+        }
     }
 
     /// Counts the write that was proposed at `index` against the bounds, until it is released.

@@ -38,6 +38,8 @@ pub(super) struct NearWrite {
     pub(super) request: Request,
     /// False for a write that only deletes keys or sets TTLs.
     pub(super) stores_values: bool,
+    /// See [`Reservation::amplifies`].
+    pub(super) amplifies: bool,
     /// The most bytes that the write can add to each bound.
     pub(super) estimate: PerBound<u64>,
     /// The bounds that the estimate exceeds.
@@ -124,7 +126,7 @@ impl WriteBounds {
 
         // Reserve the estimate until the write is applied, because earlier writes may yet change its real growth. If
         // one of them deletes the old value of 90 bytes, a put of 100 bytes adds all 100.
-        Ok(Verdict::Fits(Reservation { bytes: write.estimate, exemption }))
+        Ok(Verdict::Fits(Reservation { bytes: write.estimate, exemption, amplifies: write.amplifies }))
     }
 
     /// Returns whether a write's conditions, which are now in the given state, are sure to fail when it is applied.

@@ -70,6 +70,8 @@ pub(in crate::node::core) struct Obstacle {
 impl Obstacle {
     /// An obstacle that ends by itself.
     pub(super) const TEMPORARY: Self = Self { refusal: Refusal::Busy, relief: None };
+    /// A disk that deleting keys cannot relieve.
+    pub(super) const NO_SPACE: Self = Self { refusal: Refusal::NoSpace, relief: Some(Relief::MakeSpace) };
 
     /// Returns the refusal for the client. `begin` begins a relief, and returns whether it may help soon.
     pub(in crate::node::core) fn into_refusal(self, begin: impl FnOnce(Relief) -> bool) -> Refusal {
@@ -109,7 +111,13 @@ impl WriteBounds {
 
         // A sole member's disk is named without an id.
         let is_own = |id: Option<u64>| id.is_none_or(|id| id == view.own_id.0);
+        let disks = view.disks.unwrap_or_default();
         let relief = match bound.set_by {
+            // `AtQuota` would advise deleting keys.
+            QuotaSource::Disk { .. } | QuotaSource::Merge { .. } if disks.is_past_shrinking => {
+                return Obstacle::NO_SPACE;
+            }
+
             QuotaSource::Disk { id, .. } if is_own(id) => Some(Relief::Measure),
             QuotaSource::Merge { id, .. } if is_own(id) => Some(Relief::MakeSpace),
             QuotaSource::Ttls => Some(Relief::MoveTtls),

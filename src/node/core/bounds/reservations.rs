@@ -23,6 +23,8 @@ pub(in crate::node::core) struct Reservation {
     pub(super) bytes: PerBound<u64>,
     /// `Some` if what the write adds exceeds a bound.
     pub(super) exemption: Option<Exemption>,
+    /// Whether the write may take much memory that no flush can free. One such write is unapplied at a time.
+    pub(super) amplifies: bool,
 }
 
 /// What a write relies on to pass, although what it adds exceeds a bound.
@@ -45,12 +47,18 @@ pub(super) struct Reservations {
     exemptions: VecDeque<(Index, Exemption)>,
     /// The freed keys of all `exemptions`. No key is in two exemptions.
     freed_keys: BTreeSet<Vec<u8>>,
+    /// The index of the write that [amplifies](Reservation::amplifies), if there is one.
+    amplifying: Option<Index>,
 }
 
 impl Reservations {
     /// Adds the reservation of the write that was proposed at `index`.
     pub(super) fn add(&mut self, index: Index, reservation: Reservation) {
-        let Reservation { bytes, exemption } = reservation;
+        let Reservation { bytes, exemption, amplifies } = reservation;
+        if amplifies {
+            self.amplifying = Some(index);
+        }
+
         self.bytes.push_back((index, bytes));
         self.total.quota += bytes.quota;
         self.total.ttls += bytes.ttls;
@@ -64,6 +72,8 @@ impl Reservations {
 
     /// Releases the reservations of the writes up to `index`, which are applied or never will be.
     pub(super) fn release_through(&mut self, index: Index) {
+        self.amplifying.take_if(|amplifying| *amplifying <= index);
+
         while let Some(bytes) = pop_through(&mut self.bytes, index) {
             self.total.quota -= bytes.quota;
             self.total.ttls -= bytes.ttls;
@@ -75,6 +85,10 @@ impl Reservations {
                 self.freed_keys.remove(key);
             }
         }
+    }
+
+    pub(super) fn has_amplifying_write(&self) -> bool {
+        self.amplifying.is_some()
     }
 
     /// Returns whether no unapplied write has a reservation.

@@ -190,3 +190,15 @@ fn a_follower_whose_disk_would_suffice_gets_some_time_before_it_is_named() {
     let refused = leader.write(put("a", 100));
     assert!(matches!(refused, Err(Refusal::AtQuota { set_by: QuotaSource::Merge { id: Some(2), .. }, .. })));
 }
+
+#[test]
+fn a_cramped_disk_takes_one_unapplied_clear_at_a_time() {
+    let disks = Disks { changes: ChangeOutlook::Held, ..Disks::default() };
+    let mut leader = Leader { disks: Some(disks), ..Leader::new(&[]) };
+    let clear = || Transaction::new().clear(crate::kv::Keys::prefix("a"));
+    leader.propose(clear()).unwrap();
+    assert_eq!(leader.propose(clear()), Err(Refusal::Busy));
+
+    leader.write(Transaction::new().delete("a")).unwrap();
+    leader.propose(clear()).unwrap();
+}

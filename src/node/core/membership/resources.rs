@@ -30,6 +30,13 @@ impl Membership {
         self.peers_accepting_table_reports().any(|connected| connected == peer)
     }
 
+    /// Returns whether `peer` is connected, and both sides have a protocol version with notes on their health.
+    pub fn accepts_health_notes(&self, peer: NodeId) -> bool {
+        let Some(peer) = self.admission.connected_peer(peer) else { return false };
+        let common = peer.hello().protocol_max.min(self.admission.local.hello.protocol_max);
+        peer.extension().is_some() && common.has_health_notes()
+    }
+
     /// Returns whether this node has a connection to `peer`.
     pub fn is_connected_peer(&self, peer: NodeId) -> bool {
         self.admission.peers.connected().any(|connected| connected.id == peer)

@@ -142,10 +142,15 @@ impl Replica {
             self.transfers.on_report(peer, report);
         }
 
+        if let PeerEvent::Note(peer, PeerNote::Health(health)) = event {
+            self.health_notes.on_note(peer, health);
+        }
+
         self.membership.on_peer_event(event, &mut self.raft, &mut self.evicted, effects);
 
         if let Some(peer) = connected.or(disconnected) {
             self.reset_table_reports(peer, effects);
+            self.health_notes.reset(peer, self.membership.accepts_health_notes(peer));
         }
         if let Some(peer) = connected {
             self.membership.reprobe_peer(peer, effects);
@@ -286,10 +291,13 @@ impl Replica {
             self.pending.fail_unapplied_reads(&Refusal::NoSpace, effects);
         }
 
-        // Notice if the node is stuck: refuse the waiting requests after a long lack of file descriptors, and warn if
-        // entries make no progress.
+        // Notice if the node is stuck: refuse the waiting requests after a long lack of file descriptors, and warn
+        // the operator and the other members if entries make no progress.
         self.watch_descriptors(now, effects);
         self.watch_for_stall(effects);
+        let health = self.health();
+        self.health_notes
+            .announce(health, |peer| effects.send_peer_control_message(peer, PeerNote::Health(health)));
 
         // Advance the timeouts.
         self.expiry.tick();

@@ -17,6 +17,7 @@ use crate::node::core::cluster_view::ClusterView;
 use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, RaftStatus, RoleKind, ToleratedVoterFailures, VoterLivenessCheck};
 use crate::wire::client::{Refusal, ResponseBody};
+use crate::wire::health::MemberHealth;
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
 /// The requests for the member list that wait for a liveness check at a leader.
@@ -72,9 +73,10 @@ impl Replica {
 
         // A later check requires at least as much as an earlier one, so the oldest check always ends first.
         while let Some((check, _)) = self.member_requests.running.front() {
-            // Members that await repair or apply no entries count as failed, even if they respond.
+            // Members that await repair or cannot keep up with writes count as failed, even if they respond.
             let mut failed = self.damaged_members();
-            if self.is_stalled() {
+            failed.extend(self.health_notes.impaired());
+            if self.health() != MemberHealth::Sound {
                 failed.push(self.membership.node_id());
             }
             let tolerates = match self.raft.tolerance_without(check, &failed) {

@@ -16,6 +16,7 @@ use raftmap_storage::types::Index;
 use super::Replica;
 use crate::config::RAFT_TICK;
 use crate::kv::Request;
+use crate::node::core::tables::ChangeOutlook;
 
 /// The longest pause between two removals.
 const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -125,10 +126,14 @@ impl Replica {
         self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest())
     }
 
-    /// Returns whether this node may propose time entries. On a full disk no client can use a session or renew a TTL, so
-    /// nothing may expire.
+    /// Returns whether this node may propose time entries. While a full disk refuses all writes, no client can use a
+    /// session or renew a TTL, so nothing may expire.
     fn may_expire_keys(&self) -> bool {
-        self.is_leader() && !self.is_disk_full() && !self.tables.awaits_repair()
+        if !self.is_leader() || self.tables.awaits_repair() || self.raft.is_disk_full() {
+            return false;
+        }
+        let is_log_stuck = self.snapshot.lacked_space() && !self.raft.can_hold_more_entries();
+        !is_log_stuck && self.change_outlook() != ChangeOutlook::Refused
     }
 
     /// Returns whether the latest removal is still unapplied, or the pause after it goes on.

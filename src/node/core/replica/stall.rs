@@ -14,6 +14,8 @@ use raftmap_storage::types::Index;
 use super::{Replica, ReplicaEnvironment};
 use crate::config::RAFT_TICK;
 use crate::kv::FrozenTree;
+use crate::node::core::tables::ChangeOutlook;
+use crate::wire::health::MemberHealth;
 
 /// The ticks without progress after which a node has stalled. They amount to five seconds, by when the clients' calls
 /// begin to fail. Counting ticks means that a process that was merely paused has not stalled.
@@ -101,6 +103,17 @@ impl Replica {
     /// Returns whether entries have waited for [`STALL_TICKS`].
     pub(super) fn is_stalled(&self) -> bool {
         self.stall_watch.cause.is_some()
+    }
+
+    /// Returns whether this node can keep up with writes.
+    pub(super) fn health(&self) -> MemberHealth {
+        let is_stuck = self.is_stalled() || self.is_disk_full() || self.descriptors.has_timed_out;
+        match self.tables.change_outlook(&self.map, self.view()) {
+            ChangeOutlook::Refused => MemberHealth::Full,
+            ChangeOutlook::Held => MemberHealth::Impaired,
+            ChangeOutlook::Flushed if is_stuck => MemberHealth::Impaired,
+            ChangeOutlook::Flushed => MemberHealth::Sound,
+        }
     }
 
     /// Returns the most likely reason why entries wait.

@@ -45,9 +45,6 @@ const TREE_OVERSHOOT_DIVISOR: u64 = 2;
 /// pauses.
 const MAP_OVERSHOOT_DIVISOR: u64 = 8;
 
-/// On a full disk, the tree may grow by this many times its configured size beyond the usual limit.
-const FULL_DISK_EXTRA_TREES: u64 = 3;
-
 /// A flush is due once the map has shrunk by one part in this many since the latest snapshot.
 const SHRINKAGE_DIVISOR: u64 = 8;
 
@@ -218,12 +215,7 @@ impl Tables {
             sizes.map_bytes.saturating_add(sizes.map_bytes / MAP_OVERSHOOT_DIVISOR)
         };
 
-        // A full disk may allow no flush, and a restart must still be able to apply its whole log.
-        if view.is_disk_full {
-            usual.saturating_add(self.config.sizes.tree_bytes.saturating_mul(FULL_DISK_EXTRA_TREES))
-        } else {
-            usual
-        }
+        if self.is_cramped(map, view) { usual.max(self.cramped_tree_bytes_max(map, view)) } else { usual }
     }
 
     /// Returns whether applying entries must pause until the tree is frozen.
@@ -251,9 +243,17 @@ impl Tables {
 
     /// Returns whether a map whose [snapshot flushes](Self::snapshot_flushes) needs a snapshot, however short its log
     /// is. `log_outweighs_snapshot` tells whether the log is larger than the latest snapshot's file.
-    pub fn is_flush_due(&self, map: &StateMachine, log_outweighs_snapshot: bool) -> bool {
-        // The map must move to tables, or its tree is full.
-        if !map.has_tables() || self.is_tree_full(map) {
+    pub fn is_flush_due(&self, map: &StateMachine, view: ReplicaView, log_outweighs_snapshot: bool) -> bool {
+        // The map must move to tables, or the snapshot would free disk space.
+        if !map.has_tables() || self.has_pairs_twice() || self.is_merging_flush_due(map, view) {
+            return true;
+        }
+        self.are_changes_worth_a_flush(map, log_outweighs_snapshot) && !self.holds_changes(map, view)
+    }
+
+    /// Returns whether the changes in memory should be flushed, if the disk has the space.
+    fn are_changes_worth_a_flush(&self, map: &StateMachine, log_outweighs_snapshot: bool) -> bool {
+        if self.is_tree_full(map) {
             return true;
         }
 
@@ -269,12 +269,7 @@ impl Tables {
         // pairs only after a flush. Less than `slack_bytes` is not worth a merge.
         let live_bytes = self.snapshots.latest.live_bytes;
         let shrunk_by = live_bytes.saturating_sub(map.bytes_after_full_merge());
-        if shrunk_by > (live_bytes / SHRINKAGE_DIVISOR).max(sizes.slack_bytes) {
-            return true;
-        }
-
-        // The next snapshot would free a file that duplicates the tables.
-        self.has_pairs_twice()
+        shrunk_by > (live_bytes / SHRINKAGE_DIVISOR).max(sizes.slack_bytes)
     }
 
     /// Freezes the tree for the snapshot that is taken next. The first freeze moves the map to tables.
@@ -290,14 +285,26 @@ impl Tables {
     }
 
     /// Puts `table` into the map in place of the frozen tree, and returns that tree for a job to free. Returns `None`
-    /// if a leader's snapshot has replaced the map meanwhile, so that `table` is obsolete.
+    /// if a leader's snapshot has replaced the map meanwhile, so that `table` is late.
     pub fn on_flushed(&mut self, map: &mut StateMachine, table: Table) -> Option<FrozenTree> {
-        let frozen = map.replace_frozen(&table);
-        match frozen {
-            Some(_) => self.counters.flushes += 1,
-            None => self.sweeps.retire(table),
+        self.merges.end_merging_flush(false);
+        let older = map.tables().to_vec();
+        let Some(frozen) = map.replace_frozen(&table) else {
+            self.sweeps.keep_late(table);
+            return None;
+        };
+        self.counters.flushes += 1;
+
+        // The files that a merging flush has replaced must stay until its snapshot is recorded.
+        if table.name() != frozen.name() {
+            self.counters.merges += 1;
+            self.counters.merged_bytes += table.file_bytes();
+            self.sweeps.on_tables_replaced(Index(table.name().through));
+            for replaced in older {
+                self.sweeps.retire(replaced);
+            }
         }
-        frozen
+        Some(frozen)
     }
 
     /// Records that a snapshot of `map` has been taken, and is about to be written.
@@ -312,6 +319,15 @@ impl Tables {
     pub fn on_snapshot_written(&mut self) {
         self.snapshots.latest = self.snapshots.writing;
         self.snapshots.is_latest_whole = false;
+    }
+
+    /// Records that the snapshot that was last taken could not be written.
+    pub fn on_snapshot_failed(&mut self) {
+        self.merges.end_merging_flush(true);
+        // The usual cause is a lack of space, so measure what is left.
+        if self.has_files {
+            self.sweeps.request();
+        }
     }
 
     /// Records that a leader's snapshot has arrived, and was loaded as `map`. The snapshot may have brought a table. If
@@ -331,8 +347,9 @@ impl Tables {
 
         // The member needs no more space for a snapshot, and a sweep must delete the tables of the old map.
         self.intake.on_installed();
+        self.merges.end_merging_flush(false);
         if self.has_files {
-            self.sweeps.on_map_replaced();
+            self.sweeps.on_tables_replaced(map.applied_index());
         }
     }
 
@@ -366,6 +383,13 @@ impl Tables {
     pub fn base(&self) -> Option<Index> {
         let recorded = self.snapshots.recorded;
         recorded.has_tables.then_some(recorded.index)
+    }
+
+    /// Returns whether the map still has the tables of the latest snapshot. A merging flush replaces them before its own
+    /// snapshot is written.
+    pub fn can_send_latest(&self, map: &StateMachine) -> bool {
+        let latest = self.snapshots.latest;
+        !latest.has_tables || !tables_through(map, latest.index).is_empty()
     }
 
     /// Returns the tables that a transfer of the latest snapshot reads besides the snapshot's file. `index` is the

@@ -28,7 +28,6 @@ use raftmap_storage::table::TableName;
 use raftmap_storage::types::Index;
 
 use super::damage::{TableDamage, TableFileOffset};
-use super::plan::Urgency;
 use super::repair::KnownDamage;
 use super::{ReplicaView, Tables};
 use crate::kv::StateMachine;
@@ -213,8 +212,7 @@ impl Tables {
         let Some(budget) = self.budget(map, view) else { return false };
 
         // The member can help itself if its smallest possible merge fits once the running jobs have ended.
-        let smallest_merge = budget.settled().plan_full_merge(self.contents(map), Urgency::Requested, view);
-        if smallest_merge.fits {
+        if self.smallest_merge_fits(map, view) {
             return false;
         }
 

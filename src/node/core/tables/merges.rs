@@ -80,6 +80,8 @@ pub(super) struct Merges {
     full_merge_failed: bool,
     /// Whether a write waits for the space that a full merge would free.
     write_lacks_space: bool,
+    /// The disk space that is promised to a [merging flush](super::cramped), while one is under way.
+    merging_flush_bytes: Option<u64>,
 }
 
 /// A merge whose job is running.
@@ -131,6 +133,26 @@ impl Merges {
     /// output.
     pub(super) fn promised_sizes(&self) -> impl Iterator<Item = (u64, u64)> {
         self.running.iter().map(|merge| (merge.name.through, merge.bytes))
+    }
+
+    /// Returns the disk space that is promised to a merging flush, or `None` if none is under way.
+    pub(super) fn merging_flush_bytes(&self) -> Option<u64> {
+        self.merging_flush_bytes
+    }
+
+    pub(super) fn on_merging_flush_begun(&mut self, bytes: u64) {
+        self.merging_flush_bytes = Some(bytes);
+    }
+
+    /// Ends the merging flush, if one is under way. A failure makes all merges pause.
+    pub(super) fn end_merging_flush(&mut self, has_failed: bool) {
+        let Some(_promised) = self.merging_flush_bytes.take() else { return };
+        if has_failed {
+            self.failures.begin_pause();
+        } else {
+            self.failures = Backoff::default();
+        }
+        self.invalidate_plan();
     }
 
     pub(super) fn running_count(&self) -> usize {
@@ -232,12 +254,7 @@ impl Tables {
             return false;
         }
 
-        // Too many tables. If no merge is running, the reason may be that no merge fits on the disk. Only flushed
-        // deletes can make a merge smaller, so the limit is higher then.
-        let usual_max = self.sizes().tables_max;
-        let tables_max =
-            if self.merges.is_running() { usual_max } else { TABLES_WITHOUT_MERGE_RATIO * usual_max };
-        if map.tables().len() >= tables_max {
+        if self.has_too_many_tables(map) {
             return true;
         }
 
@@ -247,6 +264,23 @@ impl Tables {
         }
 
         self.flush_awaits_space(map, view)
+    }
+
+    /// Returns whether no further table may be written before a merge.
+    pub(super) fn has_too_many_tables(&self, map: &StateMachine) -> bool {
+        // If no merge is running, the reason may be that no merge fits on the disk. Only more deletes can make a merge
+        // smaller, so the limit is higher then.
+        let usual_max = self.sizes().tables_max;
+        let tables_max =
+            if self.merges.is_running() { usual_max } else { TABLES_WITHOUT_MERGE_RATIO * usual_max };
+        map.tables().len() >= tables_max
+    }
+
+    /// Returns whether a merge may begin. None does in a read-only map, in a damaged map, or in a private map that has
+    /// not been written to since it was opened.
+    pub(super) fn may_merge(&self) -> bool {
+        let is_paused = self.merges.has_retry_pending() || self.merges.merging_flush_bytes.is_some();
+        self.sizes().merges_enabled && !self.awaits_repair() && !self.is_deferring_work() && !is_paused
     }
 
     /// Returns whether the writes have outrun `merge`, a running full merge, so that they must wait for its end.
@@ -294,10 +328,7 @@ impl Tables {
     /// 3. Merges by size begin.
     /// 4. If a merge has to wait for the disk or for another member, a later check is scheduled.
     pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
-        // Nothing is merged in a read-only map, in a damaged map, or in a private map that has not been written to
-        // since it was opened.
-        let may_merge = self.sizes().merges_enabled && !self.awaits_repair() && !self.is_deferring_work();
-        if !may_merge || self.merges.has_retry_pending() || self.merges.is_plan_current {
+        if self.merges.is_plan_current || !self.may_merge() {
             return Vec::new();
         }
         self.merges.is_plan_current = true;

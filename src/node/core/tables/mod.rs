@@ -39,6 +39,7 @@
 //! | `plan`    | whether a full merge is due, and what it frees                   |
 //! | `budget`  | what fits on the disk                                            |
 //! | `space`   | when the disk is measured, and what waits for free space         |
+//! | `cramped` | how a map gets out of a disk that has no space for a merge       |
 //! | `sizes`   | how the node's memory is divided                                 |
 //! | `memory`  | how several maps divide the memory of one process                |
 //! | `runs`    | which work a short-lived program begins and finishes             |
@@ -51,6 +52,7 @@
 //! find.
 
 pub mod budget;
+mod cramped;
 pub mod damage;
 mod flushes;
 pub mod intake;
@@ -74,6 +76,7 @@ use std::time::Duration;
 
 use raftmap_storage::table::Table;
 
+pub use self::cramped::ChangeOutlook;
 use self::flushes::Snapshots;
 use self::intake::Intake;
 use self::jobs::TableJob;

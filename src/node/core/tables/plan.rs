@@ -37,7 +37,7 @@ use super::{ReplicaView, file_bytes, record_bytes, unpacked_bytes};
 const USUAL_SUPERSEDED_DIVISOR: u64 = 2;
 /// On a disk that is low on space, superseded records are tolerated up to one part in this many of the live records.
 /// There it is worth writing sixteen bytes to free one.
-const LOW_DISK_SUPERSEDED_DIVISOR: u64 = 16;
+pub(super) const LOW_DISK_SUPERSEDED_DIVISOR: u64 = 16;
 /// Kept tombstones may take one part in this many of the tolerated size, so that the next merge is not due at once.
 const KEPT_TOMBSTONES_DIVISOR: u64 = 2;
 /// The estimate of a merge's output has a margin of one part in this many of its records, because the output's indexes

@@ -33,7 +33,7 @@ use raftmap_storage::types::NodeId;
 
 use super::budget::{DiskBudget, LOG_PEAK_RATIO, with_margin};
 use super::plan::Contents;
-use super::{ReplicaView, Tables, file_bytes, tree_bytes};
+use super::{ReplicaView, Tables, file_bytes, tree_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::table_report::MemberTableReport;
@@ -41,6 +41,9 @@ use crate::wire::table_report::MemberTableReport;
 /// The age at which a measurement of the disk becomes too old to justify refusing a write. A client retries after
 /// `Busy` within this time, so its retry can use the measurement that its first attempt has triggered.
 pub(super) const MEASUREMENT_AGE_MAX: Duration = Duration::from_millis(500);
+
+/// A disk of this many times the tables and the changes in memory is far from low.
+const AMPLE_DISK_RATIO: u64 = 8;
 
 /// The latest measurements of the disk.
 #[derive(Debug, Default)]
@@ -98,7 +101,12 @@ impl Tables {
             tables: file_bytes(map.tables()),
             // Tables that a merge or a snapshot has replaced take space until a sweep closes them.
             replaced: self.sweeps.retired_bytes(),
-            merging: self.merges.promised_sizes().map(|(_, bytes)| bytes).sum(),
+            merging: self
+                .merges
+                .promised_sizes()
+                .map(|(_, bytes)| bytes)
+                .chain(self.merges.merging_flush_bytes())
+                .sum(),
             // The changes in memory, which the next flushes will write.
             flush: tree_bytes(map),
             log,
@@ -145,6 +153,12 @@ impl Tables {
         }
     }
 
+    /// Returns whether every flush and merge fits by far. This cheap check spares the usual write a budget.
+    pub(super) fn is_disk_ample(&self, map: &StateMachine) -> bool {
+        let stored = unpacked_bytes(map.tables()) + tree_bytes(map);
+        self.disk.capacity.is_none_or(|capacity| capacity / AMPLE_DISK_RATIO > stored)
+    }
+
     /// Returns whether the map has tables, and its disk is low.
     pub(super) fn is_low_on_space(&self, map: &StateMachine, view: ReplicaView) -> bool {
         self.budget(map, view).is_some_and(DiskBudget::is_low)
@@ -152,7 +166,9 @@ impl Tables {
 
     /// Returns whether a running merge or a sweep is about to free space.
     pub(super) fn frees_space_soon(&self) -> bool {
-        self.merges.is_running() || self.sweeps.will_free_space()
+        self.merges.is_running()
+            || self.merges.merging_flush_bytes().is_some()
+            || self.sweeps.will_free_space()
     }
 
     /// Returns whether the next flush must wait for disk space. If no job can free space, the flush goes ahead, because
@@ -186,7 +202,7 @@ impl Tables {
     pub fn make_space_for_write(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) -> bool {
         // A new measurement or a running job may yet find space.
         let is_fresh = self.confirm_measurement(now);
-        if !is_fresh || self.frees_space_soon() {
+        if !is_fresh || self.frees_space_soon() || self.is_merging_flush_due(map, view) {
             return true;
         }
 

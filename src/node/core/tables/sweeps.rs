@@ -22,7 +22,7 @@
 //! | retired  | replaced, and still open                         | a sweep closes it                           |
 //! | held     | retired, and a reader has a handle to it         | the reader drops the handle                 |
 //! | pinned   | tables have been held for over five seconds      | no table is held                            |
-//! | unlisted | part of a map that a leader's snapshot replaced  | a sweep follows the record of that snapshot |
+//! | unlisted | replaced by a snapshot that is not recorded yet  | a sweep follows the record of that snapshot |
 //! | late     | part of a leader's snapshot that was not used    | the recorded snapshot reaches its index     |
 //!
 //! # Whether space is coming
@@ -36,6 +36,7 @@
 use std::time::Duration;
 
 use raftmap_storage::table::Table;
+use raftmap_storage::types::Index;
 
 use super::jobs::TableJob;
 use super::{ReplicaView, Tables, file_bytes};
@@ -72,10 +73,9 @@ pub(super) struct Sweeps {
     /// The ticks until the log and the snapshot, if they found the disk full, have noticed the space that the last
     /// sweep has freed.
     freed_ticks: u32,
-    /// Whether a leader's snapshot has replaced the map, and the old tables still await their sweep. They are neither
-    /// in the map nor in `retired`. A measurement adds only known tables to the free space, so it would find too small
-    /// a capacity.
-    has_unlisted_tables: bool,
+    /// The index of a leader's snapshot or a merging flush that has replaced tables, while their files await its record
+    /// and then a sweep. The budget does not count those files, so a measurement would mislead.
+    unlisted_until: Option<Index>,
     /// The *late* tables: those of leaders' snapshots that arrived, but were not installed. Their files stay in the
     /// directory.
     ///
@@ -176,12 +176,18 @@ impl Sweeps {
     /// Returns whether a sweep is about to free the space of replaced tables.
     pub(super) fn will_free_space(&self) -> bool {
         let will_close_tables = self.retired_bytes() > 0 && !self.is_pinned();
-        will_close_tables || self.has_unlisted_tables
+        will_close_tables || self.unlisted_until.is_some()
     }
 
-    /// Records that a leader's snapshot has replaced the map, and with it the map's tables.
-    pub(super) fn on_map_replaced(&mut self) {
-        self.has_unlisted_tables = true;
+    /// Records that the snapshot at `index`, which is not recorded yet, has replaced the map's tables.
+    pub(super) fn on_tables_replaced(&mut self, index: Index) {
+        self.unlisted_until = Some(index);
+    }
+
+    /// Keeps a flushed table whose tree a leader's snapshot has replaced. The table of a merging flush may contain
+    /// tables that the new map still uses.
+    pub(super) fn keep_late(&mut self, table: Table) {
+        if table.name().after == 0 { self.late.push(table) } else { self.retire(table) }
     }
 
     /// Returns the number of retired tables that a reader still holds.
@@ -264,12 +270,10 @@ impl Tables {
         let retired: Vec<Table> = sweeps.retired.extract_if(.., |table| !table.is_shared()).collect();
         sweeps.closing_bytes = file_bytes(&retired);
 
-        // Once the leader's snapshot is recorded, this sweep unlinks the tables of the map that it has replaced.
-        if !self.snapshots.awaits_record() {
-            sweeps.has_unlisted_tables = false;
-        }
-
+        // Once a snapshot is recorded, this sweep unlinks the tables that it has replaced.
         let recorded = self.snapshots.recorded();
+        sweeps.unlisted_until.take_if(|index| *index <= recorded.index);
+
         Some(TableJob::Sweep {
             recorded_index: recorded.index.0,
             needs_tables: recorded.has_tables,
@@ -292,7 +296,7 @@ impl Tables {
         }
 
         // While the tables of a replaced map are still on the disk, the measurement is too low, and is ignored.
-        if !self.sweeps.has_unlisted_tables {
+        if self.sweeps.unlisted_until.is_none() {
             self.disk.measured_at = Some(now);
             self.set_capacity(capacity);
         }

@@ -16,13 +16,14 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{
     SnapshotError, SnapshotFileHeader, SnapshotFileReader, SnapshotFileWriter, file_name,
 };
-use raftmap_storage::table::TableDir;
+use raftmap_storage::table::{Table, TableDir};
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
 use super::tables;
-use crate::kv::SnapshotImage;
+use crate::kv::{FlushKind, SnapshotImage};
 use crate::node::core::replica::ReplicaInput;
 use crate::node::core::stop::{StopReason, chain};
+use crate::node::core::tables::damage::TableDamage;
 use crate::node::core::tables::jobs::TableEvent;
 use crate::node::io::format;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
@@ -75,7 +76,14 @@ pub fn run_snapshot_job<F: Fs>(
     mut report: impl FnMut(ReplicaInput),
 ) {
     let position = image.applied();
-    let flushed = image.own_frozen_tree().map(|frozen| tables::flush_frozen_memtable(tables, frozen));
+    let flushed = image.own_frozen_tree().map(|frozen| match image.flush_kind() {
+        FlushKind::Changes { spare_bytes } => {
+            let _kept_free = tables.set_aside(spare_bytes)?;
+            tables::flush_frozen_memtable(tables, frozen)
+        }
+        FlushKind::Merging => tables::flush_and_merge(tables, frozen, image.tables()),
+    });
+    let inputs: Vec<_> = image.tables().iter().map(Table::name).collect();
 
     let fs = target.fs;
     let dir = target.dir;
@@ -84,7 +92,16 @@ pub fn run_snapshot_job<F: Fs>(
     let has_tables = image.has_tables();
     let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
-        Some(Err(error)) => return report(written_input(Err(error))),
+        Some(Err(error)) => {
+            // A merging flush may meet damage in the tables that it reads.
+            if let Some(damage) = TableDamage::from_error(&error)
+                && inputs.iter().any(|name| damage.is_in_table(*name))
+            {
+                report(ReplicaInput::Tables(TableEvent::Damaged(damage, None)));
+                return report(ReplicaInput::SnapshotWritten(Err(error)));
+            }
+            return report(written_input(Err(error)));
+        }
         Some(Ok(table)) => report(ReplicaInput::Tables(TableEvent::Flushed(table))),
         None => {}
     }

@@ -43,6 +43,20 @@ pub(super) fn flush_frozen_memtable<F: Fs>(
     writer.publish()
 }
 
+/// Writes the live records of a frozen tree and of the `tables` below it as one table, and publishes that table.
+pub(super) fn flush_and_merge<F: Fs>(
+    dir: &TableDir<F>,
+    frozen: &FrozenTree,
+    tables: &[Table],
+) -> Result<Table, SnapshotError> {
+    let through = frozen.name().through;
+    let mut writer = dir.create(TableName { after: 0, through }, through)?;
+    writer.set_format(tables.iter().map(Table::format).fold(frozen.table_format(), Ord::max));
+    writer.set_expiry_floor(frozen.expiry_floor());
+    frozen.for_each_live_record(tables, |record| Ok(writer.add(record)?))?;
+    writer.publish()
+}
+
 /// Returns the disk space needed to convert a snapshot file of `length` bytes to a table. `start` is the beginning of
 /// the file's content.
 ///

@@ -27,6 +27,13 @@ impl TableCluster {
         assert!(message.as_deref().is_some_and(|message| message.contains(words)), "{message:?}");
     }
 
+    fn tolerates(&mut self) -> Option<u32> {
+        let Ok(ResponseBody::Members(members)) = self.cluster.call(self.leader, RequestBody::Members) else {
+            panic!("it answers")
+        };
+        members.tolerates
+    }
+
     /// Sends writes that fill a tree each, runs all jobs but those that are `held`, and returns those.
     fn fill_trees_holding(&mut self, count: usize, held: fn(&BackgroundJob) -> bool) -> Vec<BackgroundJob> {
         let mut jobs = Vec::new();
@@ -74,17 +81,68 @@ fn a_member_that_waits_for_merges_says_so_with_its_tables() {
 }
 
 #[test]
-fn a_member_without_space_for_a_table_says_so_and_refuses_writes() {
+fn a_sole_node_without_space_for_a_table_applies_its_whole_log_and_refuses_writes() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     cluster.fill_trees_holding(8, is_snapshot_job);
     let full = SnapshotError::NoSpace { path: DIR.into(), source: std::io::ErrorKind::StorageFull.into() };
     cluster.cluster.step(0, ReplicaInput::SnapshotWritten(Err(full)));
     cluster.cluster.run_ticks(STALL_TICKS + 1);
-    cluster.assert_stalled(0, "space", "no room for more log or for 1 MiB of changes");
+    assert_eq!(cluster.replica(0).map().applied_index(), cluster.replica(0).raft().commit_index());
+    assert_eq!(cluster.read(CACHED_KEY), OLD_VALUE);
 
     let write = cluster.send_write(Command::Delete { key: CACHED_KEY.into() });
     let response = cluster.take_response(write);
     assert!(matches!(response, Some(Err(Refusal::NoSpace | Refusal::Busy))), "{response:?}");
+}
+
+#[test]
+fn followers_without_space_for_a_table_say_so_and_stop_the_writes_once_the_rest_are_no_quorum() {
+    let mut cluster = TableCluster::of_three_at(Version::V6);
+    let [first, second] = cluster.followers();
+    let refuse_flush = |cluster: &mut TableCluster, at: usize| {
+        cluster.fill_tree();
+        cluster.cluster.run_ticks(10);
+        cluster.take_job(at, is_snapshot_job).expect("its tree is full");
+        let full =
+            SnapshotError::NoSpace { path: DIR.into(), source: std::io::ErrorKind::StorageFull.into() };
+        cluster.cluster.step(at, ReplicaInput::SnapshotWritten(Err(full)));
+        cluster.run_ticks_with_reports(1);
+        cluster.cluster.run_ticks(101);
+        cluster.take_job(at, is_snapshot_job).expect("it tries again, and that hangs");
+    };
+    let fill_trees = |cluster: &mut TableCluster, count| {
+        for _ in 0..count {
+            cluster.fill_tree();
+            cluster.run_ticks_with_reports(10);
+        }
+    };
+
+    refuse_flush(&mut cluster, first);
+    assert_eq!(cluster.tolerates(), Some(0));
+    fill_trees(&mut cluster, 10);
+    cluster.run_ticks_with_reports(STALL_TICKS + 1);
+    cluster.assert_stalled(first, "space", "no room for more log or for 1 MiB of changes");
+
+    refuse_flush(&mut cluster, second);
+    fill_trees(&mut cluster, 5);
+    let write = cluster.send_write(Command::Delete { key: CACHED_KEY.into() });
+    let response = cluster.take_response(write);
+    assert!(matches!(response, Some(Err(Refusal::NoSpace | Refusal::Busy))), "{response:?}");
+}
+
+#[test]
+fn a_follower_that_applies_nothing_counts_as_failed_until_it_goes_on() {
+    let mut cluster = TableCluster::of_three_at(Version::V6);
+    let [follower, _] = cluster.followers();
+    cluster.write(put(UNCACHED_KEY, "new"));
+    cluster.cluster.run_ticks(10);
+    let hanging = cluster.take_job(follower, is_apply_job).expect("the old value is not in the cache");
+    cluster.run_ticks_with_reports(STALL_TICKS + 1);
+    assert_eq!(cluster.tolerates(), Some(0));
+
+    cluster.run_job(follower, hanging);
+    cluster.run_ticks_with_reports(2);
+    assert_eq!(cluster.tolerates(), Some(1));
 }
 
 #[test]
@@ -110,15 +168,11 @@ fn a_damaged_member_says_so_at_once() {
 #[test]
 fn a_leader_that_cannot_apply_counts_as_failed() {
     let mut cluster = TableCluster::of_three();
-    let leader = cluster.leader;
     for _ in 0..4 {
         cluster.send_write(put("zz", &"x".repeat(2 * TREE_BYTES)));
     }
     cluster.cluster.run_ticks(STALL_TICKS + 1);
-    let Ok(ResponseBody::Members(members)) = cluster.cluster.call(leader, RequestBody::Members) else {
-        panic!("it answers")
-    };
-    assert_eq!(members.tolerates, Some(0));
+    assert_eq!(cluster.tolerates(), Some(0));
 }
 
 #[test]

@@ -67,6 +67,8 @@ impl Membership {
                 }
             }
             PeerNote::Tables(report) => self.record_peer_disk_space(&contact.clone(), report, effects),
+            // The replica keeps these.
+            PeerNote::Health(_) => {}
         }
     }
 }

@@ -92,7 +92,7 @@ impl Replica {
 
         // `raft_state_bytes` is the size of the entries after the last durable snapshot.
         let log_outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
-        self.tables.is_flush_due(&self.map, log_outweighs_snapshot)
+        self.tables.is_flush_due(&self.map, self.view(), log_outweighs_snapshot)
     }
 
     /// Returns whether a snapshot is due for a map in memory, whose snapshots hold all pairs.

@@ -22,12 +22,22 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
 impl Replica {
-    /// Chooses the image for the next snapshot, and lets it wait for its job. There are three outcomes:
+    /// Chooses the image for the next snapshot, and lets it wait for its job. There are four outcomes:
     ///
+    /// - A new image has all changes in memory frozen, to be merged with the tables on a disk that is nearly full.
     /// - The image of a failed attempt is used again.
     /// - No image is chosen, because the tree must be frozen first but cannot be yet. A later call tries again.
     /// - A new image is taken, after the tree is frozen if the snapshot needs a new table.
     pub(super) fn take_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
+        if self.tables.is_merging_flush_due(&self.map, self.view()) {
+            if !self.backlog.has_running_job() {
+                self.withdraw_lent_map(effects);
+                self.tables.begin_merging_flush(&mut self.map);
+                self.take_image();
+            }
+            return;
+        }
+
         let can_freeze = self.can_freeze_tree();
 
         // A failed attempt is normally repeated with its own image, because each new image leaves one more table. But
@@ -47,6 +57,11 @@ impl Replica {
             self.freeze_tree_for_snapshot(effects);
         }
 
+        self.take_image();
+    }
+
+    /// Lets an image of the map as it is now wait for its job.
+    fn take_image(&mut self) {
         self.tables.on_snapshot_taken(&self.map);
         let (image, configuration) = self.image_with_configuration();
         let configuration = self.raft.with_leaderships(&configuration, self.map.applied_index());

@@ -119,8 +119,9 @@ impl Replica {
         }
 
         // `snapshot_can_seed` rejects a snapshot whose cluster version is too old for a member to start from.
-        let suitable =
-            self.snapshot.latest_undamaged().filter(|latest| self.snapshot_can_seed(latest.position.index));
+        let suitable = self.snapshot.latest_undamaged().filter(|latest| {
+            self.snapshot_can_seed(latest.position.index) && self.tables.can_send_latest(&self.map)
+        });
         let Some(snapshot) = suitable else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.transfers.wait_for_snapshot(peer);

@@ -36,6 +36,7 @@ impl Replica {
         }
 
         if let Some(SnapshotContent { image, configuration }) = self.snapshot.next.start_job() {
+            let image = image.flushed_as(self.tables.flush_kind(&self.map, self.view()));
             effects.start_job(BackgroundJob::WriteSnapshot { image, configuration });
         }
     }
@@ -89,6 +90,7 @@ impl Replica {
             Err(error) => {
                 tracing::warn!(error = chain(&error), "no snapshot could be written; trying again");
                 self.snapshot.pause_before_retry();
+                self.tables.on_snapshot_failed();
                 self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, effects);
             }
         }

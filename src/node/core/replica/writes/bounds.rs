@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use crate::kv::{FootprintGrowth, StateMachine, WriteRef};
 use crate::node::core::bounds::{BoundsView, Disks, Relief, Resources, Verdict, Voter};
 use crate::node::core::replica::Replica;
+use crate::node::core::tables::ChangeOutlook;
 use crate::node::core::tables::budget::DiskBudget;
 use crate::wire::client::Refusal;
 use crate::wire::quota::Quota;
@@ -117,6 +118,28 @@ impl Replica {
             |id| id == own_id || self.membership.is_connected_peer(id),
             |id| id != own_id && self.raft.is_behind_snapshot(id),
         );
-        Disks { own: self.tables.budget(&self.map, view), low_follower, is_sole_member: view.is_sole_member }
+        let changes = self.change_outlook();
+        Disks {
+            own: self.tables.budget(&self.map, view),
+            low_follower,
+            changes,
+            is_past_shrinking: changes == ChangeOutlook::Held && !self.tables.can_shrink(&self.map, view),
+            is_sole_member: view.is_sole_member,
+        }
+    }
+
+    /// Returns what becomes of further changes to the map. They are also refused if no quorum could apply them, because
+    /// the next leader would then serve no reads.
+    pub(in crate::node::core::replica) fn change_outlook(&self) -> ChangeOutlook {
+        let configuration = self.raft.configuration();
+        let can_apply = |id| {
+            id == self.membership.node_id()
+                || (self.membership.is_connected_peer(id) && !self.health_notes.is_full(id))
+        };
+        let has_full_member = self.health_notes.impaired().any(|id| self.health_notes.is_full(id));
+        if has_full_member && !configuration.is_quorum(|voter| can_apply(voter.id)) {
+            return ChangeOutlook::Refused;
+        }
+        self.tables.change_outlook(&self.map, self.view())
     }
 }

@@ -199,7 +199,7 @@ fn a_measurement_that_is_discarded_does_not_make_the_older_one_fresh() {
     let mut member = Member::new();
     member.measure(1 << 20);
     member.now += MEASUREMENT_AGE_MAX;
-    member.tables.sweeps.on_map_replaced();
+    member.tables.sweeps.on_tables_replaced(Index(u64::MAX));
     member.measure(1);
     assert!(!member.tables.confirm_measurement(member.now));
 }
