@@ -250,6 +250,17 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Returns the bytes that may still be written below `dir`, or `u64::MAX` if the file system reports no limit.
     fn available_space(&self, dir: &Path) -> io::Result<u64>;
 
+    /// Returns the bytes of the disk under `dir` that hold no data: the free space, plus what the file system has
+    /// allocated ahead for the files named in `growing`, and takes back when it runs short.
+    #[doc(hidden)]
+    fn unused_space(&self, dir: &Path, _growing: &[&str]) -> io::Result<u64> {
+        self.available_space(dir)
+    }
+
+    /// Lets the free space catch up with the files that were written and deleted. This may take `patience` or longer.
+    #[doc(hidden)]
+    fn settle_space(&self, _dir: &Path, _patience: std::time::Duration) {}
+
     /// Returns 16 random bytes, for disk ids and checksum salts. A model disk derives them from its seed.
     fn entropy(&self) -> io::Result<[u8; 16]>;
 }

@@ -212,6 +212,14 @@ impl<F: Fs> Fs for QuotaFs<F> {
         Ok(self.inner.available_space(dir)?.min(self.bytes_left(dir)?))
     }
 
+    fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
+        Ok(self.inner.unused_space(dir, growing)?.min(self.bytes_left(dir)?))
+    }
+
+    fn settle_space(&self, dir: &Path, patience: std::time::Duration) {
+        self.inner.settle_space(dir, patience);
+    }
+
     fn entropy(&self) -> io::Result<[u8; 16]> {
         self.inner.entropy()
     }

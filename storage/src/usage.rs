@@ -3,10 +3,13 @@
 //! A node derives its size limits from the disk's *capacity*: the free space plus the directory's own files. Unlike the
 //! free space alone, the capacity does not shrink as the map grows.
 
+use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::fs::{File, Fs};
 use crate::names::is_data_dir_file_name;
+use crate::names::temporary::is_temporary;
 
 /// A directory of up to one part in this many of the free space is too small to be worth a second measurement.
 const NEGLIGIBLE_DIVISOR: u64 = 10_000;
@@ -33,4 +36,22 @@ pub fn stored_bytes<F: Fs>(fs: &F, dir: &Path) -> u64 {
     let length = |name: &String| fs.open(&dir.join(name), false).and_then(|file| file.len()).unwrap_or(0);
     let names = fs.list(dir).unwrap_or_default();
     names.iter().filter(|name| is_data_dir_file_name(name)).map(length).sum()
+}
+
+/// Returns the free bytes in `dir`, for a caller that gives up unless it finds `needed` bytes. A shortage is confirmed
+/// by a second look, which includes the space that the file system hides.
+///
+/// # Errors
+/// The free space cannot be measured.
+#[doc(hidden)]
+pub fn free_space_for<F: Fs>(fs: &F, dir: &Path, needed: u64) -> io::Result<u64> {
+    let free = fs.available_space(dir)?;
+    if free >= needed {
+        return Ok(free);
+    }
+
+    fs.settle_space(dir, Duration::from_millis(1));
+    let names = fs.list(dir).unwrap_or_default();
+    let growing: Vec<&str> = names.iter().map(String::as_str).filter(|name| is_temporary(name)).collect();
+    fs.unused_space(dir, &growing)
 }

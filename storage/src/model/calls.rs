@@ -366,10 +366,18 @@ impl Fs for ModelFs {
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        self.unused_space(dir, &[])
+    }
+
+    fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         self.run_call(FsOperation::AvailableSpace, dir, None, |state, effect| {
             injected_result(effect)?;
-            Ok(state.quota.map_or(u64::MAX, |quota| quota.saturating_sub(state.disk.used())))
+            Ok(state.shown_free_bytes(growing))
         })
+    }
+
+    fn settle_space(&self, _dir: &Path, _patience: std::time::Duration) {
+        self.state().settle();
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {

@@ -23,6 +23,7 @@ mod calls;
 mod crash;
 mod disk;
 mod fault;
+mod hidden;
 mod image;
 #[cfg(test)]
 mod tests;
@@ -123,6 +124,8 @@ struct ModelFsState {
     hook: Option<AfterCallHook>,
     /// Whether [`ModelFs::enable_page_cache`] was called.
     has_page_cache: bool,
+    /// `Some` after [`ModelFs::hide_space_as_xfs`].
+    hidden: Option<hidden::HiddenSpace>,
 }
 
 /// A function that runs at the end of each call. See [`ModelFs::after_each_call`].
@@ -162,6 +165,7 @@ impl ModelFs {
             states: None,
             hook: None,
             has_page_cache: false,
+            hidden: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -449,6 +453,7 @@ impl ModelFs {
         }
 
         let result = act(&mut state, effect);
+        state.note_released_space(op);
         let ModelFsState { disk, states, .. } = &mut *state;
         if let Some(states) = states.as_mut()
             && op.affects_crash_state()

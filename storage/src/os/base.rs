@@ -173,6 +173,7 @@ impl BaseDir {
         let OsTemp { file, mut name } = temp;
         renameat(name.base.fd(), &name.path, self.fd(), to)?;
         name.is_renamed = true;
+        super::space::trim(&file.0);
         Ok(file)
     }
 

@@ -432,6 +432,18 @@ impl Fs for PinnedDirFs {
         }
     }
 
+    fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
+        // A read-only directory writes to memory, but reports on its real disk.
+        let ResolvedPath { base, path, .. } = self.resolve(dir)?;
+        base.unused_space(path, growing)
+    }
+
+    fn settle_space(&self, dir: &Path, patience: std::time::Duration) {
+        if let Ok(ResolvedPath { base, path, overlay: None }) = self.resolve(dir) {
+            base.settle_space(path, patience);
+        }
+    }
+
     fn entropy(&self) -> io::Result<[u8; 16]> {
         OsFs.entropy()
     }

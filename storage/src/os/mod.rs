@@ -32,6 +32,7 @@ mod owner;
 mod shared;
 #[doc(hidden)]
 pub mod socket;
+mod space;
 mod sync;
 mod tenure;
 mod unlocked;
@@ -281,6 +282,14 @@ impl Fs for OsFs {
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
         BaseDir::CURRENT.available_space(dir)
+    }
+
+    fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
+        BaseDir::CURRENT.unused_space(dir, growing)
+    }
+
+    fn settle_space(&self, dir: &Path, patience: std::time::Duration) {
+        BaseDir::CURRENT.settle_space(dir, patience);
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {

@@ -31,11 +31,11 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::TABLE_BLOCK_BYTES;
 use super::cache::BlockCache;
+use super::capacity::{DiskShare, TableUsage};
 use super::merge::{MergedTableView, TombstonePolicy};
 use super::name::{TableName, tables_covering_index, without_merge_results};
 use super::parts::TableFormat;
@@ -72,8 +72,8 @@ pub struct TableDir<F: Fs> {
     pub(super) block_bytes: usize,
     /// The lock on the data directory, and its held files. `None` unless set by [`guarded`](Self::guarded).
     guard: Option<DirGuard<F>>,
-    /// The total size in bytes of all tables that are open or being written.
-    used: Arc<AtomicU64>,
+    /// The size of the tables that are open or being written.
+    pub(super) used: Arc<TableUsage>,
     /// Whether a directory sync has failed for good (rule 5). The mutex is held during each sync, so that no sync can
     /// report success while another one fails.
     has_sync_failed: Arc<Mutex<bool>>,
@@ -113,21 +113,6 @@ impl<F: Fs> TableDir<F> {
     /// Returns the block cache that the tables of this directory share.
     pub fn cache(&self) -> &BlockCache {
         &self.cache
-    }
-
-    /// Returns the disk capacity for tables: the free bytes plus the bytes that tables occupy. Returns `None` if the
-    /// free space cannot be measured.
-    pub fn capacity_bytes_for_tables(&self) -> Option<u64> {
-        // Tables may grow or be closed during the measurement, so take the larger of the usage before and after it.
-        let used_before = self.used.load(Ordering::Relaxed);
-        let free = self.fs.available_space(&self.path).ok()?;
-        let used_after = self.used.load(Ordering::Relaxed);
-        Some(free.saturating_add(used_before.max(used_after)))
-    }
-
-    /// Returns the disk capacity for the whole data directory. See [`disk_capacity`](crate::disk_capacity).
-    pub fn capacity_bytes(&self) -> Option<u64> {
-        crate::disk_capacity(&self.fs, &self.path)
     }
 
     /// Returns the names of all tables, sorted.
@@ -500,34 +485,6 @@ impl<F: Fs> TableDir<F> {
 
     /// Returns a tracker that counts one file, initially empty, towards the bytes that tables occupy.
     pub(super) fn new_disk_usage_tracker(&self) -> DiskShare {
-        DiskShare { total: self.used.clone(), bytes: 0 }
-    }
-}
-
-/// Counts the size of one file towards the bytes that a directory's tables occupy, until this value is dropped.
-pub(super) struct DiskShare {
-    /// The bytes of all tables of the directory.
-    total: Arc<AtomicU64>,
-    /// The bytes that this file has added to `total`.
-    bytes: u64,
-}
-
-impl DiskShare {
-    /// Returns the bytes of all tables of the directory that are open or being written.
-    pub(super) fn total(&self) -> u64 {
-        self.total.load(Ordering::Relaxed)
-    }
-
-    /// Records that the file is now `bytes` long. A size below the recorded one is ignored.
-    pub(super) fn grow_to(&mut self, bytes: u64) {
-        let more = bytes.saturating_sub(self.bytes);
-        self.total.fetch_add(more, Ordering::Relaxed);
-        self.bytes += more;
-    }
-}
-
-impl Drop for DiskShare {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        DiskShare::new(self.used.clone())
     }
 }

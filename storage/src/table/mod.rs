@@ -43,6 +43,7 @@
 mod block;
 mod buffers;
 mod cache;
+mod capacity;
 mod cursor;
 mod directory;
 pub(crate) mod dropped;
@@ -64,6 +65,8 @@ mod tests;
 mod write;
 
 pub use self::cache::BlockCache;
+#[doc(hidden)]
+pub use self::capacity::DiskCapacity;
 pub use self::cursor::{Direction, TableCursor};
 pub use self::directory::TableDir;
 pub use self::lookups::CacheLookupCounts;

@@ -32,8 +32,8 @@ use bytes::Bytes;
 
 use super::block::{self, BlockBuilder, BlockHandle, BlockValue, TableBlock};
 use super::cache::{BlockCache, BlockKind};
+use super::capacity::DiskShare;
 use super::cursor::{Direction, TableCursor};
-use super::directory::DiskShare;
 use super::footer::{PartFooter, TableFooter};
 use super::name::TableName;
 use super::packing;
@@ -143,7 +143,7 @@ impl Table {
     ) -> Result<Self, SnapshotError> {
         let length = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
         if let Some(disk_use) = disk_use.as_mut() {
-            disk_use.grow_to(length);
+            disk_use.finish_at(length);
         }
 
         let mut shared = OpenTableFile {

@@ -27,7 +27,8 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::block::{self, BlockBuilder, BlockHandle, INLINE_VALUE_TAG, OUT_OF_LINE_VALUE_TAG, put_varint};
-use super::directory::{DiskShare, TableDir};
+use super::capacity::DiskShare;
+use super::directory::TableDir;
 use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 use super::name::TableName;
 use super::packing::Packer;

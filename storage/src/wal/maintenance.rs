@@ -460,7 +460,8 @@ impl<F: Fs> WalMaintenanceContext<F> {
     /// Creates the spare `id` as a new file, with one of `sizes` that depends on the free disk space.
     fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<OutcomeKind<F>, IoFailure> {
         let failed = |op| IoFailure::without_effect(op, &self.dir);
-        let free = self.free_bytes()?;
+        let free = crate::free_space_for(&self.fs, &self.dir, *sizes.end())
+            .map_err(failed("get the free space of"))?;
         let capacity = capacity_within(sizes, free);
         let Some(free) = free.checked_sub(capacity) else {
             return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));

@@ -24,6 +24,8 @@ use crate::wire::quota::QuotaSource;
 pub(in crate::node::core) struct Disks {
     /// This node's disk, if this node has tables and knows the disk's size.
     pub(in crate::node::core) own: Option<DiskBudget>,
+    /// The bytes that this node's disk has for the tables and the log together, if no other program has taken any.
+    pub(in crate::node::core) undisturbed_capacity: Option<u64>,
     /// A follower whose disk is low, and without which no quorum can keep up.
     pub(in crate::node::core) low_follower: Option<(NodeId, DiskBudget)>,
     /// What becomes of further changes, including deletes.
@@ -35,6 +37,14 @@ pub(in crate::node::core) struct Disks {
 }
 
 impl Disks {
+    /// Returns whether only this node's own short-lived files keep a write of `bytes` from its disk: a long log, an old
+    /// snapshot, or the tables that a backup holds. That needs a map of `footprint` within the disk's default quota.
+    pub(super) fn is_own_shortage_temporary(&self, footprint: u64, bytes: u64) -> bool {
+        let (Some(own), Some(capacity)) = (self.own, self.undisturbed_capacity) else { return false };
+        footprint <= DiskBudget::new(capacity).quota()
+            && own.settled().needed().saturating_add(bytes) <= capacity
+    }
+
     /// Returns the bound that keeps disk space free for a merge, or `None` if no disk's size is known.
     fn merge_bound(&self, own_id: NodeId) -> Option<Bound> {
         // A follower's low disk sets the bound, unless this node's own disk is low too.

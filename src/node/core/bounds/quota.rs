@@ -47,6 +47,8 @@ pub(in crate::node::core) struct Voter {
     pub(in crate::node::core) memory: u64,
     /// The capacity of the voter's disk in bytes. `None` if the voter cannot move the map to tables.
     pub(in crate::node::core) disk: Option<u64>,
+    /// Whether the voter has moved the map to tables, where it stays with any memory.
+    pub(in crate::node::core) has_tables: bool,
 }
 
 /// The memory and the disks from which the limits on writes follow.
@@ -157,7 +159,7 @@ impl Resources<'_> {
         };
 
         // A map that has outgrown the memory must go to the disk, even if the disk holds less.
-        let has_outgrown_memory = used > largest_map_without_tables(Some(voter.memory));
+        let has_outgrown_memory = voter.has_tables || used > largest_map_without_tables(Some(voter.memory));
         if has_outgrown_memory || in_tables.footprint > in_memory.footprint { in_tables } else { in_memory }
     }
 

@@ -7,7 +7,7 @@
 //! |------------------------------------------------|--------------------------------------------------|
 //! | the bytes reserved for unapplied writes        | those writes add less than they have reserved    |
 //! | this node's disk                               | a snapshot, a merge, or a fresh measurement      |
-//! | a follower's disk                              | the follower merges its tables within 5 seconds  |
+//! | a follower's disk                              | the follower merges its tables                   |
 //! | the memory for TTLs                            | an upgrade of the cluster moves the TTLs to disk |
 //!
 //! *Tables* are the sorted files in which a large map is kept. A *merge* rewrites them without the overwritten and
@@ -26,23 +26,30 @@ use crate::wire::quota::QuotaSource;
 /// How long writes get `Busy` while a follower could still free disk space by a merge, or catch up. After that, the
 /// refusal names the follower.
 const FOLLOWER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same while this node's own files are in the way. The log keeps its spare files for ten seconds.
+const OWN_SPACE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Both timeouts grow by the time of a merge of the map at this speed, in bytes per second.
+const SLOW_MERGE_SPEED: u64 = 8 << 20;
 
-/// Times how long writes have waited for a follower to free disk space.
+/// Times how long writes have waited for a member to free disk space.
 #[derive(Debug, Default)]
 pub(super) struct SpaceWait {
     /// When the first write had to wait. `None` while no write waits.
     since: Option<Duration>,
+    /// The bytes that the latest waiting write needs.
+    bytes: u64,
 }
 
 impl SpaceWait {
-    /// Begins the wait unless it has begun already, and returns the time at which it runs out.
-    fn begin(&mut self, now: Duration) -> Duration {
-        *self.since.get_or_insert(now) + FOLLOWER_SPACE_TIMEOUT
+    /// Begins the wait for `bytes` unless it has begun already, and returns how long it has lasted.
+    fn begin(&mut self, now: Duration, bytes: u64) -> Duration {
+        self.bytes = bytes;
+        now.saturating_sub(*self.since.get_or_insert(now))
     }
 
-    /// Ends the wait if the `merge` bound is no longer reached, or no longer applies.
+    /// Ends the wait if its write would fit the `merge` bound, or if that bound no longer applies.
     pub(super) fn end_if_relieved(&mut self, merge: Option<Bound>) {
-        if merge.is_none_or(|merge| merge.used < merge.limit) {
+        if merge.is_none_or(|merge| merge.used.saturating_add(self.bytes) <= merge.limit) {
             self.since = None;
         }
     }
@@ -109,37 +116,56 @@ impl WriteBounds {
             return wait_for_earlier_writes();
         }
 
-        // A sole member's disk is named without an id.
-        let is_own = |id: Option<u64>| id.is_none_or(|id| id == view.own_id.0);
-        let disks = view.disks.unwrap_or_default();
-        let relief = match bound.set_by {
-            // `AtQuota` would advise deleting keys.
-            QuotaSource::Disk { .. } | QuotaSource::Merge { .. } if disks.is_past_shrinking => {
-                return Obstacle::NO_SPACE;
+        // `AtQuota` would advise deleting keys.
+        let is_set_by_disk = matches!(bound.set_by, QuotaSource::Disk { .. } | QuotaSource::Merge { .. });
+        if is_set_by_disk && view.disks.is_some_and(|disks| disks.is_past_shrinking) {
+            return Obstacle::NO_SPACE;
+        }
+
+        let relief = relief_for(view, bound.set_by);
+        if let Some(timeout) = space_timeout(view, bound.set_by, bytes) {
+            let waited = self.space_wait.begin(now, bytes);
+            if waited < timeout {
+                return Obstacle { refusal: Refusal::Busy, relief };
             }
-
-            QuotaSource::Disk { id, .. } if is_own(id) => Some(Relief::Measure),
-            QuotaSource::Merge { id, .. } if is_own(id) => Some(Relief::MakeSpace),
-            QuotaSource::Ttls => Some(Relief::MoveTtls),
-
-            // A follower whose disk would be large enough after a merge gets some time for it.
-            QuotaSource::Merge { space: capacity, needed, .. } if needed < capacity => {
-                let deadline = self.space_wait.begin(now);
-                if now < deadline {
-                    return Obstacle::TEMPORARY;
-                }
-                None
-            }
-
-            QuotaSource::Disk { .. }
-            | QuotaSource::Merge { .. }
-            | QuotaSource::Setting
-            | QuotaSource::Member { .. }
-            | QuotaSource::Process { .. } => None,
-        };
-
+        }
         Obstacle { refusal: final_refusal(view, bound, bytes), relief }
     }
+}
+
+/// Returns what this node can do about a bound that is `set_by`.
+fn relief_for(view: &BoundsView<'_>, set_by: QuotaSource) -> Option<Relief> {
+    match set_by {
+        // Where this node's memory sets the quota, its disk would allow more once space is freed.
+        QuotaSource::Process { .. } => Some(Relief::Measure),
+        QuotaSource::Member { id, .. } if is_own(view, Some(id)) => Some(Relief::Measure),
+        QuotaSource::Disk { id, .. } if is_own(view, id) => Some(Relief::Measure),
+        QuotaSource::Merge { id, .. } if is_own(view, id) => Some(Relief::MakeSpace),
+        QuotaSource::Ttls => Some(Relief::MoveTtls),
+        QuotaSource::Disk { .. }
+        | QuotaSource::Merge { .. }
+        | QuotaSource::Setting
+        | QuotaSource::Member { .. } => None,
+    }
+}
+
+/// Returns how long a write of `bytes` waits for the disk that a bound is `set_by`. Returns `None` unless that disk is
+/// large enough, and only its member's own files are in the way.
+fn space_timeout(view: &BoundsView<'_>, set_by: QuotaSource, bytes: u64) -> Option<Duration> {
+    let QuotaSource::Merge { id, space: capacity, needed } = set_by else { return None };
+    let merge_time = Duration::from_secs(view.map.bytes_after_full_merge() / SLOW_MERGE_SPEED);
+
+    if is_own(view, id) {
+        let is_temporary = view.disks?.is_own_shortage_temporary(view.map.footprint(), bytes);
+        is_temporary.then_some(OWN_SPACE_TIMEOUT + merge_time)
+    } else {
+        (needed < capacity).then_some(FOLLOWER_SPACE_TIMEOUT + merge_time)
+    }
+}
+
+/// Returns whether the member `id` is this node. A sole member is named without an id.
+fn is_own(view: &BoundsView<'_>, id: Option<u64>) -> bool {
+    id.is_none_or(|id| id == view.own_id.0)
 }
 
 /// Returns the refusal that tells the application that `bytes` do not fit `bound`.

@@ -109,7 +109,7 @@ impl Leader {
 }
 
 fn voter(id: u64, memory: u64, disk: Option<u64>) -> Voter {
-    Voter { id: NodeId(id), memory, disk }
+    Voter { id: NodeId(id), memory, disk, has_tables: false }
 }
 
 /// A put that takes `bytes` of the quota.
@@ -153,6 +153,8 @@ fn the_weakest_voter_sets_the_quota_by_its_memory_or_its_disk() {
     let by_memory = QuotaSource::Member { id: 2, memory: 60 * MIB };
     check(voter(2, 60 * MIB, None), 10 * MIB, by_memory);
     check(voter(2, 60 * MIB, Some(9 * MIB)), 10 * MIB, by_memory);
+    let moved = Voter { has_tables: true, ..voter(2, 60 * MIB, Some(12 * MIB)) };
+    check(moved, 3 * MIB, QuotaSource::Disk { id: Some(2), space: 12 * MIB });
     check(voter(2, 60 * MIB, Some(90 * MIB)), 30 * MIB, QuotaSource::Disk { id: Some(2), space: 90 * MIB });
 }
 
@@ -201,4 +203,26 @@ fn a_cramped_disk_takes_one_unapplied_clear_at_a_time() {
 
     leader.write(Transaction::new().delete("a")).unwrap();
     leader.propose(clear()).unwrap();
+}
+
+#[test]
+fn a_refusal_by_this_nodes_memory_asks_for_a_measurement_of_its_disk() {
+    let mut leader = Leader::new(&[voter(1, 600 * KIB, Some(30 * KIB))]);
+    let refused = leader.write(put("a", 101 * KIB));
+    assert!(matches!(refused, Err(Refusal::AtQuota { set_by: QuotaSource::Member { .. }, .. })));
+    assert_eq!(leader.relief, Some(Relief::Measure));
+
+    leader.set_voters(&[voter(1, 600 * KIB, Some(MIB))]);
+    leader.write(put("a", 101 * KIB)).unwrap();
+}
+
+#[test]
+fn a_write_within_the_quota_waits_for_the_space_of_the_nodes_own_log_but_not_for_ever() {
+    let own = DiskBudget { capacity: MIB + KIB, ..low_disk() };
+    let disks = Disks { own: Some(own), undisturbed_capacity: Some(2 * MIB), ..Disks::default() };
+    let mut leader = Leader { disks: Some(disks), ..Leader::new(&[]) };
+    assert_eq!((leader.write(put("a", KIB)), leader.relief), (Err(Refusal::Busy), Some(Relief::MakeSpace)));
+
+    leader.now += Duration::from_secs(60);
+    assert!(matches!(leader.write(put("a", KIB)), Err(Refusal::AtQuota { .. })));
 }

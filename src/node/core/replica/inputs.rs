@@ -219,7 +219,7 @@ impl Replica {
         self.disk.log_bytes = durable.log_bytes;
 
         if durable.free_bytes != self.disk.free_bytes {
-            self.tables.on_free_bytes_changed(&self.map, durable.free_bytes);
+            self.tables.on_free_bytes_changed(&self.map, durable.free_bytes, durable.disk_bytes);
             self.set_hard_log_limit();
         }
         self.disk.free_bytes = durable.free_bytes;

@@ -187,7 +187,7 @@ impl Replica {
             }
             TableEvent::Swept { disk_space, capacity, is_complete } => {
                 self.tables.on_swept(now, disk_space, is_complete);
-                self.tables.raise_snapshot_capacity(capacity);
+                self.tables.set_directory_capacity(capacity);
                 self.tables.recheck_refused_snapshot(now, &self.map, self.view());
                 self.on_disk_measured(effects);
             }

@@ -117,7 +117,7 @@ impl Tables {
     /// the snapshot's files. `has_built_table` tells whether the start has copied a snapshot with all pairs to a table.
     pub fn on_started(&mut self, capacity: Option<u64>, log_file_bytes: u64, has_built_table: bool) {
         self.set_capacity(capacity);
-        self.disk.snapshot_capacity = capacity.map(|capacity| capacity.saturating_add(log_file_bytes));
+        self.set_directory_capacity(capacity.map(|capacity| capacity.saturating_add(log_file_bytes)));
         self.snapshots.is_latest_whole = has_built_table;
     }
 
@@ -152,13 +152,7 @@ impl Tables {
         !map.has_tables()
             && map.footprint() > self.sizes().map_bytes
             && self.are_allowed(map, view)
-            && self.holds_first_table(map, view)
-    }
-
-    /// Returns whether the disk is large enough for the map to move to tables. The disk must hold the first table and a
-    /// merge of that table, or no delete could ever free space.
-    pub(super) fn holds_first_table(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        self.budget_or_unlimited(map, view).holds_map(map.bytes_after_full_merge())
+            && self.holds_first_table(map)
     }
 
     /// Returns whether the disk holds all pairs twice: in tables, and in the snapshot file from which a table was

@@ -63,6 +63,8 @@ pub enum TableJob {
         retired: Vec<Table>,
         /// The size in bytes to which the job sets the block cache.
         cache_bytes: u64,
+        /// What the measurement starts from.
+        disk: DiskQuestion,
     },
     /// Check a range of a table's file for damage, and report [`TableEvent::Scrubbed`]. One such job runs at a time.
     Scrub {
@@ -73,6 +75,15 @@ pub enum TableJob {
     },
     /// Free the memory of a frozen tree that has been written as a table. Nothing is reported.
     DropTree(FrozenTree),
+}
+
+/// The arguments of [`TableDir::measure`].
+#[derive(Clone, Copy, Debug)]
+pub struct DiskQuestion {
+    /// The bytes that the disk last had for the whole data directory.
+    pub(super) known: Option<u64>,
+    /// Whether even an unchanged result must be confirmed, because a refusal will rest on it.
+    pub(super) must_settle: bool,
 }
 
 /// The result of work on tables.
@@ -91,10 +102,9 @@ pub enum TableEvent {
     Merged(Vec<Table>, Option<Table>),
     /// The result of a [`TableJob::Sweep`].
     Swept {
-        /// The free bytes plus the bytes of the tables, if known. See [`TableDir::capacity_bytes_for_tables`].
+        /// The free bytes plus the bytes of the tables, if known.
         disk_space: Option<u64>,
-        /// The free bytes plus the bytes of the whole data directory. Measured only for a map in memory. See
-        /// [`TableDir::capacity_bytes`].
+        /// The free bytes plus the bytes of the whole data directory, if known.
         capacity: Option<u64>,
         /// Whether all obsolete tables are unlinked.
         is_complete: bool,
@@ -150,13 +160,13 @@ impl TableJob {
                     Err(error) => return Some(input_for_failed_merge(inputs, &error)),
                 }
             }
-            Self::Sweep { recorded_index, needs_tables, are_dropped, retired, cache_bytes } => {
+            Self::Sweep { recorded_index, needs_tables, are_dropped, retired, cache_bytes, disk } => {
                 let unlinked = if are_dropped {
                     dir.drop_tables(recorded_index)
                 } else {
                     dir.unlink_obsolete(recorded_index, needs_tables)
                 };
-                return Some(finish_sweep(dir, unlinked, needs_tables, retired, cache_bytes));
+                return Some(finish_sweep(dir, unlinked, disk, retired, cache_bytes));
             }
             Self::Scrub { table, range } => TableEvent::Scrubbed(table.scrub(range)),
             Self::DropTree(_frozen) => return None,
@@ -171,7 +181,7 @@ impl TableJob {
 fn finish_sweep<F: Fs>(
     dir: &TableDir<F>,
     unlinked: Result<bool, SnapshotError>,
-    needs_tables: bool,
+    disk: DiskQuestion,
     retired: Vec<Table>,
     cache_bytes: u64,
 ) -> ReplicaInput {
@@ -194,8 +204,12 @@ fn finish_sweep<F: Fs>(
     drop(retired);
     dir.cache().resize(cache_bytes);
 
-    let capacity = if needs_tables { None } else { dir.capacity_bytes() };
-    let swept = TableEvent::Swept { disk_space: dir.capacity_bytes_for_tables(), capacity, is_complete };
+    let (disk_space, capacity) = match dir.measure(disk.known, disk.must_settle) {
+        Ok(measured) => (Some(measured.for_tables), Some(measured.for_directory)),
+        // The free space alone can be read even without a free descriptor.
+        Err(_) => (dir.capacity_bytes_for_tables(), None),
+    };
+    let swept = TableEvent::Swept { disk_space, capacity, is_complete };
     match damage {
         Some(damage) => ReplicaInput::Tables(TableEvent::Damaged(damage, Some(swept.into()))),
         None => ReplicaInput::Tables(swept),

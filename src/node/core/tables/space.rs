@@ -20,18 +20,21 @@
 //! - The *quota* limits the size of the map. By default it is a third of the capacity.
 //! - `view` is a [`ReplicaView`], a few facts about the rest of the replica.
 //!
-//! # Two capacities
+//! # Three capacities
 //!
-//! | field of `Measurements` | the free space, plus     | used for                      | budget            |
-//! |-------------------------|--------------------------|-------------------------------|-------------------|
-//! | `capacity`              | the files of the tables  | tables, and the default quota | `budget`          |
-//! | `snapshot_capacity`     | the whole data directory | snapshots of a map in memory  | `snapshot_budget` |
+//! | field of `Measurements` | the free space, plus                     | used for                     |
+//! |-------------------------|------------------------------------------|------------------------------|
+//! | `capacity`              | the files of the tables                  | the budget of the tables     |
+//! | `directory_capacity`    | the whole data directory                 | the default quota            |
+//! | `peak_capacity`         | the same, at its highest since the start | snapshots of a map in memory |
 
 use std::time::Duration;
 
+use raftmap_storage::table::DiskCapacity;
 use raftmap_storage::types::NodeId;
 
 use super::budget::{DiskBudget, LOG_PEAK_RATIO, with_margin};
+use super::jobs::DiskQuestion;
 use super::plan::Contents;
 use super::{ReplicaView, Tables, file_bytes, tree_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
@@ -41,6 +44,12 @@ use crate::wire::table_report::MemberTableReport;
 /// The age at which a measurement of the disk becomes too old to justify refusing a write. A client retries after
 /// `Busy` within this time, so its retry can use the measurement that its first attempt has triggered.
 pub(super) const MEASUREMENT_AGE_MAX: Duration = Duration::from_millis(500);
+
+/// The shortest time between two refusals that have the file system settle, which costs btrfs a commit.
+const SETTLING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A disk counts as shared with other programs once it has lost one part in this many of its capacity.
+const DISTURBANCE_DIVISOR: u64 = 16;
 
 /// A disk of this many times the tables and the changes in memory is far from low.
 const AMPLE_DISK_RATIO: u64 = 8;
@@ -52,25 +61,66 @@ pub(super) struct Measurements {
     pub(super) capacity: Option<u64>,
     /// The time at which a sweep last measured `capacity`.
     pub(super) measured_at: Option<Duration>,
-    /// The bytes that the disk has for a map in memory, including that map's own files. This is the highest value since
-    /// the node started, because the files of other programs come and go.
-    pub(super) snapshot_capacity: Option<u64>,
+    /// The bytes that the disk has for the whole data directory. The node's own files do not change this size.
+    directory_capacity: Option<u64>,
+    /// The highest `directory_capacity` since the node started. The files of other programs come and go.
+    peak_capacity: Option<u64>,
+    /// When a refusal last had the file system settle, or `None` if none has.
+    settled_at: Option<Duration>,
+    /// Whether the next measurement has the file system settle.
+    must_settle: bool,
+}
+
+impl Measurements {
+    /// Returns what the sweep that begins now asks of the disk.
+    pub(super) fn next_question(&mut self) -> DiskQuestion {
+        DiskQuestion { known: self.directory_capacity, must_settle: std::mem::take(&mut self.must_settle) }
+    }
 }
 
 impl Tables {
     /// Records the free bytes that the log has found on the disk, where 0 means unknown. The value is ignored once the
-    /// map has tables, because sweeps measure the disk from then on.
-    pub fn on_free_bytes_changed(&mut self, map: &StateMachine, free: u64) {
-        if !map.has_tables() && free > 0 {
-            // Capacity is the free space plus the tables. This map has no tables, so the two are equal.
-            self.set_capacity(Some(free));
-            self.raise_snapshot_capacity(Some(free));
+    /// map has tables, because a sweep then measures the disk after each flush.
+    pub fn on_free_bytes_changed(&mut self, map: &StateMachine, free: u64, log_file_bytes: u64) {
+        // The log of a read-only map is written to memory.
+        if map.has_tables() || free == 0 || !self.sizes().merges_enabled {
+            return;
+        }
+
+        // Capacity is the free space plus the tables. This map has no tables, so the two are equal.
+        self.set_capacity(Some(free));
+
+        // The log knows neither of a snapshot that is being written, nor of space that shows late.
+        let estimate = free.saturating_add(log_file_bytes);
+        match self.disk.directory_capacity {
+            Some(known) if DiskCapacity::has_changed(known, estimate) => self.sweeps.request(),
+            Some(_) => {}
+            None => self.set_directory_capacity(Some(estimate)),
         }
     }
 
-    /// Records that the disk has at least `capacity` bytes for the whole data directory.
-    pub fn raise_snapshot_capacity(&mut self, capacity: Option<u64>) {
-        self.disk.snapshot_capacity = self.disk.snapshot_capacity.max(capacity);
+    /// Records the bytes that the disk has for the whole data directory. `None` keeps the last measurement.
+    pub fn set_directory_capacity(&mut self, capacity: Option<u64>) {
+        self.disk.directory_capacity = capacity.or(self.disk.directory_capacity);
+        self.disk.peak_capacity = self.disk.peak_capacity.max(capacity);
+    }
+
+    /// Returns the bytes that the disk has for the whole data directory, unless other programs have taken some of them
+    /// since the start.
+    pub fn undisturbed_capacity(&self) -> Option<u64> {
+        let peak = self.disk.peak_capacity?;
+        self.disk.directory_capacity.filter(|capacity| *capacity >= peak - peak / DISTURBANCE_DIVISOR)
+    }
+
+    /// Returns whether the disk is large enough for the map to move to tables. The disk must hold the first table and a
+    /// merge of that table, or no delete could ever free space.
+    pub(super) fn holds_first_table(&self, map: &StateMachine) -> bool {
+        // The move frees the map's copy in the snapshot and the log.
+        let live = map.bytes_after_full_merge();
+        let free = self.disk.capacity.unwrap_or(u64::MAX);
+        let after_move =
+            free.saturating_add(live).min(self.disk.directory_capacity.unwrap_or(free).max(free));
+        DiskBudget::new(after_move).holds_map(live)
     }
 
     /// Records the bytes that the disk has for tables, and updates the size limits that depend on them.
@@ -119,12 +169,14 @@ impl Tables {
     /// Returns the budget for the snapshots and the log of a map in memory. Returns `None` if the size of the disk is
     /// unknown, or if the map writes no snapshots with all pairs.
     pub fn snapshot_budget(&self, map: &StateMachine) -> Option<DiskBudget> {
-        let writes_snapshots = self.config.max_raft_state.is_some() && self.sizes().merges_enabled;
-        if writes_snapshots && !map.has_tables() {
-            self.disk.snapshot_capacity.map(DiskBudget::new)
-        } else {
-            None
-        }
+        self.snapshot_capacity(map).filter(|_| self.sizes().merges_enabled).map(DiskBudget::new)
+    }
+
+    /// Returns the capacity of [`snapshot_budget`](Self::snapshot_budget). A read-only map returns what a writer would
+    /// have.
+    pub fn snapshot_capacity(&self, map: &StateMachine) -> Option<u64> {
+        let has_snapshots = self.config.max_raft_state.is_some() || !self.sizes().merges_enabled;
+        if has_snapshots && !map.has_tables() { self.disk.peak_capacity } else { None }
     }
 
     /// Returns the rounded capacity from which the default quota is derived. Returns `None` if the capacity is unknown,
@@ -133,7 +185,13 @@ impl Tables {
         if !self.are_allowed(map, view) {
             return None;
         }
-        DiskBudget::new(self.disk.capacity?).reported_capacity()
+
+        // A map that is too large for its memory, and cannot leave it, must not count on the space of its log.
+        let for_tables = self.disk.capacity?;
+        let is_kept_in_memory =
+            !map.has_tables() && map.footprint() > self.sizes().map_bytes && !self.holds_first_table(map);
+        let capacity = if is_kept_in_memory { None } else { self.disk.directory_capacity };
+        DiskBudget::new(capacity.unwrap_or(for_tables)).reported_capacity()
     }
 
     /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows.
@@ -191,6 +249,10 @@ impl Tables {
         let is_fresh = self.disk.measured_at.is_some_and(|at| now.saturating_sub(at) < MEASUREMENT_AGE_MAX);
         if !is_fresh && !self.sweeps.is_running() {
             self.sweeps.request();
+            if self.disk.settled_at.is_none_or(|at| now >= at + SETTLING_INTERVAL) {
+                self.disk.settled_at = Some(now);
+                self.disk.must_settle = true;
+            }
         }
         is_fresh
     }

@@ -280,6 +280,7 @@ impl Tables {
             are_dropped: recorded.has_tables && self.intake.has_dropped_tables_of(recorded.index),
             retired,
             cache_bytes: self.sizes().cache_bytes,
+            disk: self.disk.next_question(),
         })
     }
 

@@ -406,7 +406,7 @@ impl<F: Fs> SnapshotReceiver<F> {
         transfer: SnapshotTransferId,
         needed: u64,
     ) -> Result<(), SnapshotReceiveError> {
-        match self.fs.available_space(&self.dir) {
+        match raftmap_storage::free_space_for(&self.fs, &self.dir, needed) {
             Ok(free) if free < needed => {
                 let SnapshotTransferId { snapshot, length, .. } = transfer;
                 let refused = RefusedSnapshot {

@@ -215,9 +215,8 @@ pub fn snapshot_with_all_pairs<F: Fs>(
     let map = load_map_with_tables(&reader, tables)?;
 
     // Do not start a file that cannot fit. It would use up the space that the log needs.
-    if let Ok(free) = fs.available_space(dir)
-        && free < map.table_record_bytes() + reader.id().length
-    {
+    let needed = map.table_record_bytes() + reader.id().length;
+    if raftmap_storage::free_space_for(fs, dir, needed).is_ok_and(|free| free < needed) {
         return Err(SnapshotError::NoSpace {
             path: dir.into(),
             source: std::io::ErrorKind::StorageFull.into(),

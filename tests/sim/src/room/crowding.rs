@@ -5,7 +5,7 @@
 //! the free space from more than twice the map down to less than the map, at an offset of its own.
 //!
 //! At every value, writes are applied or refused but never left waiting, deletes commit, reads are answered, and the members come
-//! to rest. Once the space is back, overwrites succeed.
+//! to rest. Once the space is back, overwrites succeed. In the end they must also succeed after deletes alone.
 
 use std::time::Duration;
 
@@ -108,6 +108,30 @@ impl World {
             self.overwrite(script, CALLS_IN_FLIGHT);
         }
         self.trace.sometimes("the free space was swept on crowded disks");
+        self.shrink_without_space_for_a_merge(script);
+    }
+
+    /// Deletes most keys while no disk can merge its tables, and members crash. Overwrites must then succeed.
+    fn shrink_without_space_for_a_merge(&mut self, script: &mut Script) {
+        self.leave_free_space(self.live_bytes() * FREE_PER_MILLE_MIN / 1_000);
+        let _may_be_refused = self.try_overwrite(script, script.key_count(10));
+
+        let tenth = script.keys.len().div_ceil(10);
+        while script.keys.len() > tenth {
+            self.delete_keys(script, tenth);
+            if script.rng.below(3) == 0 {
+                let member = script.rng.index_below(self.nodes.len());
+                let crash = self.draw_crash();
+                self.crash(member, crash);
+                self.start_node(member);
+            }
+        }
+        self.await_no_heavy_job();
+        self.overwrite(script, 1);
+
+        for node in &self.nodes {
+            node.disk.set_quota(Some(script.plan.disk_bytes));
+        }
     }
 
     /// Raises the quota, and stores keys until the disks refuse them or the map has half of a disk. Then deletes a fifth of the

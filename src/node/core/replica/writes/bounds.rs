@@ -12,7 +12,7 @@ use crate::node::core::replica::Replica;
 use crate::node::core::tables::ChangeOutlook;
 use crate::node::core::tables::budget::DiskBudget;
 use crate::wire::client::Refusal;
-use crate::wire::quota::Quota;
+use crate::wire::quota::{Quota, QuotaSource};
 
 /// The quota is updated at every tick. With up to this many voters, that allocates nothing.
 const USUAL_VOTERS_MAX: usize = 7;
@@ -43,9 +43,11 @@ impl Replica {
     fn begin_relief(&mut self, now: Duration, relief: Relief) -> bool {
         let view = self.view();
         match relief {
-            // The next snapshot frees the file that holds the pairs a second time.
-            Relief::Measure if self.tables.has_pairs_twice() && !view.is_disk_full => true,
-            Relief::Measure => !self.tables.confirm_measurement(now),
+            Relief::Measure => {
+                let counts_disk = self.tables.capacity_for_quota(&self.map, view).is_some()
+                    || matches!(self.quota().set_by, Some(QuotaSource::Disk { .. }));
+                counts_disk && !self.tables.confirm_measurement(now)
+            }
             Relief::MakeSpace => self.tables.make_space_for_write(now, &self.map, view),
             Relief::MoveTtls => self.request_version_5(),
         }
@@ -68,7 +70,10 @@ impl Replica {
             most_memory,
             own_id: self.membership.node_id(),
             own_sizes: *self.tables.sizes(),
-            own_snapshot_disk: self.tables.snapshot_budget(&self.map).and_then(DiskBudget::reported_capacity),
+            own_snapshot_disk: self
+                .tables
+                .snapshot_capacity(&self.map)
+                .and_then(|bytes| DiskBudget::new(bytes).reported_capacity()),
             // Only a snapshot writes a table, and only a bounded log has regular snapshots.
             moves_to_tables: may_use_tables && self.config.max_raft_state.is_some(),
             cluster_allows_tables: view.cluster_allows_tables,
@@ -85,12 +90,14 @@ impl Replica {
 
     /// Describes the voter `id`, which may use `memory` bytes.
     fn voter(&self, id: NodeId, memory: u64) -> Voter {
-        let disk = if id == self.membership.node_id() {
-            self.tables.capacity_for_quota(&self.map, self.view())
-        } else {
-            self.membership.peer_table_capacity(id)
-        };
-        Voter { id, memory, disk }
+        if id == self.membership.node_id() {
+            let disk = self.tables.capacity_for_quota(&self.map, self.view());
+            return Voter { id, memory, disk, has_tables: self.map.has_tables() };
+        }
+
+        // A member with tables reports that it moves a map of any size to them.
+        let has_tables = self.transfers.report_of(id).map_bytes == Some(0);
+        Voter { id, memory, disk: self.membership.peer_table_capacity(id), has_tables }
     }
 
     /// Returns the facts that the bounds decide by. The view borrows only `map`, so the bounds can change meanwhile.
@@ -121,6 +128,7 @@ impl Replica {
         let changes = self.change_outlook();
         Disks {
             own: self.tables.budget(&self.map, view),
+            undisturbed_capacity: self.tables.undisturbed_capacity(),
             low_follower,
             changes,
             is_past_shrinking: changes == ChangeOutlook::Held && !self.tables.can_shrink(&self.map, view),
