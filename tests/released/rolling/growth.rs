@@ -56,7 +56,7 @@ async fn upgrade_and_grow<F: Future<Output = Result<u64, Error>> + Send + 'stati
         quota > QUOTA_OF_0_3
     };
     eventually("the quota to follow the disks", has_risen).await;
-    assert_eq!(cluster_version(&upgrade.cluster), 5);
+    assert_eq!(cluster_version(&upgrade.cluster), 6);
     eventually("the quota of all disks", async || quota(&clerk).await > 64 << 20).await;
     bulk.put(&clerk, PAIRS_PER_MIB..40 * PAIRS_PER_MIB).await;
     bulk.delete(&clerk, 100..200).await;
@@ -151,7 +151,7 @@ async fn an_upgrade_on_a_small_disk_lowers_the_quota_to_a_third_of_it() {
         stop_all(&mut cluster).await;
     }
     let mebibytes: Vec<_> = quotas.iter().map(|(quota, version)| (quota >> 20, *version)).collect();
-    assert!(matches!(mebibytes[..], [(170, 3), (80..=85, 5)]), "{mebibytes:?}");
+    assert!(matches!(mebibytes[..], [(170, 3), (80..=85, 6)]), "{mebibytes:?}");
 }
 
 async fn restart(cluster: &mut Cluster, id: u64, program: &Program, flags: &[&str]) {

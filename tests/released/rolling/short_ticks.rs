@@ -15,7 +15,8 @@ const KEYS: usize = 4_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn the_release_replays_short_ticks_with_the_same_changes_at_each_entry() {
     let mut cluster = Cluster::prepare(1, &[]);
-    start_all(&mut cluster, &Program::current(), &SHORT_WAITS).await;
+    let flags = [&SHORT_WAITS[..], &["--max-protocol", "5"]].concat();
+    start_all(&mut cluster, &Program::current(), &flags).await;
 
     // On a busy machine the writes may be so rare that the leader counts as idle, and uses whole ticks.
     let clerk = cluster.clerk();

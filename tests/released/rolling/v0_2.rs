@@ -51,8 +51,8 @@ async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
     // The cluster version rises once all members have supported it for a minute.
     pause(Duration::from_secs(60)).await;
     let is_final =
-        async || call(&upgrade.cluster, &new, &["status"]).stdout_text().contains("cluster version 5");
-    eventually("cluster version 5", is_final).await;
+        async || call(&upgrade.cluster, &new, &["status"]).stdout_text().contains("cluster version 6");
+    eventually("cluster version 6", is_final).await;
     upgrade.wait_for_all_clients_to_progress().await;
     upgrade.switch_program(2, &new).await;
     upgrade.replace(4, &new).await;
@@ -62,7 +62,7 @@ async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
     let upgraded = upgrade.cluster.node_dir(1).display().to_string();
     upgrade.stop_and_check().await;
     let refused = old.run(&["log", "verify", "--dir", &upgraded]);
-    assert!(refused.stderr.contains("version 5"), "{refused:?}");
+    assert!(refused.stderr.contains("version 6"), "{refused:?}");
 }
 
 /// After the end of such a log lie intact frames from the segment's earlier use.

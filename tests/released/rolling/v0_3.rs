@@ -59,7 +59,7 @@ async fn an_upgrade_to_the_newest_version_becomes_final_under_load_and_released_
     // The cluster version rises once all members have supported it for a minute.
     pause(Duration::from_secs(60)).await;
     let status = |upgrade: &Upgrade| call(&upgrade.cluster, &new, &["status", "--json"]).json();
-    eventually("cluster version 5", async || status(&upgrade)["cluster_version"] == 5).await;
+    eventually("cluster version 6", async || status(&upgrade)["cluster_version"] == 6).await;
     eventually("a transaction in a span", async || {
         upgrade.wait_for_all_clients_to_progress().await;
         status(&upgrade)["nodes"][0]["counters"]["node_span_transactions"].as_u64() > Some(0)
@@ -70,7 +70,7 @@ async fn an_upgrade_to_the_newest_version_becomes_final_under_load_and_released_
     let upgraded = upgrade.cluster.node_dir(1).display().to_string();
     upgrade.stop_and_check().await;
     let refused = old.run(&["log", "verify", "--dir", &upgraded]);
-    assert!(refused.stderr.contains("version 5") && !refused.stderr.contains("damaged"), "{refused:?}");
+    assert!(refused.stderr.contains("version 6") && !refused.stderr.contains("damaged"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -59,7 +59,7 @@ async fn a_mixed_cluster_outgrows_its_memory_under_load_and_the_release_opens_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upgrade_to_version_5_moves_the_ttls_to_the_tables_under_load_and_released_clients_go_on() {
+async fn an_upgrade_to_version_6_moves_the_ttls_to_the_tables_under_load_and_released_clients_go_on() {
     let (old, new) = (V0_4.server(), Program::current());
     let folder = v0_4::unpack();
     let mut upgrade = begin(&folder, IN_TABLES).await;
@@ -75,7 +75,7 @@ async fn an_upgrade_to_version_5_moves_the_ttls_to_the_tables_under_load_and_rel
     // The cluster version rises once all members have supported it for a minute.
     pause(Duration::from_secs(60)).await;
     let version = || call(&upgrade.cluster, &old, &["status", "--json"]).json()["cluster_version"].clone();
-    eventually("cluster version 5", async || version() == 5).await;
+    eventually("cluster version 6", async || version() == 6).await;
 
     stop(&mut upgrade.cluster, 2).await;
     clerk.apply(wide()).await.unwrap();
@@ -89,7 +89,7 @@ async fn an_upgrade_to_version_5_moves_the_ttls_to_the_tables_under_load_and_rel
     let upgraded = upgrade.cluster.node_dir(1).display().to_string();
     upgrade.stop_and_check().await;
     let refused = old.run(&["log", "verify", "--dir", &upgraded]);
-    assert!(refused.stderr.contains("version 5") && !refused.stderr.contains("damaged"), "{refused:?}");
+    assert!(refused.stderr.contains("version 6") && !refused.stderr.contains("damaged"), "{refused:?}");
 }
 
 /// The pairs of the fixture that have a TTL.
