@@ -181,13 +181,15 @@ impl ModelFs {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a new file system whose disk `change` derives from this one. The fork inherits the quota, and draws its
+    /// Returns a new file system whose disk `change` derives from this one. The fork inherits the quota and any hidden space, and draws its
     /// seed from this file system.
     fn fork(&self, change: impl FnOnce(&ModelDisk, &mut SplitMix64) -> ModelDisk) -> Self {
         let mut state = self.state();
         let mut random = SplitMix64(state.random.draw());
         let disk = change(&state.disk, &mut random);
-        Self::from_disk(disk, random, state.quota)
+        let fork = Self::from_disk(disk, random, state.quota);
+        fork.state().hidden = state.hidden;
+        fork
     }
 
     /// Returns the disk as it would be after the process is killed. The page cache survives with all unsynced data,

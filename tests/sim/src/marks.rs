@@ -139,6 +139,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a duplicate write was answered from its session",
     "a fenced node refused to start",
     "a file was cut short",
+    "a flush merged all tables",
     "a follower said that it has room again",
     "a follower synced a batch inline",
     "a follower was told of a commit beyond what it had verified",

@@ -44,6 +44,8 @@ const TTL_BYTES: u64 = 160 + 2 * 8;
 pub struct TightDisks {
     /// The size of each disk.
     pub disk_bytes: u64,
+    /// Whether the disks show less free space than they have, as xfs does.
+    pub hides_space: bool,
     /// The memory of each member.
     pub memories: Vec<u64>,
     /// The member whose jobs on tables take long, if there is one.
@@ -158,6 +160,7 @@ impl TightDisks {
         ];
         Self {
             disk_bytes,
+            hides_space: false,
             memories,
             slow_member: (rng.below(2) == 0).then(|| rng.index_below(nodes)),
             fill_percent: rng.pick(&[70, 90, 100, 100]),
@@ -183,6 +186,9 @@ impl TightDisks {
         node.table_rng = None;
         node.table_job_slowdown = if self.slow_member == Some(node.index()) { 20 } else { 1 };
         node.disk.set_quota(Some(self.disk_bytes));
+        if self.hides_space {
+            node.disk.hide_space_as_xfs();
+        }
         node.was_full = true;
     }
 }

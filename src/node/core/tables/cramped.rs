@@ -54,7 +54,7 @@ impl Tables {
     }
 
     /// Returns whether a merge of all tables that keeps no tombstone fits once the running jobs have ended.
-    pub(super) fn smallest_merge_fits(&self, map: &StateMachine, view: ReplicaView) -> bool {
+    pub fn smallest_merge_fits(&self, map: &StateMachine, view: ReplicaView) -> bool {
         if self.is_disk_ample(map) {
             return true;
         }

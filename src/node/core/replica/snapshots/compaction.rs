@@ -163,12 +163,19 @@ impl Replica {
     /// Begins a compaction if a request wants one or the map has shrunk. If the requests find nothing wasted, only
     /// unused files are deleted.
     fn maybe_begin_compaction(&mut self, effects: &mut impl ReplicaEnvironment) {
-        let is_wanted = self.compaction.queued_requests.iter().any(|(_, condition)| match condition {
-            CompactCondition::Always => true,
-            CompactCondition::IfWasteful => self.is_directory_wasteful(),
-        });
+        let requests = &self.compaction.queued_requests;
+        let is_forced = requests.iter().any(|(_, condition)| *condition == CompactCondition::Always);
+        let mut is_worthwhile =
+            (!requests.is_empty() && self.is_directory_wasteful()) || self.has_map_shrunk();
 
-        let (stage, step) = if is_wanted || self.has_map_shrunk() {
+        // On a disk that is nearly full, the rotation would use up the log's last spare file, and the snapshot would
+        // free nothing. Further deletes would then be refused. Try again once the map has halved once more.
+        if is_worthwhile && !self.can_afford_compaction(effects) {
+            self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
+            is_worthwhile = false;
+        }
+
+        let (stage, step) = if is_forced || is_worthwhile {
             sometimes!("a compaction began before the log reached its bound");
             self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
             // A map without a network puts off snapshots and merges until its first write. End that delay.
@@ -182,8 +189,6 @@ impl Replica {
 
         // Decide whether stage 3 merges the tables: if they are far larger than the map, or if a request is
         // unconditional.
-        let requests = &self.compaction.queued_requests;
-        let is_forced = requests.iter().any(|(_, condition)| *condition == CompactCondition::Always);
         self.compaction.merges_all_tables =
             self.tables.compaction_merges(&self.map, is_forced, self.estimated_snapshot_bytes());
         self.compaction.current_requesters =
@@ -225,6 +230,11 @@ impl Replica {
             }
             CompactionStage::Idle | CompactionStage::Snapshotting(_) | CompactionStage::Merging => {}
         }
+    }
+
+    /// Returns whether the disk has the space for a compaction's snapshot, and for the merge of any tables.
+    fn can_afford_compaction(&self, effects: &impl ReplicaEnvironment) -> bool {
+        self.tables.smallest_merge_fits(&self.map, self.view()) && !self.lacks_space_for_snapshot(effects)
     }
 
     /// Returns whether the disk is known to have less free space than the next snapshot takes at least.
