@@ -49,7 +49,8 @@ const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
 /// A new mark passes through `applied`, then `awaiting_sync` if its entry is not durable here yet, and then `written`.
 #[derive(Debug, Default)]
 pub(super) struct CommitMarkTracker {
-    /// The mark that this run started with, until this node knows again that the entry is committed.
+    /// The mark that leaders must confirm, at first the one that this run started with, until an entry at or after it is
+    /// applied.
     unconfirmed: Option<CommittedEntryFingerprint>,
     /// The latest append from a leader that has not confirmed the mark yet, with its sender.
     held_append: Option<(Incarnation, Message)>,
@@ -66,6 +67,17 @@ impl CommitMarkTracker {
     /// Creates the tracker for a run that starts with `mark`, whose entry must be in the log.
     pub(super) fn new(mark: Option<CommittedEntryFingerprint>) -> Self {
         Self { unconfirmed: mark, ..Self::default() }
+    }
+
+    /// Has the latest applied entry confirmed too, at a new connection in a cluster whose leaderships have no ids yet.
+    /// The peers may have been rolled back while this node was paused or cut off. A node that is limited to an earlier
+    /// protocol asks only after a restart, like the release of that protocol.
+    pub(super) fn on_connected(&mut self, raft: &Raft) {
+        if raft.max_protocol().names_leaderships()
+            && !raft.configuration().cluster_version.names_leaderships()
+        {
+            self.unconfirmed = self.unconfirmed.or(self.applied);
+        }
     }
 
     /// Returns whether `COMMIT` has the latest mark.

@@ -129,6 +129,7 @@ impl Membership {
         // be out of date. After a restart, also ask whether the peer has this node's commit mark.
         if contact.extension().is_some() {
             self.resend_handshake(&contact, effects);
+            self.commit_marks.on_connected(raft);
             self.request_commit_mark_confirmation(id, effects);
         }
     }
