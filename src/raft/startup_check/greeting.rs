@@ -224,6 +224,11 @@ impl Raft {
         self.core.is_in_startup_check()
     }
 
+    /// Returns whether `peer` has yet to send its greeting on the current connection.
+    pub fn awaits_greeting_from(&self, peer: NodeId) -> bool {
+        self.core.awaits_greeting_from(peer)
+    }
+
     /// Responds to a `GreetingRequest` that the run `start` of the peer `from` has sent.
     pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: NodeRunId) {
         self.remember_progress();

@@ -43,6 +43,7 @@ impl Replica {
             ReplicaInput::Peer { from, message } => {
                 if let Some(message) = self.membership.filter_message(from, message, effects) {
                     self.raft.step(from, message);
+                    self.widen_table_report(from.id, effects);
                 }
             }
             ReplicaInput::Connection(event) => self.on_peer_event(event, effects),

@@ -204,9 +204,6 @@ impl Replica {
             return Err(record_stale_directory(report, effects));
         }
 
-        // A leader must learn how far the tables reach before a rejected append makes it send a snapshot.
-        self.report_withheld_base(effects);
-
         // Step 3. Send before persisting, so that the followers write in parallel with the leader.
         self.send_messages(ready.messages, effects);
         // If the batch records a snapshot, remember that before the batch is given away.

@@ -25,18 +25,20 @@
 //! Raft core asks for a snapshot, gives the returned [`Transfer`] to a background job, and passes the job's result to
 //! [`Transfers::on_sent`].
 
+mod disclosure;
 mod member;
 mod repairs;
 pub mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftmap_storage::table::{MergedTableView, Table};
 use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
+use self::disclosure::Disclosures;
 use self::member::{ConnectionState, MemberRecord, Stream};
 pub use self::repairs::RepairStep;
 use self::stream::OutgoingSnapshotStream;
@@ -49,8 +51,8 @@ use crate::wire::table_report::MemberTableReport;
 pub struct Transfers {
     /// The latest report that this node has sent.
     own_report: MemberTableReport,
-    /// The connected members that are told a base of 0, because they might send the changes of another history.
-    base_withheld_from: BTreeSet<NodeId>,
+    /// How much of that report each peer is told.
+    pub disclosures: Disclosures,
     /// A record for each other member of which anything is known.
     members: BTreeMap<NodeId, MemberRecord>,
     /// The members that cannot use the latest snapshot and wait for the next, in the order of their requests.
@@ -105,34 +107,15 @@ impl Transfers {
         std::mem::replace(&mut self.own_report, report) != report
     }
 
-    /// Hides this node's base from `peer`, until [`release_base`](Self::release_base) or the end of the connection.
-    pub fn withhold_base_from(&mut self, peer: NodeId) {
-        self.base_withheld_from.insert(peer);
-    }
-
-    /// Stops hiding this node's base from one peer that `may_know` it. Returns that peer, and the report to send it.
-    pub fn release_base(&mut self, may_know: impl Fn(NodeId) -> bool) -> Option<(NodeId, MemberTableReport)> {
-        let peer = self.base_withheld_from.iter().copied().find(|peer| may_know(*peer))?;
-        self.base_withheld_from.remove(&peer);
-        Some((peer, self.own_report))
-    }
-
-    /// Returns what `peer` is told of this node's `report`.
-    pub fn report_for(&self, peer: NodeId, report: MemberTableReport) -> MemberTableReport {
-        if self.base_withheld_from.contains(&peer) { MemberTableReport { base: 0, ..report } } else { report }
-    }
-
     /// Records a new connection to `peer`, which replaces any earlier one. `expects_report` tells whether `peer` will
     /// send a report on this connection.
     pub fn on_connected(&mut self, peer: NodeId, expects_report: bool) {
-        self.base_withheld_from.remove(&peer);
         self.members.entry(peer).or_default().connection = ConnectionState::opened(expects_report);
     }
 
     /// Forgets what was learned on the connection to `peer`, because the next connection may lead to another data
     /// directory.
     pub fn on_disconnected(&mut self, peer: NodeId) {
-        self.base_withheld_from.remove(&peer);
         self.members.entry(peer).or_default().connection = ConnectionState::default();
     }
 

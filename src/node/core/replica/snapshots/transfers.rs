@@ -32,23 +32,31 @@ impl Replica {
         let has_changed = self.transfers.set_own_report(report);
         if has_changed {
             for peer in self.membership.peers_accepting_table_reports() {
-                effects.send_peer_control_message(
-                    peer,
-                    PeerNote::Tables(self.transfers.report_for(peer, report)),
-                );
+                self.send_table_report(peer, report, effects);
             }
         }
     }
 
-    /// Tells how far this node's tables reach to the peers that are now known to have the same history.
+    /// Repeats the table report if the latest message of `peer` has shown that it may be told more.
     #[inline]
-    pub(in crate::node::core::replica) fn report_withheld_base(
+    pub(in crate::node::core::replica) fn widen_table_report(
         &mut self,
+        peer: NodeId,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        while let Some((peer, report)) =
-            self.transfers.release_base(|peer| self.raft.may_report_base_to(peer))
-        {
+        let has_grown = self.transfers.disclosures.widen(peer, &self.raft);
+        if has_grown {
+            self.send_table_report(peer, self.tables.report(&self.map, self.view()), effects);
+        }
+    }
+
+    fn send_table_report(
+        &self,
+        peer: NodeId,
+        report: MemberTableReport,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if let Some(report) = self.transfers.disclosures.report_for(peer, report) {
             effects.send_peer_control_message(peer, PeerNote::Tables(report));
         }
     }
@@ -65,12 +73,10 @@ impl Replica {
         let expects_report = accepts_reports && self.membership.memory_limit_of(peer).is_some();
         if self.membership.is_connected_peer(peer) {
             self.transfers.on_connected(peer, expects_report);
-            if accepts_reports && !self.raft.may_report_base_to(peer) {
-                self.transfers.withhold_base_from(peer);
-            }
         } else {
             self.transfers.on_disconnected(peer);
         }
+        self.transfers.disclosures.reset(peer, accepts_reports, &self.raft);
 
         let report = self.tables.report(&self.map, self.view());
         // A peer assumes the default report, so that one need not be sent. But a node with a memory limit may have
@@ -78,8 +84,7 @@ impl Replica {
         if accepts_reports
             && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
-            effects
-                .send_peer_control_message(peer, PeerNote::Tables(self.transfers.report_for(peer, report)));
+            self.send_table_report(peer, report, effects);
         }
 
         // The report may also have changed since the last broadcast, and then all peers need it. `peer` may get it
