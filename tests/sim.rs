@@ -50,6 +50,8 @@ mod regression_tests;
 mod repair_tests;
 #[path = "sim/restore_tests.rs"]
 mod restore_tests;
+#[path = "sim/rollback_tests.rs"]
+mod rollback_tests;
 #[path = "sim/schedule_tests.rs"]
 mod schedule_tests;
 #[path = "sim/shared_map_tests.rs"]

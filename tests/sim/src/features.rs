@@ -51,6 +51,8 @@ pub enum Feature {
     Stamps,
     /// On tight disks, other programs take the free space of all members, down to less than the map.
     CrowdedDisks,
+    /// Members speak protocol 6 in place of 5, and so compare their histories.
+    Version6,
 }
 
 /// A feature, the range of seeds in which it occurs, and which seeds of that range have it.
@@ -84,6 +86,7 @@ const TABLE: &[Row] = &[
     (Feature::Stamps,          9_000_001..=LAST,    |_| true),
     (Feature::PageCache,       9_000_001..=LAST,    |seed| seed % 5 != 0),
     (Feature::CrowdedDisks,    10_000_001..=LAST,   |seed| seed % CROWDED_SEED_STEP == 27),
+    (Feature::Version6,        400_000_000_001..=LAST, |_| true),
 ];
 
 fn has_operator(seed: u64) -> bool {
@@ -246,7 +249,9 @@ impl Setup {
         if !self.runs_recipes {
             features.set(Feature::Semaphore, false);
         }
+        features.set(Feature::Version6, self.has_protocol_6);
         if self.protocol_5_from_start == u64::MAX {
+            features.set(Feature::Version6, false);
             features.set(Feature::Version5, false);
         }
         features

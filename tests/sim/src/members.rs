@@ -324,6 +324,7 @@ impl World {
         (node.inbox_bounds, node.wanted_role, node.max_protocol) = (self.setup.inbox, wanted_role, 2);
         // The cluster may have reached version 3 or 4 by now.
         node.protocol_3_from_start = if self.setup.protocol_3_from_start == u64::MAX { u64::MAX } else { 0 };
+        node.has_protocol_6 = self.setup.has_protocol_6;
         node.protocol_5_from_start = if self.setup.protocol_5_from_start == u64::MAX { u64::MAX } else { 0 };
         node.has_page_cache = self.setup.has_page_cache();
         (node.protocol_4_from_start, node.table_rng) = (0, self.setup.table_rng(at));

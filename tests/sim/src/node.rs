@@ -97,6 +97,8 @@ pub struct SimNode {
     pub protocol_4_from_start: u64,
     /// See [`Setup::protocol_5_from_start`](crate::setup::Setup::protocol_5_from_start).
     pub protocol_5_from_start: u64,
+    /// See [`Setup::has_protocol_6`](crate::setup::Setup::has_protocol_6).
+    pub has_protocol_6: bool,
     /// Whether the node acts as release 0.3.0, which lacks protocol 4.
     pub is_release_0_3: bool,
     /// Whether the node sends the hello of release 0.2.0, without the handshake extension.
@@ -207,6 +209,7 @@ impl SimNode {
             protocol_3_from_start: u64::MAX,
             protocol_4_from_start: u64::MAX,
             protocol_5_from_start: u64::MAX,
+            has_protocol_6: false,
             is_release_0_3: false,
             wanted_role: JoinerWantedRole::Vote { replacing: None },
             join: Vec::new(),

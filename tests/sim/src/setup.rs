@@ -13,7 +13,8 @@
 //! | 2        | 0.2.0   | handshakes and membership changes     |
 //! | 3        | 0.3.0   | log entries that hold several writes  |
 //! | 4        | 0.4.0   | tables, for maps that outgrow memory  |
-//! | 5        |         | compressed tables that also hold TTLs |
+//! | 5        | 0.5.0   | compressed tables that also hold TTLs |
+//! | 6        |         | a random id for each leadership       |
 
 mod conditions;
 mod draw;
@@ -55,6 +56,8 @@ pub struct Setup {
     pub protocol_4_from_start: u64,
     /// The number of restarts after which a node of protocol 4 speaks protocol 5; `u64::MAX` for never.
     pub protocol_5_from_start: u64,
+    /// Whether the nodes speak protocol 6 wherever they would speak 5.
+    pub has_protocol_6: bool,
     pub timing: Timing,
     /// The *log bound*: the size in bytes at which a node compacts its log; `None` for no bound.
     pub max_raft_state: Option<u64>,

@@ -153,6 +153,8 @@ impl SimNode {
             3
         } else if starts < self.protocol_5_from_start {
             4
+        } else if self.has_protocol_6 {
+            6
         } else {
             5
         }

@@ -8,8 +8,8 @@
 //! One schedule exempts a cluster from the first two rules, and the world detects it itself: a data directory that lacks state
 //! which its disk id has acknowledged takes part, and not all others have answered its startup check. That covers a directory
 //! that was rolled back, a copy while each side has a quorum, and a wiped initial member at cluster version 1 that meets no
-//! member that knew it. Even then, a node that has started must not follow a leader that lacks its commit mark, until it has
-//! applied that entry again.
+//! member that knew it. Even then, no node follows a leader that lacks its commit mark, and each has the map of the leader
+//! that it follows. Only the protocols of releases up to 0.6.0 cannot keep that, once a term was used twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -168,6 +168,7 @@ impl World {
         if committed > from && self.is_leader(node_index) {
             self.record_participation(node_index);
         }
+        self.check_map_is_the_leaders(node_index);
         self.check_fenced_in_time(node_index);
         self.record_unwritten_log(node_index);
         let node = &mut self.nodes[node_index];
@@ -206,6 +207,36 @@ impl World {
                 "cluster {id} has two histories: node {node} has another map at {applied}"
             );
         }
+    }
+
+    /// Checks, in a cluster that may have two histories, that a node holds no mix of them: when it has applied as much as
+    /// the leader whose entries it has acknowledged, the two maps are equal.
+    fn check_map_is_the_leaders(&self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        if !self.setup.is_at_version_6() || !self.cluster_may_diverge(node.volume.cluster) {
+            return;
+        }
+
+        let Some(ours) = &node.process else { return };
+        let Some((at, process_number)) = ours.fencing.followed else { return };
+        let leader = &self.nodes[at];
+        let Some(theirs) = leader.process.as_ref().filter(|_| leader.process_number == process_number) else {
+            return;
+        };
+        let follows = self.is_leader(at)
+            && self.connected_node(node_index, leader.id()) == Some(at)
+            && ours.replica.soft_state().term == theirs.replica.soft_state().term;
+        let applied = ours.replica.map().applied_index();
+        if !follows || applied == ours.applied || applied != theirs.replica.map().applied_index() {
+            return;
+        }
+
+        let digests = node.map_digest(ours.replica.map()).zip(leader.map_digest(theirs.replica.map()));
+        assert!(
+            digests.is_none_or(|(ours, theirs)| ours == theirs),
+            "node {} holds a mix of two histories: its leader has another map at {applied}",
+            node.id()
+        );
     }
 
     /// Records that this directory now has a log, from a snapshot or from its own bootstrap entry.
@@ -277,6 +308,10 @@ impl World {
         };
         if let Some(matched) = acknowledged {
             self.check_leader_has_commit_mark(node_index, to, *matched, outbound.message.term);
+            let followed = Some((to, self.nodes[to].process_number));
+            if let Some(process) = &mut self.nodes[node_index].process {
+                process.fencing.followed = followed;
+            }
         }
 
         let (node, other) = (&self.nodes[node_index], &self.nodes[to]);
@@ -321,7 +356,8 @@ impl World {
             return;
         }
 
-        // A copy and its original may have elected two leaders for one term. No message tells their entries apart.
+        // A copy and its original may have elected two leaders for one term. Before protocol 6, no message tells their
+        // entries apart.
         let is_twin = |(index, ours): (Index, EntryFingerprint)| {
             leaders_log.entries.get(index).is_some_and(|theirs| theirs.0 == ours.0 && theirs != ours)
         };
@@ -334,7 +370,9 @@ impl World {
             && node.shadow.log.holds(index, mark);
 
         assert!(
-            self.cluster_may_diverge(node.volume.cluster) && (has_reused_term || is_spent),
+            !self.setup.is_at_version_6()
+                && self.cluster_may_diverge(node.volume.cluster)
+                && (has_reused_term || is_spent),
             "node {} follows a leader that lacks entry {index}, which it knew to be committed",
             node.id()
         );

@@ -289,10 +289,13 @@ impl World {
     }
 
     fn roll_back_volume(&mut self, node_index: usize) {
-        self.restart_with_change(&[node_index], |world, node_index| {
-            let (disk, volume) = world.copy_volume(node_index, true);
-            world.mount_volume(node_index, disk, volume);
-        });
+        self.restart_with_change(&[node_index], Self::mount_volume_snapshot);
+    }
+
+    /// Puts the volume of a stopped machine back to its snapshot.
+    pub fn mount_volume_snapshot(&mut self, node_index: usize) {
+        let (disk, volume) = self.copy_volume(node_index, true);
+        self.mount_volume(node_index, disk, volume);
     }
 
     /// Takes a snapshot of the node's volume, and stops as many other machines as the cluster tolerates, the leader first.

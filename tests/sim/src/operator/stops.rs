@@ -28,6 +28,8 @@ pub struct FencingState {
     pub(super) commit_mark: Option<(Index, EntryFingerprint)>,
     /// Whether the process has acknowledged that entry to a leader that has it.
     pub(super) has_confirmed_commit_mark: bool,
+    /// The machine of the leader to which the process last acknowledged entries, and the number of its process.
+    pub(super) followed: Option<(usize, u64)>,
     pub(super) has_bootstrapped_alone: bool,
     /// A description of the peer whose handshake requires fencing, and the time of that handshake.
     must_be_fenced: Option<(&'static str, Duration)>,

@@ -211,6 +211,7 @@ impl Setup {
             protocol_3_from_start: u64::MAX,
             protocol_4_from_start: u64::MAX,
             protocol_5_from_start: Self::draw_protocol_5_start(seed),
+            has_protocol_6: Feature::Version6.is_in(seed),
             log_follows_map: false,
             coalesces_ticks: false,
             runs_recipes: false,
@@ -267,6 +268,24 @@ impl Setup {
     /// Draws [`Setup::protocol_4_from_start`], which matters only in clusters that reach version 3.
     pub fn draw_protocol_4_start(seed: u64) -> u64 {
         SimRng::new(seed, "fourth protocol").pick(&[0, 0, 0, 0, 1, 2, u64::MAX, u64::MAX])
+    }
+
+    /// Lets every node that has handshakes speak protocol 6 from its first start.
+    #[must_use]
+    pub fn at_version_6(self) -> Self {
+        Self {
+            protocol_3_from_start: 0,
+            protocol_4_from_start: 0,
+            protocol_5_from_start: 0,
+            has_protocol_6: true,
+            ..self
+        }
+    }
+
+    /// Returns whether no node of a world with an operator ever acts as a release before protocol 6.
+    pub fn is_at_version_6(&self) -> bool {
+        let upgrades = [self.protocol_3_from_start, self.protocol_4_from_start, self.protocol_5_from_start];
+        self.has_protocol_6 && upgrades == [0; 3]
     }
 
     /// Draws [`Setup::protocol_5_from_start`].

@@ -142,6 +142,7 @@ fn set_release(node: &mut SimNode, setup: &Setup, index: usize) {
     node.sends_0_2_hello = setup.short_hello_bits >> index & 1 == 1;
     node.protocol_3_from_start = setup.protocol_3_from_start;
     node.protocol_5_from_start = setup.protocol_5_from_start;
+    node.has_protocol_6 = setup.has_protocol_6;
 
     // If the cluster is never to reach version 4, only the first node lacks that protocol, and holds the others back.
     let is_held_below_4 = setup.protocol_4_from_start == u64::MAX;

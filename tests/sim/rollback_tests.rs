@@ -1,0 +1,258 @@
+//! Worlds in which two of three volumes are rolled back, and the *third* member returns with the history that they lost.
+
+use raftmap::node::core::replica::Replica;
+use raftmap::node::core::tables::sizes::TableSizeLimits;
+use raftmap::storage::fs::Fs;
+use raftmap_sim::net::LinkEnd;
+use raftmap_sim::operator::{BootstrapLayout, Mistake, Operator};
+use raftmap_sim::setup::Protocols;
+use raftmap_sim::tables::TableFaultRates;
+
+use super::schedule_tests::{run_for, setup_without_faults};
+use super::*;
+
+const ALL: [usize; 3] = [0, 1, 2];
+const MAJORITY: [usize; 2] = [0, 1];
+const THIRD: usize = 2;
+
+const FOUND: &str = "a follower found that its leader has another history";
+const FENCED: &str = "a node was fenced because a leader lacked a committed entry";
+const CHANGES: &str = "an incremental snapshot arrived as a stream";
+const WHOLE_MAP: &str = "a whole map arrived as a stream";
+
+/// How the third member misses the second history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Absence {
+    Stopped,
+    StoppedWithoutCommitMark,
+    CutOff,
+}
+
+/// Three members under writes, with a log that is compacted often if they have tables, and otherwise never.
+/// `is_new` says which of them speak protocol 6 and not 5.
+fn cluster(has_tables: bool, is_new: [bool; 3]) -> World {
+    let mut setup = Setup {
+        protocols: Protocols::AllV2,
+        operator: Some(Operator {
+            layout: BootstrapLayout::Peers,
+            mistakes: Vec::new(),
+            start_skew: Duration::ZERO,
+            late_from: 3,
+        }),
+        checks_invariants: false,
+        // A leader waits for a member's first report only if that member has a limit.
+        memory: Some(1 << 30),
+        tables: has_tables.then(TableFaultRates::default),
+        max_raft_state: has_tables.then_some(8_000),
+        varies_log_bound: false,
+        fault_duration: Duration::from_secs(1_000),
+        has_protocol_6: is_new == [true; 3],
+        ..setup_without_faults(0, 3).at_version_6()
+    };
+    setup.load.keys = 1_000;
+    setup.load.reads_per_mille = 0;
+    setup.load.filler_bytes_max = 0;
+    setup.load.deadline = Duration::from_secs(1);
+    setup.inbox = Default::default();
+    setup.sizes = raftmap::node::start::sizes::NodeSizeLimits {
+        log: setup.sizes.log,
+        ..raftmap::node::start::sizes::NodeSizeLimits::new(setup.max_raft_state, setup.sizes.log.payload_max)
+    };
+    if has_tables {
+        setup.sizes.tail_bytes = 0;
+        setup.sizes.tables =
+            TableSizeLimits { map_bytes: 300, tree_bytes: 10_000, trailing_bytes: 0, ..setup.sizes.tables };
+    }
+
+    let mut world = World::new(setup);
+    for (node, is_new) in world.nodes.iter_mut().zip(is_new) {
+        node.table_rng = None;
+        node.has_protocol_6 = is_new;
+    }
+    write(&mut world, 600);
+    world
+}
+
+fn replica(world: &World, at: usize) -> Option<&Replica> {
+    world.nodes[at].process.as_ref().map(|process| &process.replica)
+}
+
+/// Runs until the first member has committed `count` entries beyond its present log.
+fn write(world: &mut World, count: u64) {
+    run_for(world, Duration::from_millis(100));
+    let status = |world: &World| replica(world, 0).expect("the first member runs").raft().status();
+    let target = status(world).last.index.0 + count;
+    while status(world).committed.0 < target {
+        assert!(world.now < Duration::from_secs(500), "the cluster takes no writes");
+        run_for(world, Duration::from_millis(100));
+    }
+}
+
+fn stop(world: &mut World, machines: &[usize]) {
+    for at in machines {
+        world.crash(*at, Crash::Kill);
+    }
+}
+
+fn start(world: &mut World, machines: &[usize]) {
+    for at in machines {
+        world.schedule_after(Duration::from_millis(10), Event::Start(*at));
+    }
+}
+
+fn restart_and_write(world: &mut World, machines: &[usize], count: u64) {
+    stop(world, machines);
+    start(world, machines);
+    write(world, count);
+}
+
+/// Writes the two histories, each in the given number of terms, and lets the third member return.
+fn roll_back_majority(world: &mut World, absence: Absence, [first_terms, second_terms]: [u64; 2]) {
+    stop(world, &ALL);
+    world.maybe_snapshot_volumes();
+    for _ in 0..first_terms {
+        restart_and_write(world, &ALL, 150 / first_terms);
+    }
+
+    if absence == Absence::CutOff {
+        let links = MAJORITY.into_iter().flat_map(|at| [(at, THIRD), (THIRD, at)]);
+        world.links.set_cut_links(links.map(|(from, to)| (LinkEnd::Node(from), LinkEnd::Node(to))).collect());
+    } else {
+        stop(world, &[THIRD]);
+    }
+    if absence == Absence::StoppedWithoutCommitMark {
+        let node = &world.nodes[THIRD];
+        node.disk.remove(&node.dir().join("COMMIT")).unwrap();
+    }
+
+    stop(world, &MAJORITY);
+    for at in MAJORITY {
+        world.mount_volume_snapshot(at);
+    }
+    for _ in 0..second_terms {
+        restart_and_write(world, &MAJORITY, 200);
+    }
+    write(world, 100);
+    let_third_return(world);
+}
+
+/// Lets the third member return, and checks that all members that have then applied the same index have the same map.
+fn let_third_return(world: &mut World) {
+    world.trace.marks.clear();
+    world.links.heal_partitions();
+    start(world, &[THIRD]);
+    run_for(world, Duration::from_secs(3));
+    for client in &mut world.clients {
+        client.stopped = true;
+    }
+    run_for(world, Duration::from_secs(3));
+
+    let mut digests = BTreeMap::new();
+    for map in ALL.into_iter().filter_map(|at| replica(world, at)).map(Replica::map) {
+        let digest = map.digest().unwrap();
+        assert!(
+            *digests.entry(map.applied_index()).or_insert(digest) == digest,
+            "a member holds a mix of two histories"
+        );
+    }
+}
+
+fn has_met(world: &World, mark: &str) -> bool {
+    world.trace.marks.contains_key(mark)
+}
+
+fn has_third_caught_up(world: &World) -> bool {
+    let applied = |at| replica(world, at).map(|replica| replica.map().applied());
+    applied(THIRD).is_some() && applied(THIRD) == applied(0)
+}
+
+#[test]
+fn a_member_with_committed_entries_of_a_lost_history_is_fenced() {
+    for (has_tables, absence) in [
+        (false, Absence::CutOff),
+        (true, Absence::CutOff),
+        (true, Absence::Stopped),
+        (true, Absence::StoppedWithoutCommitMark),
+    ] {
+        let mut world = cluster(has_tables, [true; 3]);
+        roll_back_majority(&mut world, absence, [1, 2]);
+        assert!(has_met(&world, FOUND) && !has_met(&world, CHANGES), "tables: {has_tables}, {absence:?}");
+    }
+}
+
+#[test]
+fn entries_of_a_lost_history_that_are_not_known_to_be_committed_are_replaced() {
+    let mut world = cluster(false, [true; 3]);
+    roll_back_majority(&mut world, Absence::StoppedWithoutCommitMark, [1, 1]);
+    assert!(has_third_caught_up(&world));
+}
+
+#[test]
+fn a_member_with_the_later_terms_of_a_lost_history_is_not_followed() {
+    let mut world = cluster(true, [true; 3]);
+    roll_back_majority(&mut world, Absence::Stopped, [4, 1]);
+    assert!(has_met(&world, FENCED));
+    assert!(!has_met(&world, CHANGES));
+}
+
+#[test]
+fn below_version_6_a_member_with_a_lost_history_is_sent_the_whole_map() {
+    for is_new in [[false; 3], [true, true, false], [false, false, true]] {
+        let mut world = cluster(true, is_new);
+        roll_back_majority(&mut world, Absence::Stopped, [1, 2]);
+        assert!(has_third_caught_up(&world) && has_met(&world, WHOLE_MAP), "{is_new:?}");
+    }
+}
+
+#[test]
+fn below_version_6_a_member_that_was_cut_off_compares_its_last_applied_entry() {
+    let mut world = cluster(false, [false, false, true]);
+    roll_back_majority(&mut world, Absence::CutOff, [1, 2]);
+    assert!(has_met(&world, FENCED));
+}
+
+/// Below version 6, that needs a leader that has not restarted meanwhile.
+#[test]
+fn a_member_that_was_merely_away_is_sent_only_the_changes() {
+    for (is_new, restarts) in [([true; 3], 3), ([true, true, false], 0), ([false, false, true], 0)] {
+        let mut world = cluster(true, is_new);
+        stop(&mut world, &[THIRD]);
+        write(&mut world, 400);
+        for _ in 0..restarts {
+            restart_and_write(&mut world, &MAJORITY, 50);
+        }
+        let_third_return(&mut world);
+        assert!(
+            has_third_caught_up(&world) && has_met(&world, CHANGES) && !has_met(&world, WHOLE_MAP),
+            "{is_new:?}"
+        );
+    }
+}
+
+/// A copy's branch has used a term again, and sends its changes to a member of the other branch.
+#[test]
+fn the_worlds_that_once_mixed_two_histories_pass_with_and_without_version_6() {
+    for seed in [7_211_156, 7_211_247] {
+        let setup = || Setup { seed, ..Setup::draw(7_211_072) };
+        World::new(setup()).run_to_end();
+        World::new(setup().at_version_6()).run_to_end();
+    }
+}
+
+#[test]
+fn no_member_mixes_two_histories_when_volumes_are_rolled_back_and_cloned_at_random() {
+    let setup = |seed: u64| {
+        let mut setup = Setup::with_operator(seed).at_version_6();
+        setup.operator.as_mut().expect("the world has an operator").mistakes =
+            vec![Mistake::RollBack, Mistake::RollBackAfterOutage, Mistake::Clone];
+        if seed.is_multiple_of(2) { setup.with_tables_for_operator() } else { setup }
+    };
+    run_seeds("no_member_mixes_two_histories_when_volumes_are_rolled_back_and_cloned_at_random", 12, setup)
+        .print();
+}
+
+#[test]
+fn worlds_of_every_kind_keep_all_invariants_at_version_6() {
+    let setup = |nth| Setup::draw(Feature::Version6.first_seed() + nth);
+    run_seeds("worlds_of_every_kind_keep_all_invariants_at_version_6", 12, setup).print();
+}
