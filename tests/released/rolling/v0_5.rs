@@ -1,5 +1,5 @@
-//! Rolling upgrades from 0.5.0 and back, on members that have a secret, and TTLs in their tables. This build has the cluster
-//! version of that release, so the way back stays open after the last member is upgraded.
+//! Rolling upgrades from 0.5.0 and back, on members that have a secret, and TTLs in their tables. One member keeps the way
+//! back open with `--max-protocol`.
 
 use support::Program;
 use tempfile::TempDir;
@@ -15,7 +15,8 @@ async fn all_members_are_upgraded_under_load_and_go_back_and_each_is_sent_the_ch
     let old = V0_5.server();
     let new = Program::current();
     let folder = v0_5::unpack();
-    let upgrade = begin(&folder).await;
+    let mut upgrade = begin(&folder).await;
+    upgrade.limited = Some(3);
 
     // The first switch to each build is beside two members of the other. The last one leaves both builds running, for the
     // comparison of the replicas.
