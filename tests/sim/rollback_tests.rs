@@ -100,6 +100,11 @@ fn start(world: &mut World, machines: &[usize]) {
     }
 }
 
+fn cut_off_third(world: &mut World) {
+    let links = MAJORITY.into_iter().flat_map(|at| [(at, THIRD), (THIRD, at)]);
+    world.links.set_cut_links(links.map(|(from, to)| (LinkEnd::Node(from), LinkEnd::Node(to))).collect());
+}
+
 fn restart_and_write(world: &mut World, machines: &[usize], count: u64) {
     stop(world, machines);
     start(world, machines);
@@ -115,8 +120,7 @@ fn roll_back_majority(world: &mut World, absence: Absence, [first_terms, second_
     }
 
     if absence == Absence::CutOff {
-        let links = MAJORITY.into_iter().flat_map(|at| [(at, THIRD), (THIRD, at)]);
-        world.links.set_cut_links(links.map(|(from, to)| (LinkEnd::Node(from), LinkEnd::Node(to))).collect());
+        cut_off_third(world);
     } else {
         stop(world, &[THIRD]);
     }
@@ -221,6 +225,11 @@ fn a_member_that_was_merely_away_is_sent_only_the_changes() {
         for _ in 0..restarts {
             restart_and_write(&mut world, &MAJORITY, 50);
         }
+
+        // A handshake has the memory limit only after the first tick. Without it, a transfer may overtake the report.
+        cut_off_third(&mut world);
+        start(&mut world, &[THIRD]);
+        run_for(&mut world, Duration::from_millis(200));
         let_third_return(&mut world);
         assert!(
             has_third_caught_up(&world) && has_met(&world, CHANGES) && !has_met(&world, WHOLE_MAP),
