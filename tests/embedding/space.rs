@@ -4,8 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
-use raftmap::errors::StartError;
-use raftmap::storage::OpenError;
 use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions};
 use raftmap_storage::model::ModelFs;
 use support::{DEADLINE, Nodes, eventually, within_deadline};

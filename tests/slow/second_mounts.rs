@@ -99,4 +99,7 @@ fn neither_a_local_disk_nor_a_mount_that_is_promised_to_be_the_only_one_gets_a_t
         CommandOutput::run(put.arg(&volume.mounts[0]).env("RAFTMAP_SINGLE_MOUNT", promise)).expect_code(0);
         assert_eq!(volume.folder.join("RAFTMAP-OWNER").exists(), has_token);
     }
+
+    let token = volume.folder.join("RAFTMAP-OWNER").read_dir().unwrap().next().unwrap().unwrap().file_name();
+    assert!(token.to_str().unwrap().ends_with("free"), "the command has kept {token:?}");
 }

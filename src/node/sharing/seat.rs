@@ -114,9 +114,10 @@ impl Seat {
             },
             _ => io_error("lock", path, error),
         })?;
-        let Some(lock) = lock else {
+        let Some(mut lock) = lock else {
             return Ok(None);
         };
+        lock.serves_guests = !is_stand_in;
 
         let listener = Listener::open(dir).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => StartError::ForeignFile { path: path.join(SOCKET) },

@@ -1,9 +1,10 @@
 //! Leaders and followers whose disk is full, or whose log size limit changes.
 
-use raftmap_storage::types::{Entry, Index, Position};
+use raftmap_storage::types::{DiskId, Entry, Index, NodeId, Position};
 
 use super::harness::steady::{dynamic_cluster, node};
 use super::units::{drain_messages, follower_of_two, from_leader};
+use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::{Append, AppendOutcome, MessageBody, ProposeError, Raft, entry};
 
 /// An append of commands of these terms, from index 2 on.
@@ -31,6 +32,20 @@ fn a_leader_refuses_a_proposal_that_does_not_fit_on_its_disk() {
     assert!(matches!(leader.propose(entry::command_payload(b"x")), Err(ProposeError::Busy { .. })));
     leader.set_preallocated_bytes(Some(4096), false);
     assert_eq!(leader.propose(entry::command_payload(b"x")).unwrap().index, last.next());
+}
+
+#[test]
+fn a_sole_member_adds_no_member_while_its_disk_takes_no_entry() {
+    let mut cluster = dynamic_cluster(1);
+    let leader = node(&mut cluster, 1);
+    let mut next = Configuration::clone(leader.configuration());
+    let address = Some("host:7002".parse().unwrap());
+    next.members.insert(NodeId(2), Member { disk: DiskId([2; 16]), role: Role::Learner, address });
+
+    leader.set_preallocated_bytes(Some(0), false);
+    assert!(leader.propose_configuration(&next).is_err());
+    leader.set_preallocated_bytes(Some(4096), false);
+    leader.propose_configuration(&next).unwrap();
 }
 
 #[test]

@@ -104,6 +104,8 @@ pub struct HostLock {
     /// `false` if `LOCK` was missing, because other processes may still hold the deleted file, and after a writer
     /// on another mount that may only be paused.
     pub is_alone: bool,
+    /// Whether the other holders of `LOCK` can take over. A host that serves only its own process clears this.
+    pub serves_guests: bool,
 }
 
 impl HostLock {
@@ -119,7 +121,9 @@ impl HostLock {
 impl Drop for HostLock {
     fn drop(&mut self) {
         // Guests hold `LOCK`. They have leases, so they must take over before a process that cannot see them.
-        self.tenure.bequeath_if(|| matches!(self.presence.0.try_lock(LockMode::Exclusive), Ok(false)));
+        if self.serves_guests {
+            self.tenure.bequeath_if(|| matches!(self.presence.0.try_lock(LockMode::Exclusive), Ok(false)));
+        }
 
         if Arc::strong_count(&self.presence.0) > 1 {
             let _ends_with_the_process = self.presence.admit_others();
@@ -279,6 +283,7 @@ impl SharedDir {
             _directory: directory,
             is_alone: had_lock_file && is_only_holder && !tenure.follows_silent_writer(),
             tenure,
+            serves_guests: true,
         }))
     }
 

@@ -45,13 +45,16 @@ fn a_disk_is_not_full_while_one_of_two_spares_is_left() {
     assert!(log.wal.no_space());
 }
 
-/// A log on a full disk with the spare of an earlier run, whose first unlink fails with `effect`.
+/// A log on a full disk with the spare of an earlier run, whose first rename finds no space, and whose first unlink
+/// fails with `effect`.
 fn with_a_stale_spare(effect: FaultEffect) -> Log<ModelFs> {
     let fs = ModelFs::new(1);
     open_model(&fs).unwrap().run_all_maintenance_jobs();
     let log = open_model(&fs).unwrap();
     fs.set_quota(Some(fs.used()));
     fs.schedule_fault(ScheduledFsFault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false });
+    let on = Some(FsOperation::Persist);
+    fs.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Enospc, lasting: false });
     log
 }
 
