@@ -112,8 +112,8 @@ const AMPLE_SPACE_SEGMENTS: u64 = 8;
 /// The bytes that stay reserved for hard states (term and vote) and for a new leader's empty entry, once the log
 /// accepts no other entries. They suffice for a few dozen elections.
 const VOTE_RESERVE_BYTES: u64 = 4096;
-/// A log with full-sized segments reserves one part in this many of a segment, if that is more. With 16 MiB that suffices
-/// for a thousand elections.
+/// A log reserves one part in this many of what its smallest segment has beyond the largest entry, if that is more. With
+/// 16 MiB that suffices for a thousand elections.
 const VOTE_RESERVE_DIVISOR: u64 = 64;
 
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
@@ -550,7 +550,8 @@ impl<F: Fs> Wal<F> {
             Some(spare) => spare.header.capacity - segment::SEGMENT_CAPACITY_MIN,
             None => self.room(),
         };
-        let reserve = VOTE_RESERVE_BYTES.max(self.capacity_min() / VOTE_RESERVE_DIVISOR);
+        let beyond_largest_entry = self.capacity_min().saturating_sub(u64::from(self.options.payload_max));
+        let reserve = VOTE_RESERVE_BYTES.max(beyond_largest_entry / VOTE_RESERVE_DIVISOR);
         Some(free_in_last_segment.saturating_sub(reserve))
     }
 
