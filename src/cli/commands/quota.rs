@@ -36,16 +36,16 @@ and ends the way back to release 0.2.0, so it is refused while a member runs wit
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
 
-In detail, the default is a third of the space that the smallest voter has for tables: what is free, also within `--disk-quota`, \
-and what they take now. With 80 GiB free and 10 GiB of tables, that is 30 GiB. It is a quarter if some voter could keep so large \
+In detail, the default is a third of the space that the smallest voter has for the map: what is free, also within `--disk-quota`, \
+and what its files take now. With 80 GiB free and 10 GiB of files, that is 30 GiB. It is a quarter if some voter could keep so large \
 a map in memory, because that voter's snapshot takes the space twice.
 
-A map that fits in memory may have its voters' share of memory, but at most a third of the most space that its leader's disk has had since \
+A map that is in memory may have its voters' share of memory, but at most a third of the most space that its leader's disk has had since \
 its start.
 
 On a small disk the log takes at most a twelfth of that space, and the latest changes are written sooner.
 
-The quota falls when other programs fill a disk, and while a copy of the map for another member lies on one. So one voter's full \
+The quota falls when other programs fill a disk. So one voter's full \
 disk can keep the map from growing, even while that voter is down: free some space there, remove the voter, or set a quota.
 
 If an upgrade or reduced memory leaves a cluster's map more than an eighth above its default quota, that quota rises to twice \

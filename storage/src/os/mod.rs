@@ -183,9 +183,25 @@ impl File for OsTemp {
         self.file.map()
     }
 
-    /// Maps the file. The temporary name is unlinked when this call returns, but the map keeps the bytes readable.
+    /// Maps the file. The temporary name stays as long as the map, so that the file counts as the directory's own.
     fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
-        map::map_file(self.file.0.try_clone()?)
+        Ok(Arc::new(MappedTemp { map: self.file.mapped()?, _name: self.name }))
+    }
+}
+
+/// The map of a temporary file. Dropping the value unlinks the file.
+struct MappedTemp {
+    map: Arc<dyn MappedFile>,
+    _name: TempName,
+}
+
+impl MappedFile for MappedTemp {
+    fn len(&self) -> usize {
+        self.map.len()
+    }
+
+    fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
+        self.map.read(offset, length)
     }
 }
 

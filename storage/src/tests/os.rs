@@ -187,3 +187,15 @@ fn the_free_space_under_a_quota_is_an_error_if_the_quarantine_cannot_be_listed()
     let error = crate::quota::QuotaFs::new(OsFs, 100).available_space(temp.path()).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
 }
+
+/// A copy of the map for another member would otherwise be measured as the file of another program.
+#[test]
+fn a_mapped_temporary_file_keeps_its_name_until_the_map_is_dropped() {
+    let dir = tempfile::tempdir().unwrap();
+    let temp = OsFs.temp(dir.path()).unwrap();
+    temp.write_at(b"x", 0).unwrap();
+    let map = temp.mapped().unwrap();
+    assert_eq!((OsFs.list(dir.path()).unwrap().len(), &map.read(0, map.len()).unwrap()[..]), (1, &b"x"[..]));
+    drop(map);
+    assert!(OsFs.list(dir.path()).unwrap().is_empty());
+}
