@@ -19,6 +19,7 @@ mod certificates;
 mod clerks;
 mod commands;
 mod copies;
+mod crowded_disks;
 mod damage;
 mod demo;
 mod descriptors;
