@@ -2,7 +2,7 @@
 
 use support::Program;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Release {
     /// As `tests/released/build` names it.
     version: &'static str,
@@ -21,6 +21,11 @@ pub(crate) const V0_4: Release = Release { version: "0.4", subcommands: ("init",
 pub(crate) const V0_5: Release = Release { version: "0.5", subcommands: ("init", None), protocol: 5 };
 
 impl Release {
+    /// The name of its folder in `fixtures`.
+    pub(crate) fn fixture(self) -> String {
+        format!("v{}", self.version.replace('.', "_"))
+    }
+
     /// The command `raftmap`.
     pub(crate) fn server(self) -> Program {
         let (program, (own, later)) = (self.program("raftmap"), self.subcommands);

@@ -33,6 +33,7 @@ mod workers;
 
 /// The making of the fixtures, which is too slow for the suite `released`.
 mod stored {
+    mod maps;
     mod raw_client;
     mod steps;
     mod writes;

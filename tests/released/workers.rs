@@ -2,35 +2,39 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use support::Program;
 
 use crate::client::worker_v0_5::Worker;
-use crate::release::V0_5;
+use crate::release::Release;
 
 /// The library that a worker runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Build {
-    /// Release 0.5.0.
-    Released,
+    /// Release 0.5.0 or a later one.
+    Released(Release),
     Current,
 }
 
 impl Build {
-    pub(crate) const BOTH: [Self; 2] = [Self::Released, Self::Current];
+    /// The release and this build.
+    pub(crate) fn both(release: Release) -> [Self; 2] {
+        [Self::Released(release), Self::Current]
+    }
 
-    pub(crate) fn other(self) -> Self {
+    /// The other one of [`both`](Self::both).
+    pub(crate) fn other(self, release: Release) -> Self {
         match self {
-            Self::Released => Self::Current,
-            Self::Current => Self::Released,
+            Self::Released(_) => Self::Current,
+            Self::Current => Self::Released(release),
         }
     }
 
     /// The command `raftmap` of this build.
     pub(crate) fn command(self) -> Program {
         match self {
-            Self::Released => V0_5.server(),
+            Self::Released(release) => release.server(),
             Self::Current => Program::current(),
         }
     }
@@ -38,11 +42,11 @@ impl Build {
 
 /// A worker of the release is a process of its own, and a worker of the current build runs in the test's process.
 pub(crate) enum RunningWorker {
-    Released(WorkerProcess),
+    Process(WorkerProcess),
     Current(Box<Worker>),
 }
 
-/// The release's program, which is killed on drop.
+/// A worker's process, which is killed on drop.
 pub(crate) struct WorkerProcess {
     child: Child,
     answers: BufReader<ChildStdout>,
@@ -54,14 +58,16 @@ impl RunningWorker {
     pub(crate) fn open(build: Build, role: &str, dir: &Path) -> Self {
         let dir = dir.to_str().unwrap();
         match build {
-            Build::Released => Self::Released(WorkerProcess::start(role, dir)),
+            Build::Released(release) => Self::Process(WorkerProcess::start(
+                release.program("worker_v0_5").command().args([role, dir]),
+            )),
             Build::Current => Self::Current(Box::new(Worker::open(role, dir).unwrap())),
         }
     }
 
     pub(crate) fn pid(&self) -> u32 {
         match self {
-            Self::Released(process) => process.child.id(),
+            Self::Process(process) => process.child.id(),
             Self::Current(_) => std::process::id(),
         }
     }
@@ -70,7 +76,7 @@ impl RunningWorker {
     #[track_caller]
     pub(crate) fn ask(&mut self, order: &str) -> String {
         match self {
-            Self::Released(process) => {
+            Self::Process(process) => {
                 writeln!(process.child.stdin.as_mut().unwrap(), "{order}").unwrap();
                 process.read_answer()
             }
@@ -81,7 +87,7 @@ impl RunningWorker {
     /// Ends a process with SIGKILL, and a worker in the test's process with the crash that imitates that signal.
     pub(crate) fn kill(self) {
         match self {
-            Self::Released(process) => drop(process),
+            Self::Process(process) => drop(process),
             Self::Current(worker) => worker.map.clone().crash(),
         }
     }
@@ -89,10 +95,8 @@ impl RunningWorker {
 
 impl WorkerProcess {
     #[track_caller]
-    fn start(role: &str, dir: &str) -> Self {
-        let mut command = V0_5.program("worker_v0_5").command();
-        let mut child =
-            command.args([role, dir]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    fn start(command: &mut Command) -> Self {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let answers = BufReader::new(child.stdout.take().unwrap());
 
         let mut process = Self { child, answers };
@@ -104,7 +108,7 @@ impl WorkerProcess {
     fn read_answer(&mut self) -> String {
         let mut line = String::new();
         self.answers.read_line(&mut line).unwrap();
-        line.strip_suffix('\n').expect("the release's worker has ended, and has printed why").to_owned()
+        line.strip_suffix('\n').expect("the worker has ended, and has printed why").to_owned()
     }
 }
 

@@ -1,4 +1,5 @@
 //! The processes of a release and of this build on the directory of one private map.
 
+mod scenarios;
 mod v0_4;
 mod v0_5;

@@ -1,0 +1,286 @@
+//! Processes of a release and of this build share one map, each build as host and as guest. The map is the fixture's, in tables.
+//!
+//! No write may be lost or applied twice, no lock may have two holders or be lost, and no call may fail.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use raftmap::OpenOptions;
+use raftmap::blocking::Map;
+use support::{
+    BulkPairs, CommandOutput, DEADLINE, PAIRS_PER_MIB, RunningProcess, TIMEOUT, eventually_blocking,
+};
+use tempfile::TempDir;
+
+use crate::client::worker_v0_5::{COUNTERS, Worker};
+use crate::fixtures::v0_5::{SHARED_KILLED, unpack_of};
+use crate::release::Release;
+use crate::workers::{Build, RunningWorker};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Ending {
+    Kill,
+    Close,
+}
+
+pub(super) fn take_turns_under_load(release: Release) {
+    let mut build = Build::Released(release);
+    let (mut map, mut host) = SharedMap::open(release, |dir| RunningWorker::open(build, "shared", dir));
+    let mut guests = Build::both(release).map(|build| map.start_work(build, "guest"));
+    for guest in &mut guests {
+        assert_ne!(guest.worker.ask(&format!("lock {}", guest.name)), "taken");
+    }
+    let mut bulk = BulkPairs::default();
+
+    // The builds host in turn, so each of them is killed once, and closes once.
+    for ending in [Ending::Kill, Ending::Kill, Ending::Close, Ending::Close] {
+        // These pairs fill several tables, which the next host must open.
+        map.reader.block_on(bulk.put(map.reader.clerk(), 0..PAIRS_PER_MIB));
+        build = build.other(release);
+        let successor = map.start_work(build, "shared");
+        map.assert_is_host(&host);
+
+        end(host, ending);
+        for busy in guests.iter().chain([&successor]) {
+            map.wait_for_round(busy);
+        }
+        host = map.finish_work(successor);
+
+        map.assert_is_host(&host);
+        map.reader.block_on(bulk.check(map.reader.clerk()));
+        for guest in &mut guests {
+            assert_eq!(guest.worker.ask("holds"), "1", "{} after the {ending:?}", guest.name);
+            assert_eq!(host.ask(&format!("lock {}", guest.name)), "taken");
+            map.check_backup_by(&mut guest.worker);
+        }
+        map.check_commands_are_served();
+    }
+
+    let guests = guests.map(|guest| map.finish_work(guest));
+    map.assert_all_rounds_count_once();
+    drop(guests);
+    map.close_and_verify(host);
+}
+
+/// Whichever build gets the directory first, the other one must become its guest: two hosts would count separately.
+pub(super) fn race_for_takeover(release: Release) {
+    for build in Build::both(release) {
+        let (mut map, host) = SharedMap::open(release, |dir| RunningWorker::open(build, "shared", dir));
+        let candidates = Build::both(release).map(|build| map.start_work(build, "shared"));
+
+        host.kill();
+        for candidate in &candidates {
+            map.wait_for_round(candidate);
+        }
+
+        let [first, second] = candidates.map(|candidate| map.finish_work(candidate));
+        map.assert_all_rounds_count_once();
+        end(first, Ending::Close);
+        map.close_and_verify(second);
+    }
+}
+
+/// An unshared open would remove the locks of the guests.
+pub(super) fn refuse_unshared_opens(release: Release) {
+    for build in Build::both(release) {
+        let folder = unpack_of(&release.fixture());
+        let dir = folder.path().join(SHARED_KILLED);
+        let assert_is_refused = || {
+            let path = dir.to_str().unwrap();
+            let refusal = match build.other(release) {
+                Build::Released(_) => {
+                    release.program("worker_v0_5").run(&["unshared", path]).expect_code(1).stderr
+                }
+                Build::Current => format!("{:?}", Worker::open("unshared", path).err()),
+            };
+            assert!(refusal.contains("InUse"), "beside {build:?}: {refusal}");
+        };
+
+        let host = RunningWorker::open(build, "shared", &dir);
+        assert_is_refused();
+
+        let mut guest = RunningWorker::open(build, "guest", &dir);
+        assert_ne!(guest.ask("lock kept"), "taken");
+        host.kill();
+        assert_is_refused();
+
+        let mut successor = RunningWorker::open(build.other(release), "shared", &dir);
+        assert_eq!(successor.ask("lock kept"), "taken");
+        assert_eq!(guest.ask("holds"), "1");
+    }
+}
+
+/// A copy that is made of hard links has the same files, and a directory whose lock is free.
+pub(super) fn refuse_second_path(release: Release) {
+    for build in Build::both(release) {
+        let folder = unpack_of(&release.fixture());
+        let [dir, copy] = [SHARED_KILLED, "copy"].map(|name| folder.path().join(name));
+        let mut host = RunningWorker::open(build, "shared", &dir);
+        support::link_dir(&dir, &copy);
+        let lock_holder = || raftmap::storage::os::lock_holder(&dir);
+
+        match build.other(release) {
+            Build::Current => {
+                let options = OpenOptions::new().shared().lock_timeout(Duration::ZERO);
+                let refusal = Map::open_with(&copy, options).unwrap_err().to_string();
+                assert!(refusal.contains("through another path"), "{refusal}");
+            }
+            // That release takes the socket in the copy for its own, and so becomes a guest.
+            Build::Released(_) => {
+                let _guest = RunningWorker::open(Build::Released(release), "shared", &copy);
+                assert_eq!(lock_holder(), Some(host.pid()));
+            }
+        }
+        assert_eq!(lock_holder(), Some(host.pid()));
+        assert_ne!(host.ask("lock kept"), "taken");
+    }
+}
+
+pub(super) fn give_way_to_program(release: Release) {
+    let folder = unpack_of(&release.fixture());
+    let dir = folder.path().join(SHARED_KILLED);
+    let mut import = Build::Current.command().command();
+    import.args(["import", "-", "--timeout", TIMEOUT, "--dir"]).arg(&dir).stdin(Stdio::piped());
+    let import = RunningProcess::start(&mut import);
+    let has_taken_it = || (raftmap::storage::os::lock_holder(&dir) == Some(import.pid())).then_some(());
+    eventually_blocking("the import has the map", has_taken_it);
+
+    let program = RunningWorker::open(Build::Released(release), "shared", &dir);
+    assert_eq!(raftmap::storage::os::lock_holder(&dir), Some(program.pid()));
+}
+
+pub(super) fn end(mut worker: RunningWorker, ending: Ending) {
+    match ending {
+        Ending::Kill => worker.kill(),
+        Ending::Close => assert_eq!(worker.ask("close"), "closed"),
+    }
+}
+
+/// The directory that the workers share, and the account of their work.
+pub(super) struct SharedMap {
+    release: Release,
+    pub(super) dir: PathBuf,
+    /// The test's own guest.
+    reader: Map,
+    started_workers: u64,
+    /// The rounds of all workers that have finished.
+    finished_rounds: u64,
+    folder: TempDir,
+}
+
+/// A worker that is making rounds under this name.
+pub(super) struct BusyWorker {
+    worker: RunningWorker,
+    name: String,
+}
+
+impl SharedMap {
+    /// Unpacks the fixture's map, and starts its first host.
+    pub(super) fn open(
+        release: Release,
+        start_host: impl FnOnce(&Path) -> RunningWorker,
+    ) -> (Self, RunningWorker) {
+        let folder = unpack_of(&release.fixture());
+        let dir = folder.path().join(SHARED_KILLED);
+        let host = start_host(&dir);
+
+        let options = OpenOptions::new().guest().lock_timeout(DEADLINE);
+        let reader = Map::open_with(&dir, options).unwrap().with_deadline(DEADLINE);
+        (Self { release, dir, reader, started_workers: 0, finished_rounds: 0, folder }, host)
+    }
+
+    /// Starts a worker, and returns once it has made a round.
+    pub(super) fn start_work(&mut self, build: Build, role: &str) -> BusyWorker {
+        self.put_to_work(RunningWorker::open(build, role, &self.dir))
+    }
+
+    /// Lets a worker make rounds, and returns once it has made one.
+    pub(super) fn put_to_work(&mut self, mut worker: RunningWorker) -> BusyWorker {
+        self.started_workers += 1;
+        let name = format!("worker-{:02}", self.started_workers);
+        worker.ask(&format!("work {name}"));
+
+        let busy = BusyWorker { worker, name };
+        self.wait_for_round(&busy);
+        busy
+    }
+
+    /// Waits until the worker has made a whole round that began after this call.
+    pub(super) fn wait_for_round(&self, busy: &BusyWorker) {
+        let begun_rounds = || self.read(&format!("rounds/{}", busy.name)).matches(';').count();
+        let before = begun_rounds();
+        eventually_blocking(&format!("a round of {}", busy.name), || begun_rounds() >= before + 2);
+    }
+
+    /// Ends a worker's rounds, and checks that the map has the number of each round once and in order.
+    pub(super) fn finish_work(&mut self, mut busy: BusyWorker) -> RunningWorker {
+        let rounds: u64 = busy.worker.ask("finish").parse().unwrap();
+        self.finished_rounds += rounds;
+
+        let numbers = String::from_iter((0..rounds).map(|number| format!("{number};")));
+        assert_eq!(self.read(&format!("rounds/{}", busy.name)), numbers, "{}", busy.name);
+        busy.worker
+    }
+
+    /// All workers must have finished.
+    pub(super) fn assert_all_rounds_count_once(&self) {
+        for counter in COUNTERS {
+            assert_eq!(self.read(counter), self.finished_rounds.to_string(), "{counter}");
+        }
+    }
+
+    /// The command of each build names the worker's process as the host.
+    #[track_caller]
+    pub(super) fn assert_is_host(&self, worker: &RunningWorker) {
+        for build in Build::both(self.release) {
+            let status = self.call(build, &["status", "--json"]).json();
+            assert_eq!(status["host_pid"], worker.pid(), "the status of {build:?}: {status}");
+        }
+    }
+
+    /// The command of each build writes as a guest, and that of the other build reads the value.
+    fn check_commands_are_served(&self) {
+        for build in Build::both(self.release) {
+            let value = format!("by {build:?}");
+            self.call(build, &["put", "color", &value]);
+            assert_eq!(self.call(build.other(self.release), &["get", "color"]).stdout_text(), value);
+        }
+    }
+
+    /// The guest takes a backup, which the command of each build finds sound and complete.
+    fn check_backup_by(&self, guest: &mut RunningWorker) {
+        let place = tempfile::tempdir_in(&self.folder).unwrap();
+        let file = place.path().join("backup").display().to_string();
+        let pairs: u64 = guest.ask(&format!("backup {file}")).parse().unwrap();
+        assert!(pairs > PAIRS_PER_MIB, "{pairs} pairs");
+
+        for build in Build::both(self.release) {
+            let checked = build.command().run(&["backup", "--json", "--check", &file]).expect_code(0).json();
+            assert_eq!(checked["pairs"], pairs, "{build:?}: {checked}");
+        }
+    }
+
+    /// Closes the last process that may host, and lets each build verify the files.
+    pub(super) fn close_and_verify(self, last: RunningWorker) {
+        self.reader.close().unwrap();
+        end(last, Ending::Close);
+
+        for build in Build::both(self.release) {
+            build.command().run(&["log", "verify", "--dir", self.dir.to_str().unwrap()]).expect_code(0);
+        }
+    }
+
+    /// Runs the command of `build` on the directory. The command must succeed.
+    #[track_caller]
+    fn call(&self, build: Build, args: &[&str]) -> CommandOutput {
+        let place = ["--dir", self.dir.to_str().unwrap(), "--timeout", TIMEOUT];
+        build.command().run(&[args, &place].concat()).expect_code(0)
+    }
+
+    /// The value of a key as text, which is empty if the key is absent.
+    fn read(&self, key: &str) -> String {
+        let found = self.reader.get(key).unwrap();
+        found.map(|found| String::from_utf8_lossy(&found.value).into_owned()).unwrap_or_default()
+    }
+}

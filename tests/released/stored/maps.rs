@@ -1,0 +1,175 @@
+//! Makes the two clusters under a secret and the two shared maps that each fixture has since 0.5.0.
+//!
+//! The test's process only sends the writes, as a client of the clusters and as a guest of the shared maps. The release's processes
+//! write every file.
+//!
+//! | writes to a map in tables                                         | end up in        |
+//! |-------------------------------------------------------------------|------------------|
+//! | the first pairs, some with a long TTL, and the ballast            | the oldest table |
+//! | overwrites and removals of those pairs, and changes of their TTLs | a later table    |
+//! | a key with a TTL of seconds                                       | a third table    |
+//! | a wide transaction, a removal, more TTLs, transactions in a span  | the log          |
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use raftmap::{Clerk, Keys, Node, OpenOptions, Transaction};
+use support::{DEADLINE, copy_dir, eventually};
+
+use super::fixtures;
+use super::fixtures::contents::{self, Contents};
+use super::fixtures::v0_4::FILLER_BYTES;
+use super::fixtures::v0_5::{
+    BACKUP_OF_MEMORY, BACKUP_OF_SHARED, BACKUP_OF_TABLES, CLAIMED, ENDED_TTLS, EXPORT, GUESTS_LOCK,
+    HINTED_PREFIX, IN_MEMORY, IN_TABLES, SECRET, SHARED_CLOSED, SHARED_KILLED, TOUCHED, WIDE_SUM,
+};
+use super::operate::{read_all_pairs, read_ttls};
+use super::release::Release;
+use super::steps;
+use super::writes::{
+    HOUR, SHORT_TTL, back_up_and_kill, fill_log_until_snapshot, make_cluster_in_memory, overwrite_and_remove,
+    start_cluster, write_first_pairs, write_tail,
+};
+use crate::workers::{Build, RunningWorker};
+
+/// So many values of [`FILLER_BYTES`] move a member's map to tables.
+const MEMBERS_BALLAST: u64 = 60;
+/// The same for a shared map, whose host has less memory.
+const SHARED_BALLAST: u64 = 20;
+
+/// Lets `release` write the files in `folder`. With `SAVE_FIXTURE`, archives them and the files `more` as `fixture`.
+pub(super) async fn make_fixture(release: Release, fixture: &str, folder: &Path, more: &[&str]) {
+    let saves = std::env::var_os("SAVE_FIXTURE").is_some();
+    make_identities(release, folder);
+
+    let mut all = BTreeMap::new();
+    all.insert(IN_MEMORY.name.to_owned(), make_cluster_in_memory(folder, &release.server(), saves).await);
+    all.insert(IN_TABLES.name.to_owned(), make_cluster_in_tables(release, folder, saves).await);
+    all.insert(SHARED_KILLED.to_owned(), make_killed_shared_map(release, folder).await);
+    all.insert(SHARED_CLOSED.to_owned(), make_closed_shared_map(release, folder).await);
+    assert_eq!(contents::parse_contents(&contents::format_contents(&all)), all);
+
+    if saves {
+        let mut names = vec!["secrets", BACKUP_OF_MEMORY, BACKUP_OF_TABLES, BACKUP_OF_SHARED, EXPORT];
+        names.extend(all.keys().map(String::as_str));
+        names.extend(more);
+        fixtures::save(fixture, folder, &names, &all);
+    }
+}
+
+/// Makes the secret and the certificates, and gives nodes 1 and 2 the secret in place of theirs.
+fn make_identities(release: Release, folder: &Path) {
+    steps::issue_identities(folder, &release.server(), 3);
+    for id in [1, 2] {
+        let identity = folder.join(format!("secrets/node-{id}"));
+        fs::remove_dir_all(&identity).unwrap();
+        copy_dir(&folder.join(SECRET), &identity);
+    }
+}
+
+async fn make_cluster_in_tables(release: Release, folder: &Path, saves: bool) -> Contents {
+    let server = release.server();
+    let mut cluster = start_cluster(folder, IN_TABLES, &server, saves).await;
+    let clerk = cluster.clerk();
+    let mut contents = Contents::default();
+
+    steps::session_with_commits(&cluster, &mut contents).await;
+    write_tables(&clerk, MEMBERS_BALLAST, async || fill_log_until_snapshot(&cluster).await).await;
+    steps::session_with_commits(&cluster, &mut contents).await;
+    write_tail(&clerk, &mut contents).await;
+
+    back_up_and_kill(&mut cluster, &server, contents, &folder.join(BACKUP_OF_TABLES)).await
+}
+
+async fn make_killed_shared_map(release: Release, folder: &Path) -> Contents {
+    let dir = folder.join(SHARED_KILLED);
+    let mut host = RunningWorker::open(Build::Released(release), "shared", &dir);
+    let mut guest = RunningWorker::open(Build::Released(release), "guest", &dir);
+    assert_ne!(host.ask(&format!("claim {CLAIMED}")), "taken");
+    assert_ne!(guest.ask(&format!("lock {GUESTS_LOCK}")), "taken");
+
+    let writer = Node::open_with(&dir, OpenOptions::new().guest()).await.unwrap();
+    let clerk = writer.with_deadline(DEADLINE);
+    write_tables(&clerk, SHARED_BALLAST, async || {
+        fill_log_of_host_until_snapshot(release, &clerk, &dir).await
+    })
+    .await;
+    let contents = write_tail_and_read(&clerk).await;
+    guest.ask(&format!("backup {}", folder.join(BACKUP_OF_SHARED).display()));
+
+    host.kill();
+    guest.kill();
+    assert!(fs::metadata(dir.join("SOCKET")).unwrap().file_type().is_socket());
+    contents
+}
+
+async fn make_closed_shared_map(release: Release, folder: &Path) -> Contents {
+    let dir = folder.join(SHARED_CLOSED);
+    let mut host = RunningWorker::open(Build::Released(release), "shared", &dir);
+
+    let writer = Node::open_with(&dir, OpenOptions::new().guest()).await.unwrap();
+    let clerk = writer.with_deadline(DEADLINE);
+    write_first_pairs(&clerk).await;
+    overwrite_and_remove(&clerk).await;
+    let contents = write_tail_and_read(&clerk).await;
+
+    writer.shutdown().await.unwrap();
+    host.ask("close");
+    contents
+}
+
+/// Makes the writes of the table at the top of this file, up to the wide transaction and the second short TTL. `flush` returns
+/// once a snapshot has all earlier writes.
+async fn write_tables(clerk: &Clerk, ballast: u64, flush: impl AsyncFn()) {
+    write_first_pairs(clerk).await;
+    let keys_with_ttl = ENDED_TTLS.into_iter().chain([TOUCHED]);
+    clerk.load_for(keys_with_ttl.map(|key| (key, "long")), 500 * HOUR).await.unwrap();
+    clerk.load((0..20).map(|number| (format!("{HINTED_PREFIX}{number:02}"), "old"))).await.unwrap();
+    let filler = |number| (format!("ballast/{number:02}"), vec![0; FILLER_BYTES]);
+    clerk.load((0..ballast).map(filler)).await.unwrap();
+    flush().await;
+
+    overwrite_and_remove(clerk).await;
+    let [removed, cleared] = ENDED_TTLS;
+    assert!(clerk.delete(removed).await.unwrap());
+    clerk.put(cleared, "for ever").await.unwrap();
+    assert!(clerk.touch(TOUCHED, 3_000 * HOUR).await.unwrap());
+    assert_eq!(clerk.delete_all(Keys::prefix(HINTED_PREFIX)).await.unwrap(), 20);
+    flush().await;
+
+    clerk.put_for("expiring/snapshot", "short", SHORT_TTL).await.unwrap();
+    flush().await;
+
+    clerk.put_for("expiring/tail", "short", SHORT_TTL).await.unwrap();
+    clerk.apply((0..1_025).fold(Transaction::new(), |steps, _| steps.add(WIDE_SUM, 1))).await.unwrap();
+}
+
+/// Returns once the snapshot of the shared map in `dir` has all earlier writes.
+async fn fill_log_of_host_until_snapshot(release: Release, clerk: &Clerk, dir: &Path) {
+    let written = clerk.read_index().await.unwrap();
+    let command = release.server();
+    let has_snapshot = async || {
+        let status = command.run(&["status", "--json", "--dir", dir.to_str().unwrap()]).expect_code(0).json();
+        if status["nodes"][0]["snapshot"].as_u64().unwrap() >= written {
+            return true;
+        }
+        clerk.put("large/0", vec![0; FILLER_BYTES]).await.unwrap();
+        false
+    };
+    eventually("a snapshot", has_snapshot).await;
+}
+
+/// Makes the last writes to a shared map, and returns what its next open must find.
+async fn write_tail_and_read(clerk: &Clerk) -> Contents {
+    let mut contents = Contents::default();
+    write_tail(clerk, &mut contents).await;
+
+    contents.pairs = read_all_pairs(clerk).await;
+    contents.ttls = read_ttls(clerk).await;
+    let outlives_its_process = |key: &str| key != CLAIMED && !key.starts_with(GUESTS_LOCK);
+    contents.pairs.retain(|key, _| outlives_its_process(key));
+    contents.ttls.retain(|key, _| outlives_its_process(key));
+    contents
+}
