@@ -19,6 +19,7 @@ pub(crate) const V0_2: Release =
 pub(crate) const V0_3: Release = Release { version: "0.3", subcommands: ("init", None), protocol: 3 };
 pub(crate) const V0_4: Release = Release { version: "0.4", subcommands: ("init", None), protocol: 4 };
 pub(crate) const V0_5: Release = Release { version: "0.5", subcommands: ("init", None), protocol: 5 };
+pub(crate) const V0_6: Release = Release { version: "0.6", subcommands: ("init", None), protocol: 5 };
 
 impl Release {
     /// The name of its folder in `fixtures`.

@@ -12,6 +12,7 @@
 //! | `workers`  | starts and steers those processes                |
 //! | `fixtures` | the data directories that the clusters start on  |
 //! | `operate`  | steps on a cluster of any build                  |
+//! | `python`   | runs Python programs with any build's package    |
 //! | `release`  | finds the releases' programs                     |
 
 #![allow(
@@ -26,6 +27,7 @@ mod client;
 #[allow(dead_code, reason = "the suite `released` uses the rest")]
 mod fixtures;
 mod operate;
+mod python;
 mod release;
 mod rolling;
 mod sharing;
@@ -50,6 +52,9 @@ mod stored {
         mod make;
     }
     mod v0_5 {
+        mod make;
+    }
+    mod v0_6 {
         mod make;
     }
 

@@ -40,7 +40,7 @@ impl Build {
     }
 }
 
-/// A worker of the release is a process of its own, and a worker of the current build runs in the test's process.
+/// A Rust worker of the current build runs in the test's process, and any other is a process of its own.
 pub(crate) enum RunningWorker {
     Process(WorkerProcess),
     Current(Box<Worker>),
@@ -63,6 +63,12 @@ impl RunningWorker {
             )),
             Build::Current => Self::Current(Box::new(Worker::open(role, dir).unwrap())),
         }
+    }
+
+    /// Starts `python/worker_v0_6.py` with the package of `build`, and waits until it has opened the map.
+    #[track_caller]
+    pub(crate) fn open_in_python(build: Build, dir: &Path) -> Self {
+        Self::Process(WorkerProcess::start(crate::python::command(build, "worker_v0_6.py").arg(dir)))
     }
 
     pub(crate) fn pid(&self) -> u32 {

@@ -9,5 +9,6 @@ pub(crate) mod v0_2;
 pub(crate) mod v0_3;
 pub(crate) mod v0_4;
 pub(crate) mod v0_5;
+pub(crate) mod v0_6;
 pub(crate) mod worker_v0_5;
 mod writes;

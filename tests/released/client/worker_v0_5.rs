@@ -1,8 +1,8 @@
 //! One of the processes that share a private map, which a test steers with lines of text. `tests/released/build` compiles this
-//! file as a program against the library of 0.5.0, and the suite `upgrades` runs the same [`Worker`] with the library of this build.
+//! file as a program against the libraries since 0.5.0, and the suite `upgrades` runs the same [`Worker`] with the library of this build.
 //!
 //! ```text
-//! worker_v0_5 shared|guest|unshared DIR      prints `open`, and then answers each line of its standard input with one line
+//! worker_v0_5 ROLE DIR      prints `open`, and then answers each line of its standard input with one line
 //! ```
 //!
 //! | order         | what the worker does                                           | answer                          |
@@ -58,7 +58,7 @@ struct Work {
 )]
 fn main() -> Result<()> {
     let [role, dir] = &std::env::args().skip(1).collect::<Vec<_>>()[..] else {
-        return Err("worker_v0_5 shared|guest|unshared DIR".into());
+        return Err("worker_v0_5 shared|wall-clock|guest|unshared DIR".into());
     };
     let mut worker = Worker::open(role, dir)?;
     println!("open");
@@ -71,10 +71,12 @@ fn main() -> Result<()> {
 
 impl Worker {
     /// Opens the map in `dir` as `shared`, as a `guest`, or `unshared`. Only an unshared open does not wait for the directory.
+    /// The role `wall-clock` shares the map as Python does.
     pub(crate) fn open(role: &str, dir: &str) -> Result<Self> {
         let options = OpenOptions::new().memory(MEMORY_BYTES).lock_timeout(CALL_DEADLINE);
         let options = match role {
             "shared" => options.shared(),
+            "wall-clock" => options.shared().wall_clock_ttls(),
             "guest" => options.guest(),
             "unshared" => options.lock_timeout(Duration::ZERO),
             _ => return Err(format!("unknown role: {role}").into()),
@@ -166,8 +168,8 @@ fn run_round(map: &Map, lease: &Lease, mirror: &Mirror, name: &str, number: u64)
         Ok::<_, Error>(())
     })?;
 
-    // Two holders of the lock would both write the same count.
-    let turn = lease.lock("turn")?;
+    // Two holders of the lock would both write the same count. Python puts the byte 0xFF before the name of a lock.
+    let turn = lease.lock(b"\xffturn")?;
     map.put(locked, increment(map.get(locked)?))?;
     Ok(turn.release()?)
 }

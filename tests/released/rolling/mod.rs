@@ -10,5 +10,6 @@ mod v0_2;
 mod v0_3;
 mod v0_4;
 mod v0_5;
+mod v0_6;
 
 use super::{client, fixtures, operate, release};

@@ -3,3 +3,4 @@
 mod scenarios;
 mod v0_4;
 mod v0_5;
+mod v0_6;

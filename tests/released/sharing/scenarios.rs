@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::client::worker_v0_5::{COUNTERS, Worker};
 use crate::fixtures::v0_5::{SHARED_KILLED, unpack_of};
-use crate::release::Release;
+use crate::release::{Release, V0_5};
 use crate::workers::{Build, RunningWorker};
 
 #[derive(Clone, Copy, Debug)]
@@ -126,10 +126,15 @@ pub(super) fn refuse_second_path(release: Release) {
                 let refusal = Map::open_with(&copy, options).unwrap_err().to_string();
                 assert!(refusal.contains("through another path"), "{refusal}");
             }
-            // That release takes the socket in the copy for its own, and so becomes a guest.
-            Build::Released(_) => {
+            // Release 0.5.0 takes the socket in the copy for its own, and so becomes a guest.
+            Build::Released(V0_5) => {
                 let _guest = RunningWorker::open(Build::Released(release), "shared", &copy);
                 assert_eq!(lock_holder(), Some(host.pid()));
+            }
+            Build::Released(_) => {
+                let put = ["put", "a", "b", "--timeout", "1s", "--dir", copy.to_str().unwrap()];
+                let refusal = release.server().run(&put).expect_code(5).stderr;
+                assert!(refusal.contains("through another path"), "{refusal}");
             }
         }
         assert_eq!(lock_holder(), Some(host.pid()));

@@ -33,7 +33,7 @@ pub use self::noise::noise;
 pub use self::operator::{LONGER_THAN_BOOTSTRAP_WAIT, PeerGate, RunningInit, THREE_IDS, read_data_files};
 pub use self::ports::{free_address, free_addresses};
 pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir, link_dir};
-pub use self::program::Program;
+pub use self::program::{Program, cargo_build};
 pub use self::running::{RunningProcess, SingleNode};
 pub use self::wait::{
     DEADLINE, Observation, TIMEOUT, assert_stays_pending, eventually, eventually_blocking,

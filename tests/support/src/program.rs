@@ -67,20 +67,26 @@ fn profile_dir() -> PathBuf {
 fn built_programs_dir() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
-        let dir = profile_dir();
-        let profile = dir.file_name().filter(|name| *name != "debug").unwrap_or("dev".as_ref());
-        let mut cargo = Command::new(env!("CARGO"));
         // `--examples` also selects the features of the dev-dependencies, which the test was built with.
-        cargo.args(["build", "--quiet", "--bins", "--examples", "--profile"]).arg(profile);
-        cargo.arg("--target-dir").arg(Program::target_dir());
-        // The variables that cargo set for this package would make some build scripts run again.
-        for (name, _) in std::env::vars_os() {
-            if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|own| name.to_string_lossy().starts_with(own)) {
-                cargo.env_remove(name);
-            }
-        }
-        let output = cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")).output().unwrap();
+        let output = cargo_build().args(["--bins", "--examples"]).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        dir
+        profile_dir()
     })
+}
+
+/// `cargo build` in this repository, with the profile and the build directory of the running test.
+pub fn cargo_build() -> Command {
+    let dir = profile_dir();
+    let profile = dir.file_name().filter(|name| *name != "debug").unwrap_or("dev".as_ref());
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--quiet", "--profile"]).arg(profile);
+    cargo.arg("--target-dir").arg(Program::target_dir());
+    // The variables that cargo set for this package would make some build scripts run again.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|own| name.to_string_lossy().starts_with(own)) {
+            cargo.env_remove(name);
+        }
+    }
+    cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
+    cargo
 }
