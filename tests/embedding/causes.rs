@@ -124,8 +124,8 @@ fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_key
     let dir = tempfile::tempdir().unwrap();
     let map = open_with_tables(dir.path());
     map.compact().unwrap();
-    // One of these needs the block in the middle of the table.
-    map.put_many((420..480).map(|number| (key(number), "new"))).unwrap();
+    // One of these needs the block that is going to be damaged.
+    map.put_many((40..100).map(|number| (key(number), "new"))).unwrap();
     map.apply(Transaction::new().clear(Keys::prefix("key/000"))).unwrap();
     map.put(key(5), "in the cleared range").unwrap();
     map.append(key(20), "uncertain").unwrap();
@@ -135,8 +135,7 @@ fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_key
 
     let table = files(dir.path(), "table-").remove(0);
     let mut bytes = std::fs::read(&table).unwrap();
-    let at = bytes.len() / 2;
-    bytes[at] ^= 1;
+    bytes[100_000] ^= 1;
     std::fs::write(table, bytes).unwrap();
 
     let mut missing = right.clone();
