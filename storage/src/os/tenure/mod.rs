@@ -193,6 +193,10 @@ pub(super) struct TenureGuard {
     follows_silent_writer: bool,
 }
 
+// Released types that hold a guard are unwind-safe, and must stay so. Only the drop uses the thread's handle.
+impl std::panic::UnwindSafe for TenureGuard {}
+impl std::panic::RefUnwindSafe for TenureGuard {}
+
 impl TenureGuard {
     /// Begins a tenure of `dir`, whose locks the caller holds. `is_trusted` is whether those locks suffice.
     pub(super) fn begin(
