@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{DiskId, Entry, Index, NodeId, Position};
 
-use super::harness::steady::{dynamic_cluster, node};
+use super::harness::steady::{dynamic_cluster, node, run_ticks, settle};
 use super::units::{drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::{Append, AppendOutcome, MessageBody, ProposeError, Raft, entry};
@@ -106,5 +106,29 @@ fn a_follower_with_a_full_disk_accepts_only_older_term_entries_that_fit_its_segm
         raft.set_preallocated_bytes(places, false);
         from_leader(&mut raft, 3, append(&[2, 3]));
         assert_eq!(responses(&mut raft), [accepted(matched, true)]);
+    }
+}
+
+#[test]
+fn beside_a_full_follower_a_new_leader_serves_reads_only_if_it_knows_its_log_to_be_committed() {
+    for knows_commit in [true, false] {
+        let mut cluster = dynamic_cluster(3);
+        node(&mut cluster, 3).set_preallocated_bytes(Some(0), false);
+        node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
+        run_ticks(&mut cluster, 10);
+        cluster.crash(NodeId(1), 0);
+        if !knows_commit {
+            cluster.crash(NodeId(2), 0);
+            cluster.start(NodeId(2));
+            cluster.connect(NodeId(2));
+        }
+        run_ticks(&mut cluster, 1_000);
+
+        let leader = node(&mut cluster, 2);
+        assert!(leader.commit_index() < leader.last_index());
+        assert_eq!(cluster.leader(), Some(NodeId(2)));
+        assert_eq!(cluster.read(NodeId(2)).unwrap().is_ok(), knows_commit);
+        settle(&mut cluster);
+        assert!(cluster.member(NodeId(2)).reads.is_empty());
     }
 }

@@ -17,7 +17,7 @@ impl Leader {
     /// Queues a linearizable read. The next round of heartbeats for reads confirms it.
     pub(in crate::raft) fn read_index(&mut self, core: &mut RaftCore) -> Result<ReadId, ReadIndexError> {
         // Until the no-op commits, the commit index may lag what earlier leaders have acknowledged (thesis 6.4).
-        if core.committed < self.first {
+        if core.committed < self.first && !self.reads_without_no_op(core) {
             sometimes!("a read waited for its leader's no-op to commit");
             return Err(ReadIndexError::NotReady);
         }
@@ -28,6 +28,16 @@ impl Leader {
         let id = core.allocate_read_id();
         self.reads.add(id);
         Ok(id)
+    }
+
+    /// Returns whether reads go ahead although the no-op has not committed for an election timeout, as when the quorum
+    /// needs a follower whose full disk keeps it behind.
+    ///
+    /// A leader's log has every committed entry. So if all entries before the no-op are known to be committed, the
+    /// commit index is up to date.
+    fn reads_without_no_op(&self, core: &RaftCore) -> bool {
+        let (_, timeout_ticks) = core.config.election_ticks;
+        core.committed.next() == self.first && core.now.saturating_sub(self.began) > u64::from(timeout_ticks)
     }
 
     /// Releases the reads of the running heartbeat round, if a quorum has answered that round or a later round.
