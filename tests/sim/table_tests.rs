@@ -77,9 +77,20 @@ fn on_crowded_disks_no_job_repeats_and_deletes_commit_at_every_free_space() {
     let tally =
         run_seeds("on_crowded_disks_no_job_repeats_and_deletes_commit_at_every_free_space", count, setup);
     tally.print();
-    let usual = ["a write was refused to keep room for a merge", "the free space was swept on crowded disks"];
+    let usual = [
+        "a flush merged all tables",
+        "a write was refused to keep room for a merge",
+        "the free space was swept on crowded disks",
+    ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");
+}
+
+#[test]
+fn disks_that_hide_free_space_refuse_no_write_within_the_quota() {
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { 32 } else { 2 };
+    let setup = |nth| nth_world_with(Feature::HiddenSpace, Feature::HiddenSpace.first_seed(), nth);
+    run_seeds("disks_that_hide_free_space_refuse_no_write_within_the_quota", count, setup).print();
 }
 
 /// TTLs lie in the tables, blocks are packed, and the cluster version rises amid faults.

@@ -53,6 +53,8 @@ pub enum Feature {
     CrowdedDisks,
     /// Members speak protocol 6 in place of 5, and so compare their histories.
     Version6,
+    /// Tight disks show less free space than they have, as xfs does.
+    HiddenSpace,
 }
 
 /// A feature, the range of seeds in which it occurs, and which seeds of that range have it.
@@ -87,6 +89,7 @@ const TABLE: &[Row] = &[
     (Feature::PageCache,       9_000_001..=LAST,    |seed| seed % 5 != 0),
     (Feature::CrowdedDisks,    10_000_001..=LAST,   |seed| seed % CROWDED_SEED_STEP == 27),
     (Feature::Version6,        400_000_000_001..=LAST, |_| true),
+    (Feature::HiddenSpace,     410_000_000_001..=LAST, |seed| seed % 32 == 27),
 ];
 
 fn has_operator(seed: u64) -> bool {

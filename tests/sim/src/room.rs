@@ -133,6 +133,7 @@ impl Setup {
             plan.has_ttls = rng.below(2) == 0;
             plan.value_bytes /= if plan.has_ttls { rng.pick(&[1, 4]) } else { 1 };
         }
+        plan.hides_space = Feature::HiddenSpace.is_in(seed);
         setup.tight_disks = Some(plan);
         match crowding::grid_point(seed) {
             Some(nth) => setup.with_crowded_disks(nth),
