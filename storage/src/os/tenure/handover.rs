@@ -37,15 +37,8 @@ pub(super) fn cut_off_predecessor(base: &BaseDir, dir: &Path, tenure: &Tenure) -
         let _left_to_recovery = base.remove(&dir.join(name));
     }
 
-    // The log writes into its newest segment with a frame, and into the spares after that.
     let listed = base.list(dir)?;
-    let mut written_in_place = Vec::new();
-    for name in listed.iter().rev().filter(|name| segment::parse_file_name(name).is_some()) {
-        written_in_place.push(name);
-        if has_frame(base, &dir.join(name)) {
-            break;
-        }
-    }
+    let mut written_in_place = writable_segments(base, dir, &listed);
     written_in_place
         .extend(listed.iter().filter(|name| names::OVERWRITTEN_STATE_FILE_NAMES.contains(&name.as_str())));
 
@@ -56,6 +49,31 @@ pub(super) fn cut_off_predecessor(base: &BaseDir, dir: &Path, tenure: &Tenure) -
         }
     }
     base.sync_dir(dir)
+}
+
+/// Returns a hash that changes whenever any process writes to the log in `dir`.
+pub(super) fn log_digest(base: &BaseDir, dir: &Path) -> io::Result<blake3::Hash> {
+    forget_cached_files(base, dir)?;
+
+    let mut hasher = blake3::Hasher::new();
+    for name in writable_segments(base, dir, &base.list(dir)?) {
+        hasher.update(name.as_bytes());
+        hasher.update_reader(base.open(&dir.join(name), false)?.0.get()?)?;
+    }
+    Ok(hasher.finalize())
+}
+
+/// Returns the segments among the `listed` files into which the log may write: its newest segment with a frame, and the
+/// spares after that.
+fn writable_segments<'a>(base: &BaseDir, dir: &Path, listed: &'a [String]) -> Vec<&'a String> {
+    let mut segments = Vec::new();
+    for name in listed.iter().rev().filter(|name| segment::parse_file_name(name).is_some()) {
+        segments.push(name);
+        if has_frame(base, &dir.join(name)) {
+            break;
+        }
+    }
+    segments
 }
 
 /// Returns whether the segment at `path` is known to have a frame. No frame begins with a zero.

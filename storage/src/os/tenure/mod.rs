@@ -5,17 +5,18 @@
 //! process is the writer is its *tenure*.
 //!
 //! The token is taken, renewed and released by renaming it, and no name comes twice. So each step is a
-//! compare-and-swap. No cache can answer a rename, it needs no free block, and no two clocks are compared.
+//! compare-and-swap. No cache can answer a rename, and no two clocks are compared.
 //!
 //! 1. The writer renews the token twice a second.
 //! 2. A newcomer takes the token at once if it is released, or if its holder was of the newcomer's *lock domain* (the
 //!    same mount of the same kernel). Otherwise the name must stay the same for five seconds.
-//! 3. A silent holder may only be paused, so the newcomer [takes its files away](handover::cut_off_predecessor).
+//! 3. A holder that has not released the token may still run, so the newcomer
+//!    [takes its files away](handover::cut_off_predecessor).
 //! 4. The writer also renews the token after each sync. If that succeeds, any successor reads the log later, and finds
 //!    the write. If the token is gone, the sync fails, and the write is not acknowledged.
 //!
 //! A writer on a local file system takes part if the folder exists, since a sandbox may use the same volume. Otherwise
-//! it has no token and no thread, and in step 4 only checks that the folder has not appeared.
+//! it has no token and no thread, and checks before each write and in step 4 that the folder has not appeared.
 
 mod handover;
 mod record;
@@ -26,7 +27,7 @@ mod token;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ pub struct Tenure(Arc<TenureState>);
 struct TenureState {
     record: OwnerRecord,
     origin: Origin,
+    /// Set if the tenure has begun as [`Standing::AwaitsSpace`].
+    found: OnceLock<FoundWithoutToken>,
     standing: Mutex<Standing>,
     /// Wakes the renewing thread at the end of the tenure.
     ended: Condvar,
@@ -62,11 +65,19 @@ struct TenureState {
     certain_until: AtomicU64,
 }
 
+/// What a process has found that could not take the token. No other writer knows of that process.
+#[derive(Debug)]
+struct FoundWithoutToken {
+    tokens: Vec<String>,
+    /// The [`handover::log_digest`].
+    log: blake3::Hash,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     /// The locks are trusted, and the directory has no record.
     LocksOnly,
-    /// The disk is too full to create the record with this token. Until that succeeds, nothing may be written.
+    /// The disk is too full to put this token into the record. Until that succeeds, nothing may be written.
     AwaitsSpace(Token),
     Holds(Token),
     /// Another process has taken the directory.
@@ -79,6 +90,7 @@ impl Tenure {
         Self(Arc::new(TenureState {
             record,
             origin: Origin::current(),
+            found: OnceLock::new(),
             standing: Mutex::new(standing),
             ended: Condvar::new(),
             certain_until: AtomicU64::new(if standing == Standing::LocksOnly { u64::MAX } else { 0 }),
@@ -105,7 +117,8 @@ impl Tenure {
 
     /// Checks that this process may write into a file that it has open.
     pub(super) fn check_write(&self) -> io::Result<()> {
-        if self.is_certain() { Ok(()) } else { self.confirm_change() }
+        // A writer without a token may be replaced at any moment.
+        if self.can_lapse() && self.is_certain() { Ok(()) } else { self.confirm_change() }
     }
 
     /// Asks the file system whether the tenure lasts. This trusts no clock, for that of a paused machine stands still.
@@ -149,8 +162,8 @@ impl Tenure {
             }
         };
         *standing = match current {
-            Standing::LocksOnly | Standing::AwaitsSpace(_) if record.exists() => Standing::Lost,
-            Standing::AwaitsSpace(token) => exchange(&[], token)?,
+            Standing::LocksOnly if record.exists() => Standing::Lost,
+            Standing::AwaitsSpace(token) => self.take_late(|names| exchange(names, token))?,
             Standing::Holds(token) => exchange(&[token.name()], token)?,
             Standing::LocksOnly | Standing::Lost | Standing::Ended => current,
         };
@@ -167,6 +180,23 @@ impl Tenure {
             self.0.certain_until.store(began + CERTAIN_MILLIS, Ordering::Release);
         }
         Ok(*standing)
+    }
+
+    /// Tries again to `take` the token, for which the disk had no space. The tenure is lost if another process has
+    /// written meanwhile, because this process would continue the log from where it has read it.
+    fn take_late(&self, take: impl FnOnce(&[String]) -> io::Result<Standing>) -> io::Result<Standing> {
+        let record = &self.0.record;
+        let Some(found) = self.0.found.get() else { return Ok(Standing::Lost) };
+        if record.tokens()? != found.tokens {
+            return Ok(Standing::Lost);
+        }
+
+        let is_log_unchanged =
+            || handover::log_digest(&record.base, &record.dir).is_ok_and(|log| log == found.log);
+        match take(&found.tokens)? {
+            Standing::Holds(_) if !is_log_unchanged() => Ok(Standing::Lost),
+            standing => Ok(standing),
+        }
     }
 
     /// Renews the token at intervals until the tenure is over.
@@ -229,23 +259,36 @@ impl TenureGuard {
         let holder = u128::from_le_bytes(OsFs.entropy().map_err(LockError::Io)?) as u64;
         let token = Token { holder, domain: None, renewals: Some(0) };
 
-        let mut standing = Standing::Holds(token);
+        let mut not_taken = None;
         let predecessor =
             record.await_vacancy(domain, request, |names| match record.exchange(names, &token) {
-                Err(error) if is_no_space(&error) && names.is_empty() => {
-                    standing = Standing::AwaitsSpace(Token { domain, ..token });
+                Err(error) if is_no_space(&error) => {
+                    not_taken = Some(names.to_vec());
                     Ok(true)
                 }
                 taken => taken,
             })?;
 
-        let mut guard = Self::new(record, standing);
+        let mut guard = match not_taken {
+            Some(tokens) => {
+                Self::awaiting_space(record, Token { domain, ..token }, tokens).map_err(LockError::Io)?
+            }
+            None => Self::new(record, Standing::Holds(token)),
+        };
         guard.take_over_from(predecessor, domain).map_err(LockError::Io)?;
         Ok(guard)
     }
 
+    /// Begins a tenure that only reads until `token` can replace `tokens`.
+    fn awaiting_space(record: OwnerRecord, token: Token, tokens: Vec<String>) -> io::Result<Self> {
+        let log = handover::log_digest(&record.base, &record.dir)?;
+        let guard = Self::new(record, Standing::AwaitsSpace(token));
+        guard.tenure.0.found.get_or_init(|| FoundWithoutToken { tokens, log });
+        Ok(guard)
+    }
+
     /// Starts the renewals, and makes the files safe to use. Only then does the token get its `domain` and a release,
-    /// either of which lets the next writer skip this work.
+    /// which spare the next writer the wait and this work.
     fn take_over_from(&mut self, predecessor: Predecessor, domain: Option<LockDomain>) -> io::Result<()> {
         let has_token = matches!(*self.tenure.standing(), Standing::Holds(_));
         let renewed = self.tenure.clone();
@@ -255,7 +298,7 @@ impl TenureGuard {
         if predecessor != Predecessor::EndedHere {
             handover::forget_cached_files(base, dir)?;
         }
-        if has_token && matches!(predecessor, Predecessor::Silent | Predecessor::Unrecorded) {
+        if has_token && !matches!(predecessor, Predecessor::EndedHere | Predecessor::EndedElsewhere) {
             handover::cut_off_predecessor(base, dir, &self.tenure)?;
         }
 

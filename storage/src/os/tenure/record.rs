@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use super::token::{self, LockDomain, Predecessor, STALE_AFTER, Token};
 use crate::fs::{LOCK, LockError};
 use crate::names::OWNER_RECORD_DIR;
-use crate::os::base::{self, BaseDir};
+use crate::os::base::BaseDir;
 use crate::os::lock::{LockRequest, read_holder_pid};
 use crate::os::owner;
 
@@ -43,7 +43,7 @@ impl OwnerRecord {
     }
 
     /// Returns the sorted names of the tokens. They may come from a cache.
-    fn tokens(&self) -> io::Result<Vec<String>> {
+    pub(super) fn tokens(&self) -> io::Result<Vec<String>> {
         match self.base.list(&self.folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             names => Ok(names?.into_iter().filter(|name| name.starts_with(token::PREFIX)).collect()),
@@ -114,12 +114,16 @@ impl OwnerRecord {
     /// in that case.
     fn create(&self, token: &Token) -> io::Result<bool> {
         let base = &self.base;
-        let draft = base::unused_temp_path(&self.dir)?;
+        // A kill may leave the draft behind. Under a temporary name, recovery would fail to unlink it as a file.
+        let draft = self.folder.with_extension(format!("{:016x}", token.holder));
         let file = draft.join(token.name());
-        mkdirat(base.fd(), &draft, Mode::from_raw_mode(0o777))?;
+        match mkdirat(base.fd(), &draft, Mode::from_raw_mode(0o777)) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
+        }
 
         let publish = || -> io::Result<bool> {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW;
             base.open_with(&file, flags, Mode::from_raw_mode(0o666))?;
             let folder = base.open_with(&draft, OFlags::DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
             owner::copy_ownership(&*base.open_dir(&self.dir)?, &folder);

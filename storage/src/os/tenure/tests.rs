@@ -95,3 +95,48 @@ fn a_copy_with_no_token_or_with_several_is_read_and_taken() {
         assert_eq!(tokens(temp.path()).len(), 1);
     }
 }
+
+#[test]
+fn a_process_that_found_no_space_for_its_token_writes_only_if_no_other_has_written_since() {
+    for (has_record, was_written) in [(false, false), (false, true), (true, false), (true, true)] {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        fs::write(dir.join(SEGMENT), "old").unwrap();
+        if has_record {
+            drop(take(dir, 1));
+        }
+        let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
+        let found = record.tokens().unwrap();
+        let token = Token { holder: 1, domain: None, renewals: Some(0) };
+        let late = TenureGuard::awaiting_space(record, token, found).unwrap();
+
+        if was_written {
+            fs::write(dir.join(SEGMENT), "new").unwrap();
+        }
+        assert_eq!(late.tenure.check_write().is_ok(), !was_written);
+    }
+}
+
+/// On a full disk, its successor cannot copy the files away.
+#[test]
+fn a_writer_without_a_token_notices_its_successor_before_it_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    let first = TenureGuard::begin(&BaseDir::CURRENT, temp.path(), true, &request()).unwrap();
+    first.tenure.check_write().unwrap();
+    let _second = take(temp.path(), 2).unwrap();
+    assert!(first.tenure.check_write().is_err());
+}
+
+#[test]
+fn a_running_writer_of_the_same_domain_loses_its_files_where_the_locks_only_pretend() {
+    let temp = tempfile::tempdir().unwrap();
+    let segment = temp.path().join(SEGMENT);
+    fs::write(&segment, "old").unwrap();
+    let first = take(temp.path(), 1).unwrap();
+    let file = OsFs.open(&segment, true).unwrap();
+
+    let _between_two_renewals = first.tenure.standing();
+    let _second = take(temp.path(), 1).unwrap();
+    file.write_at(b"bad", 0).unwrap();
+    assert_eq!(fs::read(&segment).unwrap(), b"old");
+}

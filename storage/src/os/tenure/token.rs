@@ -44,8 +44,11 @@ impl Token {
 /// What became of the last writer of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Predecessor {
-    /// It was of the newcomer's domain, so the free locks prove its end.
+    /// It was of the newcomer's domain, and has released the token.
     EndedHere,
+    /// It was of the newcomer's domain, whose locks are free. It has ended, unless it runs on a clone of this machine, or
+    /// the mount only pretends to lock.
+    GoneHere,
     /// It was of another domain, and has released the token.
     EndedElsewhere,
     /// It has stopped renewing the token: it is dead, or paused.
@@ -65,7 +68,9 @@ impl Predecessor {
         };
 
         match token {
-            Some(token) if domain.is_some() && token.domain == domain => Some(Self::EndedHere),
+            Some(token) if domain.is_some() && token.domain == domain => {
+                Some(if token.renewals.is_none() { Self::EndedHere } else { Self::GoneHere })
+            }
             Some(Token { renewals: None, .. }) => Some(Self::EndedElsewhere),
             Some(_) | None => (unchanged_for >= STALE_AFTER).then_some(Self::Silent),
         }
@@ -95,7 +100,8 @@ mod tests {
             assert_eq!(after(STALE_AFTER), at_once.or(Some(Predecessor::Silent)), "{names:?}");
         };
         check(&[], 7, Some(Predecessor::Unrecorded));
-        check(&[HELD], 7, Some(Predecessor::EndedHere));
+        check(&[HELD], 7, Some(Predecessor::GoneHere));
+        check(&[FREE], 7, Some(Predecessor::EndedHere));
         check(&[FREE], 8, Some(Predecessor::EndedElsewhere));
         check(&[HELD], 8, None);
         check(&[&HELD.replace('7', "0")], 0, None);
