@@ -18,7 +18,10 @@ pub enum FlushKind {
         spare_bytes: u64,
     },
     /// Together with all tables, as one table that replaces them.
-    Merging,
+    Merging {
+        /// The flush fails unless it leaves this many bytes of the disk free.
+        spare_bytes: u64,
+    },
 }
 
 impl FlushKind {

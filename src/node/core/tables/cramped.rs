@@ -101,7 +101,9 @@ impl Tables {
         }
         let has_changes =
             map.tables().last().is_none_or(|newest| newest.name().through < map.applied_index().0);
-        if !has_changes || !self.may_merge() || self.frees_space_soon() || view.is_writing_snapshot {
+        let is_busy =
+            self.frees_space_soon() || self.sweeps.has_unlisted_tables() || view.is_writing_snapshot;
+        if !has_changes || is_busy || !self.may_merge() {
             return false;
         }
 
@@ -135,7 +137,7 @@ impl Tables {
     /// Returns how the snapshot's job that starts now writes the frozen tree.
     pub fn flush_kind(&self, map: &StateMachine, view: ReplicaView) -> FlushKind {
         if self.merges.merging_flush_bytes().is_some() {
-            return FlushKind::Merging;
+            return FlushKind::Merging { spare_bytes: self.snapshot_file_bytes(map) };
         }
         if !self.is_cramped(map, view) {
             return FlushKind::PLAIN;
@@ -156,7 +158,7 @@ impl Tables {
         tree_bytes(map)
     }
 
-    /// Estimates the disk space of a snapshot's own file, and of the last blocks of its table.
+    /// Estimates the disk space of a snapshot's own file.
     fn snapshot_file_bytes(&self, map: &StateMachine) -> u64 {
         let ttls = if map.allows_ttls_in_tables() { 0 } else { map.ttl_bytes() };
         map.sessions_len() as u64 * SESSION_BYTES + ttls + 2 * self.sizes().block_bytes as u64

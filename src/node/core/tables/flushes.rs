@@ -318,6 +318,7 @@ impl Tables {
     /// Records that the snapshot that was last taken could not be written.
     pub fn on_snapshot_failed(&mut self) {
         self.merges.end_merging_flush(true);
+        self.sweeps.on_snapshot_failed();
         // The usual cause is a lack of space, so measure what is left.
         if self.has_files {
             self.sweeps.request();

@@ -76,6 +76,8 @@ pub(super) struct Sweeps {
     /// The index of a leader's snapshot or a merging flush that has replaced tables, while their files await its record
     /// and then a sweep. The budget does not count those files, so a measurement would mislead.
     unlisted_until: Option<Index>,
+    /// Whether a snapshot has failed since `unlisted_until` was set, so that its record may be long in coming.
+    is_record_late: bool,
     /// The *late* tables: those of leaders' snapshots that arrived, but were not installed. Their files stay in the
     /// directory.
     ///
@@ -176,12 +178,21 @@ impl Sweeps {
     /// Returns whether a sweep is about to free the space of replaced tables.
     pub(super) fn will_free_space(&self) -> bool {
         let will_close_tables = self.retired_bytes() > 0 && !self.is_pinned();
-        will_close_tables || self.unlisted_until.is_some()
+        will_close_tables || (self.has_unlisted_tables() && !self.is_record_late)
+    }
+
+    pub(super) fn has_unlisted_tables(&self) -> bool {
+        self.unlisted_until.is_some()
+    }
+
+    pub(super) fn on_snapshot_failed(&mut self) {
+        self.is_record_late = true;
     }
 
     /// Records that the snapshot at `index`, which is not recorded yet, has replaced the map's tables.
     pub(super) fn on_tables_replaced(&mut self, index: Index) {
         self.unlisted_until = Some(index);
+        self.is_record_late = false;
     }
 
     /// Keeps a flushed table whose tree a leader's snapshot has replaced. The table of a merging flush may contain
@@ -297,9 +308,12 @@ impl Tables {
         }
 
         // While the tables of a replaced map are still on the disk, the measurement is too low, and is ignored.
-        if self.sweeps.unlisted_until.is_none() {
+        if !self.sweeps.has_unlisted_tables() {
             self.disk.measured_at = Some(now);
             self.set_capacity(capacity);
+        } else if self.sweeps.is_record_late {
+            // No better measurement is coming, and a refusal must not wait for one.
+            self.disk.measured_at = Some(now);
         }
 
         self.merges.invalidate_plan();

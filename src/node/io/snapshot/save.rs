@@ -81,7 +81,10 @@ pub fn run_snapshot_job<F: Fs>(
             let _kept_free = tables.set_aside(spare_bytes)?;
             tables::flush_frozen_memtable(tables, frozen)
         }
-        FlushKind::Merging => tables::flush_and_merge(tables, frozen, image.tables()),
+        FlushKind::Merging { spare_bytes } => {
+            let _kept_free = tables.set_aside(spare_bytes)?;
+            tables::flush_and_merge(tables, frozen, image.tables())
+        }
     });
     let inputs: Vec<_> = image.tables().iter().map(Table::name).collect();
 

@@ -216,3 +216,15 @@ fn the_budget_has_the_figures_of_the_manual() {
         assert!(!map.under_load(disk.capacity - file, disk.log_bound()).is_low());
     }
 }
+
+#[test]
+fn no_write_waits_for_the_tables_that_a_failed_snapshot_was_to_free() {
+    let mut member = Member::new();
+    member.tables.sweeps.on_tables_replaced(Index(u64::MAX));
+    assert!(member.expects_room());
+
+    member.tables.on_snapshot_failed();
+    member.now += MEASUREMENT_AGE_MAX;
+    member.run_jobs();
+    assert!(!member.expects_room());
+}
