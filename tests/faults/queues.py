@@ -48,7 +48,7 @@ def mount(cleanup: ExitStack, at: Path, kind: str, mebibytes: int) -> Path:
         file.truncate(mebibytes * MIB)
     subprocess.run([f"mkfs.{kind}", "-q", image], check=True, capture_output=True)
     subprocess.run(["mount", "-o", "loop", image, at], check=True)
-    cleanup.callback(subprocess.run, ["umount", "--lazy", at])
+    cleanup.callback(subprocess.call, ["umount", "--lazy", str(at)])
     return at / "map"
 
 
@@ -63,10 +63,10 @@ def unused_addresses(count: int) -> list[str]:
 def default_quota(command: str, where: list[str]) -> int:
     """Returns the quota, once it follows the disk. A new cluster first goes by its memory."""
     for _ in range(120):
-        said = subprocess.run([command, "quota", *where], capture_output=True, text=True)
+        said = subprocess.run([command, "quota", *where], check=False, capture_output=True, text=True)
         if "disk" in said.stdout:
-            status = subprocess.run([command, "status", "--json", *where], capture_output=True, text=True)
-            return int(json.loads(status.stdout.splitlines()[-1])["quota_bytes"])
+            status = subprocess.check_output([command, "status", "--json", *where], text=True)
+            return int(json.loads(status.splitlines()[-1])["quota_bytes"])
         time.sleep(0.5)
     raise TimeoutError(f"the quota does not follow the disk: {said.stdout}{said.stderr}")
 
