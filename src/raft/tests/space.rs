@@ -113,7 +113,7 @@ fn a_follower_with_a_full_disk_accepts_only_older_term_entries_that_fit_its_segm
 fn beside_a_full_follower_a_new_leader_serves_reads_only_if_it_knows_its_log_to_be_committed() {
     for knows_commit in [true, false] {
         let mut cluster = dynamic_cluster(3);
-        node(&mut cluster, 3).set_preallocated_bytes(Some(0), false);
+        node(&mut cluster, 3).set_disk_full(true);
         node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
         run_ticks(&mut cluster, 10);
         cluster.crash(NodeId(1), 0);
