@@ -32,6 +32,7 @@ use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
 use super::sizes::TableSizeLimits;
+use super::space::Measurements;
 use super::{ReplicaView, Tables};
 use crate::kv::{FrozenTree, StateMachine};
 use crate::node::core::transfers::TableSource;
@@ -116,6 +117,7 @@ impl Tables {
     /// `capacity` is the disk space for tables in bytes, if known, and `log_file_bytes` is the size of the log's and
     /// the snapshot's files. `has_built_table` tells whether the start has copied a snapshot with all pairs to a table.
     pub fn on_started(&mut self, capacity: Option<u64>, log_file_bytes: u64, has_built_table: bool) {
+        self.disk = Measurements::default();
         self.set_capacity(capacity);
         self.set_directory_capacity(capacity.map(|capacity| capacity.saturating_add(log_file_bytes)));
         self.snapshots.is_latest_whole = has_built_table;
