@@ -91,7 +91,6 @@ pub const COMMON_MARKS: &[&str] = &[
 
 /// The marks that only a soak run must reach. Sorted.
 pub const RARE_MARKS: &[&str] = &[
-    "a follower found that its leader has another history",
     "a TTL of a snapshot was loaded into a table",
     "a TTL was found below the newest layer",
     "a batch of entries failed to read a table",
@@ -140,6 +139,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a fenced node refused to start",
     "a file was cut short",
     "a flush merged all tables",
+    "a follower found that its leader has another history",
     "a follower said that it has room again",
     "a follower synced a batch inline",
     "a follower was told of a commit beyond what it had verified",
