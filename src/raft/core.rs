@@ -94,6 +94,8 @@ pub(super) struct RaftCore {
     pub(super) needs_snapshot: bool,
     /// This node's attempts to give up leadership while its map is damaged.
     pub(super) handover: Handover,
+    /// Whether this node asks for more than equal terms before it takes a peer's history for its own.
+    pub(super) doubts_terms: bool,
     /// The highest commit index in any append that has arrived.
     pub(super) leader_commit: Index,
     /// The latest *hello* (connection handshake) of each peer since this process started. Holds at most [`MEMBERS_MAX`]
@@ -182,6 +184,7 @@ impl RaftCore {
             blocked_since: None,
             needs_snapshot: false,
             handover: Handover::default(),
+            doubts_terms: true,
             leader_commit: Index(0),
             hellos: BTreeMap::new(),
             bootstrapped_with,

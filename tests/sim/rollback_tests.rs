@@ -203,6 +203,7 @@ fn a_member_with_the_later_terms_of_a_lost_history_is_not_followed() {
 fn below_version_6_a_member_with_a_lost_history_is_sent_the_whole_map() {
     for is_new in [[false; 3], [true, true, false], [false, false, true]] {
         let mut world = cluster(true, is_new);
+        world.nodes[THIRD].is_limited_by_flag = is_new == [false; 3];
         roll_back_majority(&mut world, Absence::Stopped, [1, 2]);
         assert!(has_third_caught_up(&world) && has_met(&world, WHOLE_MAP), "{is_new:?}");
     }
@@ -210,9 +211,12 @@ fn below_version_6_a_member_with_a_lost_history_is_sent_the_whole_map() {
 
 #[test]
 fn below_version_6_a_member_that_was_cut_off_compares_its_last_applied_entry() {
-    let mut world = cluster(false, [false, false, true]);
-    roll_back_majority(&mut world, Absence::CutOff, [1, 2]);
-    assert!(has_met(&world, FENCED));
+    for is_limited_by_flag in [false, true] {
+        let mut world = cluster(false, [false, false, !is_limited_by_flag]);
+        world.nodes[THIRD].is_limited_by_flag = is_limited_by_flag;
+        roll_back_majority(&mut world, Absence::CutOff, [1, 2]);
+        assert!(has_met(&world, FENCED), "limited by a flag: {is_limited_by_flag}");
+    }
 }
 
 /// Below version 6, that needs a leader that has not restarted meanwhile.

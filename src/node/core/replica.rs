@@ -438,6 +438,11 @@ impl Replica {
         &self.tables
     }
 
+    /// See [`Raft::imitate_release_0_6`].
+    pub fn imitate_release_0_6(&mut self) {
+        self.raft.imitate_release_0_6();
+    }
+
     /// Returns the Raft core, for checks from outside.
     pub fn raft(&self) -> &Raft {
         &self.raft

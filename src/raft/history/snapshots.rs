@@ -94,11 +94,10 @@ impl Raft {
         compared.max(self.core.greetings.others.held_by(member))
     }
 
-    /// Returns whether `peer` may learn this node's base: it would ask for a proof itself, or this node has one. A node
-    /// that is limited to an earlier protocol asks for none, like the release of that protocol.
+    /// Returns whether `peer` may learn this node's base: it would ask for a proof itself, or this node has one.
     pub fn may_report_base_to(&self, peer: NodeId) -> bool {
         let core = &self.core;
-        if !core.config.max_protocol.names_leaderships() || core.compares_logs_with(peer) {
+        if !core.doubts_terms || core.compares_logs_with(peer) {
             return true;
         }
 

@@ -99,6 +99,8 @@ pub struct SimNode {
     pub protocol_5_from_start: u64,
     /// See [`Setup::has_protocol_6`](crate::setup::Setup::has_protocol_6).
     pub has_protocol_6: bool,
+    /// Whether a protocol below 6 stands for this release with `--max-protocol`, and not for an earlier release.
+    pub is_limited_by_flag: bool,
     /// Whether the node acts as release 0.3.0, which lacks protocol 4.
     pub is_release_0_3: bool,
     /// Whether the node sends the hello of release 0.2.0, without the handshake extension.
@@ -210,6 +212,7 @@ impl SimNode {
             protocol_4_from_start: u64::MAX,
             protocol_5_from_start: u64::MAX,
             has_protocol_6: false,
+            is_limited_by_flag: false,
             is_release_0_3: false,
             wanted_role: JoinerWantedRole::Vote { replacing: None },
             join: Vec::new(),

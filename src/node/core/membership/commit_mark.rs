@@ -70,12 +70,9 @@ impl CommitMarkTracker {
     }
 
     /// Has the latest applied entry confirmed too, at a new connection in a cluster whose leaderships have no ids yet.
-    /// The peers may have been rolled back while this node was paused or cut off. A node that is limited to an earlier
-    /// protocol asks only after a restart, like the release of that protocol.
+    /// The peers may have been rolled back while this node was paused or cut off.
     pub(super) fn on_connected(&mut self, raft: &Raft) {
-        if raft.max_protocol().names_leaderships()
-            && !raft.configuration().cluster_version.names_leaderships()
-        {
+        if raft.doubts_terms() && !raft.configuration().cluster_version.names_leaderships() {
             self.unconfirmed = self.unconfirmed.or(self.applied);
         }
     }

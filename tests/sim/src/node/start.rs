@@ -33,7 +33,10 @@ impl SimNode {
         self.prepare_tables_for_start();
 
         let opened = open::open_node_with_sizes(&self.disk, &self.options(config), CLUSTER, &self.sizes);
-        let opened = opened.map_err(|error| error_chain(&error))?;
+        let mut opened = opened.map_err(|error| error_chain(&error))?;
+        if self.protocol_for_start() < 6 && !self.is_limited_by_flag {
+            opened.replica.imitate_release_0_6();
+        }
 
         self.process_number += 1;
         self.repaired_by.clear();
