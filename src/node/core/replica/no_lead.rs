@@ -1,4 +1,4 @@
-//! Gives leadership away on a voter that is configured not to lead.
+//! Gives leadership away on a voter that is configured not to lead, or whose full disk keeps it from applying entries.
 //!
 //! Such a voter must still be electable, because it may be the only live member that has the latest write. Once
 //! elected, it replicates its log as any leader does. As soon as another voter has caught up, it transfers leadership
@@ -66,8 +66,7 @@ impl Replica {
         self.is_leader() && self.raft.declines_leadership(to)
     }
 
-    /// Begins a leadership transfer if this node leads against its configuration and a successor is available. Called
-    /// at each tick.
+    /// Begins a leadership transfer if this node should not lead and a successor is available. Called at each tick.
     pub(super) fn maybe_decline_leadership(&mut self, now: Duration) {
         if !self.is_leader() {
             self.no_lead.followed_at = now;
@@ -75,9 +74,10 @@ impl Replica {
         }
 
         // A leader knows the commit index, which a successor must have reached, only once an entry of its term is
-        // applied.
-        let should_transfer = self.config.no_lead
-            && self.has_applied_current_term()
+        // applied. One that cannot apply does not get that far, and serves no read.
+        let declines = self.config.no_lead && self.has_applied_current_term();
+        let is_stuck = self.apply_waits_for_space();
+        let should_transfer = (declines || is_stuck)
             && !self.raft.is_transferring_leadership()
             && self.no_lead.is_transfer_due(now);
         if !should_transfer {
@@ -89,7 +89,9 @@ impl Replica {
         sometimes!("a no-lead voter began a leadership transfer");
 
         // Write down the clock for TTLs, so that the successor continues from it.
-        self.propose_final_log_time(now);
+        if !is_stuck {
+            self.propose_final_log_time(now);
+        }
         let _under_way = self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
     }
 
@@ -103,7 +105,8 @@ impl Replica {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
             let responds = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
             let has_caught_up = peer.matched >= status.committed;
-            let would_stay = !self.raft.declines_leadership(peer.id) && !self.transfers.is_damaged(peer.id);
+            let is_able = !self.transfers.is_damaged(peer.id) && !self.health_notes.is_full(peer.id);
+            let would_stay = is_able && !self.raft.declines_leadership(peer.id);
             if is_voter && responds && has_caught_up && would_stay {
                 successors.push(peer.id);
             }

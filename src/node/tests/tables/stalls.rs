@@ -34,6 +34,26 @@ impl TableCluster {
         members.tolerates
     }
 
+    /// Lets the next flush of the node `at` fail for lack of space, and its repetition hang.
+    fn refuse_flush(&mut self, at: usize) {
+        self.fill_tree();
+        self.cluster.run_ticks(10);
+        self.take_job(at, is_snapshot_job).expect("its tree is full");
+        let full =
+            SnapshotError::NoSpace { path: DIR.into(), source: std::io::ErrorKind::StorageFull.into() };
+        self.cluster.step(at, ReplicaInput::SnapshotWritten(Err(full)));
+        self.run_ticks_with_reports(1);
+        self.cluster.run_ticks(101);
+        self.take_job(at, is_snapshot_job).expect("it tries again, and that hangs");
+    }
+
+    fn fill_trees_with_reports(&mut self, count: usize) {
+        for _ in 0..count {
+            self.fill_tree();
+            self.run_ticks_with_reports(10);
+        }
+    }
+
     /// Sends writes that fill a tree each, runs all jobs but those that are `held`, and returns those.
     fn fill_trees_holding(&mut self, count: usize, held: fn(&BackgroundJob) -> bool) -> Vec<BackgroundJob> {
         let mut jobs = Vec::new();
@@ -99,35 +119,38 @@ fn a_sole_node_without_space_for_a_table_applies_its_whole_log_and_refuses_write
 fn followers_without_space_for_a_table_say_so_and_stop_the_writes_once_the_rest_are_no_quorum() {
     let mut cluster = TableCluster::of_three_at(Version::V6);
     let [first, second] = cluster.followers();
-    let refuse_flush = |cluster: &mut TableCluster, at: usize| {
-        cluster.fill_tree();
-        cluster.cluster.run_ticks(10);
-        cluster.take_job(at, is_snapshot_job).expect("its tree is full");
-        let full =
-            SnapshotError::NoSpace { path: DIR.into(), source: std::io::ErrorKind::StorageFull.into() };
-        cluster.cluster.step(at, ReplicaInput::SnapshotWritten(Err(full)));
-        cluster.run_ticks_with_reports(1);
-        cluster.cluster.run_ticks(101);
-        cluster.take_job(at, is_snapshot_job).expect("it tries again, and that hangs");
-    };
-    let fill_trees = |cluster: &mut TableCluster, count| {
-        for _ in 0..count {
-            cluster.fill_tree();
-            cluster.run_ticks_with_reports(10);
-        }
-    };
 
-    refuse_flush(&mut cluster, first);
+    cluster.refuse_flush(first);
     assert_eq!(cluster.tolerates(), Some(0));
-    fill_trees(&mut cluster, 10);
+    cluster.fill_trees_with_reports(10);
     cluster.run_ticks_with_reports(STALL_TICKS + 1);
     cluster.assert_stalled(first, "space", "no room for more log or for 1 MiB of changes");
 
-    refuse_flush(&mut cluster, second);
-    fill_trees(&mut cluster, 5);
+    cluster.refuse_flush(second);
+    cluster.fill_trees_with_reports(5);
     let write = cluster.send_write(Command::Delete { key: CACHED_KEY.into() });
     let response = cluster.take_response(write);
     assert!(matches!(response, Some(Err(Refusal::NoSpace | Refusal::Busy))), "{response:?}");
+}
+
+#[test]
+fn a_leader_without_space_to_apply_its_log_hands_over_to_a_member_that_can_serve() {
+    let mut cluster = TableCluster::of_three_at(Version::V6);
+    let [full, _] = cluster.followers();
+    cluster.refuse_flush(full);
+    cluster.fill_trees_with_reports(10);
+
+    // The leader is lost, and only the full member has its last entry.
+    let [lost, other] = [cluster.leader, 3 - cluster.leader - full];
+    cluster.cluster.partitioned = vec![other];
+    cluster.send_write(put("last", "1"));
+    cluster.run_ticks_with_reports(2);
+    cluster.cluster.partitioned = vec![lost];
+    cluster.run_ticks_with_reports(500);
+
+    assert_eq!(cluster.replica(other).soft_state().leader, Some(member_at(other).id));
+    cluster.leader = other;
+    assert_eq!(cluster.read(CACHED_KEY), OLD_VALUE);
 }
 
 #[test]
