@@ -4,6 +4,7 @@ The tests need root, loop devices, xfsprogs, btrfs-progs and bindfs.
 """
 
 import itertools
+import json
 import os
 import shutil
 import signal
@@ -172,6 +173,55 @@ def test_a_member_on_a_full_disk_restarts_and_votes(disk: Path, tmp_path: Path, 
             fill(disk)
             running = [start(id) for id in members]
             assert command("get", "key", *client).stdout.strip() == "value"
+
+
+@pytest.mark.parametrize("disk", ["btrfs"], indirect=True)
+def test_an_idle_follower_on_a_full_disk_that_copies_on_write_counts_as_failed(
+    disk: Path, tmp_path: Path
+) -> None:
+    members = {id: free_address() for id in (1, 2, 3)}
+    secret = tmp_path / "secret"
+    raftmap.new_secret(secret)
+    client = "--servers", ",".join(members.values()), "--identity", secret
+
+    def tolerates() -> object:
+        return json.loads(command("status", "--json", *client).stdout)["tolerates"]
+
+    with ExitStack() as stack:
+        for id in members:
+            path = (disk if id == 3 else tmp_path) / str(id)
+            stack.enter_context(raftmap.start(path, id=id, members=members, identity=secret))
+        raftmap.init(members, identity=secret)
+        wait_for(lambda: tolerates() == 1, "three sound members")
+
+        run("btrfs", "subvolume", "snapshot", "-r", disk, disk / "snapshot")
+        fill(disk)
+        wait_for(lambda: tolerates() == 0, "the member to count as failed")
+        empty(disk)
+        wait_for(lambda: tolerates() == 1, "the member to count again")
+
+
+@pytest.mark.parametrize("disk", ["tmpfs"], indirect=True)
+def test_freed_space_lifts_the_quota_of_a_map_that_stays_open(disk: Path) -> None:
+    (disk / "other").write_bytes(bytes(20 << 20))
+
+    with raftmap.open(disk / "map", values="bytes", memory=32 << 20) as m:
+
+        def takes(key: str) -> bool:
+            with suppress(raftmap.NotDone):
+                m[key] = os.urandom(100_000)
+            return key in m
+
+        assert not all(takes(str(number)) for number in range(400))
+        empty(disk)
+        wait_for(lambda: takes("more"), "a write")
+
+
+def test_a_mount_whose_name_is_not_utf8_hides_no_other(mounts: list[Path], tmp_path: Path) -> None:
+    with mounted(tmp_path / os.fsdecode(b"caf\xe9"), "mount", "-t", "tmpfs", "none") as local:
+        for path in mounts[0], local / "map":
+            raftmap.open(path).close()
+        assert (mounts[0] / "RAFTMAP-OWNER").exists() and not (local / "map/RAFTMAP-OWNER").exists()
 
 
 def test_writers_that_take_turns_see_through_the_caches_of_their_mounts(mounts: list[Path]) -> None:

@@ -241,6 +241,11 @@ pub trait MembershipEffects {
 /// Measurements of the machine and of the components outside the replica. No method may block. The default methods
 /// report that nothing is known.
 pub trait MeasurementEffects {
+    /// Returns whether the disk is full and copies on write, so that the space in the log's files may not take a vote.
+    fn may_lack_space_to_vote(&self) -> bool {
+        false
+    }
+
     /// Returns the free bytes on the disk, or `None` if they are unknown.
     fn free_bytes(&self) -> Option<u64> {
         None

@@ -55,6 +55,9 @@ use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
 
+/// The free bytes below which a disk that copies on write counts as full. An overwrite also takes blocks of metadata.
+const VOTE_FREE_BYTES_MIN: u64 = 1 << 20;
+
 /// The handles through which the replica of a real node reaches the outside world.
 pub(in crate::node) struct ProductionEffects<F: Fs> {
     /// Sends to other members. `None` for a private map.
@@ -74,6 +77,8 @@ pub(in crate::node) struct ProductionEffects<F: Fs> {
     /// Measures the free disk space for metrics without delaying heartbeats. `None` for a private map, which sends no
     /// heartbeats and so asks its disk directly.
     pub(in crate::node) free_space: Option<FreeSpaceCache>,
+    /// Whether the file system of a member may need a free block even to overwrite one.
+    pub(in crate::node) copies_on_write: bool,
     /// The queue of requests to the leader: see [`leader_client`](super::leader_client).
     pub(in crate::node) leader_requests: mpsc::Sender<RequestToLeader>,
     /// Finds out who answers at an address. `None` for a private map.
@@ -246,6 +251,16 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
 }
 
 impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
+    fn may_lack_space_to_vote(&self) -> bool {
+        let Some(free_space) = self.free_space.as_ref().filter(|_| self.copies_on_write) else {
+            return false;
+        };
+        let files = self.files.clone();
+        free_space
+            .latest_free_bytes(move || files.free_bytes())
+            .is_some_and(|free| free < VOTE_FREE_BYTES_MIN)
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         self.files.free_bytes()
     }

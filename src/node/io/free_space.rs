@@ -1,4 +1,4 @@
-//! Measures the free space on a member's disk for its metrics, without delaying heartbeats.
+//! Measures the free space on a member's disk for its metrics and its health, without delaying heartbeats.
 //!
 //! A disk may take seconds to report its free space. So a short-lived thread asks the disk, and the replica waits only
 //! a moment for the result. If the disk is slower, the replica reports the previous measurement, and picks up the new
@@ -46,6 +46,18 @@ impl FreeSpaceCache {
     /// Returns the free bytes, or `None` if they are unknown. If a new measurement is due, runs `measure` on another
     /// thread, and uses its result if that comes quickly.
     pub(super) fn free_bytes(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static) -> Option<u64> {
+        self.refresh(measure, FREE_SPACE_MEASUREMENT_TIMEOUT)
+    }
+
+    /// As [`Self::free_bytes`], but leaves the result of a new measurement to a later call.
+    pub(super) fn latest_free_bytes(
+        &self,
+        measure: impl FnOnce() -> Option<u64> + Send + 'static,
+    ) -> Option<u64> {
+        self.refresh(measure, Duration::ZERO)
+    }
+
+    fn refresh(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static, wait: Duration) -> Option<u64> {
         self.wait_for_running_measurement(Duration::ZERO);
 
         let is_due = self.latest.get().at.elapsed() >= FREE_SPACE_MEASUREMENT_INTERVAL;
@@ -53,7 +65,7 @@ impl FreeSpaceCache {
             Some(running) => self.in_progress.set(Some(running)),
             None if is_due => {
                 self.start_measurement(measure);
-                self.wait_for_running_measurement(FREE_SPACE_MEASUREMENT_TIMEOUT);
+                self.wait_for_running_measurement(wait);
             }
             None => {}
         }

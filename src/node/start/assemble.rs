@@ -23,7 +23,7 @@ use raftmap_net::{
 };
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::Tenure;
+use raftmap_storage::os::{Tenure, copies_on_write};
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -281,6 +281,7 @@ fn start_replica<F: Fs>(
         soft_state: links.soft_state_sender,
         views: view_sender,
         free_space: options.private.is_none().then(|| FreeSpaceCache::new(files.free_bytes())),
+        copies_on_write: options.private.is_none() && copies_on_write(&options.config.dir),
         files,
         leader_requests,
         reachability: network.prober.clone(),

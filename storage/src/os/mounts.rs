@@ -79,6 +79,22 @@ fn is_local(file: &File) -> Option<bool> {
     Some(LOCAL_KINDS.contains(&kind.as_str()))
 }
 
+/// Returns whether the file system of `dir` may need a free block to overwrite one. btrfs does so even for the log's
+/// files, after a snapshot.
+#[cfg(target_os = "linux")]
+pub fn copies_on_write(dir: &Path) -> bool {
+    const BTRFS: u32 = 0x9123_683E;
+    const ZFS: u32 = 0x2FC1_2FC1;
+    const BCACHEFS: u32 = 0xCA45_1A4E;
+    rustix::fs::statfs(dir).is_ok_and(|found| [BTRFS, ZFS, BCACHEFS].contains(&(found.f_type as u32)))
+}
+
+/// Returns whether the file system of `dir` may need a free block to overwrite one, as APFS does.
+#[cfg(not(target_os = "linux"))]
+pub fn copies_on_write(_dir: &Path) -> bool {
+    true
+}
+
 /// Returns a number for `dir` on this mount of this running kernel, or `None` if the kernel cannot be identified.
 /// Processes that get the same number see each other's locks.
 pub(super) fn lock_domain(base: &BaseDir, dir: &Path) -> Option<NonZeroU64> {

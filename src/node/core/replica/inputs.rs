@@ -296,7 +296,7 @@ impl Replica {
         // the operator and the other members if entries make no progress.
         self.watch_descriptors(now, effects);
         self.watch_for_stall(effects);
-        let health = self.health();
+        let health = self.health(effects);
         self.health_notes
             .announce(health, |peer| effects.send_peer_control_message(peer, PeerNote::Health(health)));
 

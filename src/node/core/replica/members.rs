@@ -76,7 +76,7 @@ impl Replica {
             // Members that await repair or cannot keep up with writes count as failed, even if they respond.
             let mut failed = self.damaged_members();
             failed.extend(self.health_notes.impaired());
-            if self.health() != MemberHealth::Sound {
+            if self.health(effects) != MemberHealth::Sound {
                 failed.push(self.membership.node_id());
             }
             let tolerates = match self.raft.tolerance_without(check, &failed) {

@@ -106,8 +106,9 @@ impl Replica {
     }
 
     /// Returns whether this node can keep up with writes.
-    pub(super) fn health(&self) -> MemberHealth {
-        let is_stuck = self.is_stalled() || self.is_disk_full() || self.descriptors.has_timed_out;
+    pub(super) fn health(&self, effects: &impl ReplicaEnvironment) -> MemberHealth {
+        let lacks_space = self.is_disk_full() || effects.may_lack_space_to_vote();
+        let is_stuck = self.is_stalled() || lacks_space || self.descriptors.has_timed_out;
         match self.tables.change_outlook(&self.map, self.view()) {
             ChangeOutlook::Refused => MemberHealth::Full,
             ChangeOutlook::Held => MemberHealth::Impaired,
