@@ -89,7 +89,7 @@ pub enum Error {
     /// Backpressure: a limit is reached, and [`limit`](Self::limit) says which. Retry shortly, with less concurrency.
     #[error("busy: {0}")]
     Busy(&'static str),
-    /// The leader's disk is full. Free some space; reads and elections continue meanwhile.
+    /// The disk of the leader is full, or those of too many voters are. Free some space; reads and elections continue meanwhile.
     ///
     /// A write with an unknown outcome can still be resolved. If the write was not applied, resolving it takes one log
     /// entry of less than 400 bytes, which must fit into the leader's existing log files and reach a quorum. The
@@ -98,7 +98,7 @@ pub enum Error {
     ///
     /// A private map reserves little space. It refuses a write that exceeds its log files and half of the free space.
     /// If another program takes that space meanwhile, the write waits.
-    #[error("no space left for the log: free disk space; reads still work")]
+    #[error("no space left for the log or its changes: free disk space; reads still work")]
     NoSpace,
     /// A key or value is over its limit, or a key is empty; [`limit`](Self::limit) says which.
     #[error("outside the limits: {0}")]

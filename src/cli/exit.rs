@@ -77,7 +77,7 @@ pub(crate) struct CliFailure {
 /// type, because an error may arrive wrapped in another.
 const ERROR_MESSAGE_HINTS: [(&str, &str); 3] = [
     ("no answer within ", "`raftmap status` shows which nodes answer, and what they wait for"),
-    ("no space left for the log", "the full disk is the leader's"),
+    ("no space left for the log", "`raftmap status` shows which members have a full disk"),
     ("certificate does not allow", "so does `raftmap cert show`"),
 ];
 
