@@ -90,6 +90,18 @@ fn a_mount_that_keeps_its_locks_has_one_writer_at_a_time() {
 }
 
 #[test]
+fn an_idle_node_on_the_local_disk_keeps_a_writer_on_another_mount_out() {
+    let volume = Volume::mount_twice(&[]);
+    let config = raftmap::NodeConfig::new(1, &volume.folder, raftmap::free_addresses(1).unwrap()[&1]);
+    let local = Map::start(config).unwrap().with_deadline(DEADLINE);
+    local.put("key", "value").unwrap();
+
+    let refusal = refusal(&volume.mounts[0], OpenOptions::new());
+    assert!(refusal.contains("is in use"), "{refusal}");
+    local.put("key", "later").unwrap();
+}
+
+#[test]
 fn neither_a_local_disk_nor_a_mount_that_is_promised_to_be_the_only_one_gets_a_token() {
     let volume = Volume::mount_twice(&[]);
     Map::open(&volume.folder).unwrap().close().unwrap();

@@ -15,7 +15,7 @@
 //! client.
 
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raftmap_net::{
     BoundPort, CertificateName, CertificateRole, ClientEndpoint, ClusterId, Identity, PeerConfig,
@@ -62,6 +62,9 @@ use crate::node::shutdown::{NodeThreads, stop_node_with_runtime, supervise_threa
 use crate::node::{Monitor, Node};
 use crate::raft::SoftState;
 use crate::wire::client::ServerTiming;
+
+/// How often a node without a token looks for a challenge, whose author waits five seconds for the answer.
+const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct BoundNetwork {
@@ -134,12 +137,34 @@ pub(in crate::node) fn start_node<F: Fs>(
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
 
     let dir_guard = opened.wal.guard();
-    if let Some(tenure) = fs.tenure().filter(Tenure::can_lapse) {
+    let tenure = fs.tenure();
+    if let Some(tenure) = tenure.clone().filter(Tenure::can_lapse) {
         shared.shelf.tenure.get_or_init(|| tenure);
     }
+    let tokenless = tenure.filter(|tenure| !tenure.can_lapse() && network.is_some());
 
     // After an error, closing the inbox stops the threads that were already started.
-    assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())
+    let node =
+        assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())?;
+    if let Some(tenure) = tokenless {
+        node._runtime.handle().spawn(answer_challenges(tenure, shared));
+    }
+    Ok(node)
+}
+
+/// Shows a process on another mount of a local disk that this node runs, even while it writes nothing.
+async fn answer_challenges(tenure: Tenure, shared: Arc<SharedNodeState>) {
+    loop {
+        tokio::time::sleep(CHALLENGE_POLL_INTERVAL).await;
+        if shared.inbox.is_closed() {
+            return;
+        }
+        if let Err(error) = tenure.confirm()
+            && error.kind() == std::io::ErrorKind::ResourceBusy
+        {
+            return shared.stop_with_fault(StopReason::Storage(error.to_string()));
+        }
+    }
 }
 
 /// Starts the parts of the node, in the order that the module's documentation lists.

@@ -16,7 +16,9 @@
 //!    the write. If the token is gone, the sync fails, and the write is not acknowledged.
 //!
 //! A writer on a local file system takes part if the folder exists, since a sandbox may use the same volume. Otherwise
-//! it has no token and no thread, and checks before each write and in step 4 that the folder has not appeared.
+//! it has no token and no thread. So a newcomer that finds a log without a token first leaves a *challenge* in its place,
+//! and treats that as a held token. The local writer looks for the folder before each write and in step 4, and answers by
+//! removing the challenge. If it finds a real token, it has been replaced.
 
 mod handover;
 mod record;
@@ -73,6 +75,12 @@ struct FoundWithoutToken {
     log: blake3::Hash,
 }
 
+impl FoundWithoutToken {
+    fn has_same_log(&self, record: &OwnerRecord) -> bool {
+        handover::log_digest(&record.base, &record.dir).is_ok_and(|log| log == self.log)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     /// The locks are trusted, and the directory has no record.
@@ -122,7 +130,10 @@ impl Tenure {
     }
 
     /// Asks the file system whether the tenure lasts. This trusts no clock, for that of a paused machine stands still.
-    pub(super) fn confirm(&self) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    pub fn confirm(&self) -> io::Result<()> {
         self.renew().map(drop)
     }
 
@@ -162,7 +173,7 @@ impl Tenure {
             }
         };
         *standing = match current {
-            Standing::LocksOnly if record.exists() => Standing::Lost,
+            Standing::LocksOnly if record.exists() && !record.answer_challenge()? => Standing::Lost,
             Standing::AwaitsSpace(token) => self.take_late(|names| exchange(names, token))?,
             Standing::Holds(token) => exchange(&[token.name()], token)?,
             Standing::LocksOnly | Standing::Lost | Standing::Ended => current,
@@ -191,11 +202,25 @@ impl Tenure {
             return Ok(Standing::Lost);
         }
 
-        let is_log_unchanged =
-            || handover::log_digest(&record.base, &record.dir).is_ok_and(|log| log == found.log);
         match take(&found.tokens)? {
-            Standing::Holds(_) if !is_log_unchanged() => Ok(Standing::Lost),
+            Standing::Holds(_) if !found.has_same_log(record) => Ok(Standing::Lost),
             standing => Ok(standing),
+        }
+    }
+
+    /// Ends a tenure that awaits space if the log has changed. The other writer cannot know of this process, which would
+    /// go on serving old data.
+    fn notice_other_writer(&self) {
+        let Some(found) = self.0.found.get() else { return };
+        let awaits_space = |standing: &Standing| matches!(standing, Standing::AwaitsSpace(_));
+        if !awaits_space(&self.standing()) || found.has_same_log(&self.0.record) {
+            return;
+        }
+
+        // This process may have got the token and written meanwhile.
+        let mut standing = self.standing();
+        if awaits_space(&standing) {
+            *standing = Standing::Lost;
         }
     }
 
@@ -208,6 +233,7 @@ impl Tenure {
             if !is_due {
                 return;
             }
+            self.notice_other_writer();
             let _reported_by_the_next_check = self.confirm();
         }
     }
@@ -260,14 +286,19 @@ impl TenureGuard {
         let token = Token { holder, domain: None, renewals: Some(0) };
 
         let mut not_taken = None;
-        let predecessor =
-            record.await_vacancy(domain, request, |names| match record.exchange(names, &token) {
+        let take = |names: &[String]| {
+            // The record is empty again whenever a local writer has answered the challenge.
+            let is_answered = names.is_empty() && record.challenge()?;
+            match if is_answered { Ok(false) } else { record.exchange(names, &token) } {
                 Err(error) if is_no_space(&error) => {
                     not_taken = Some(names.to_vec());
                     Ok(true)
                 }
                 taken => taken,
-            })?;
+            }
+        };
+        record.challenge().map_err(LockError::Io)?;
+        let predecessor = record.await_vacancy(domain, request, take)?;
 
         let mut guard = match not_taken {
             Some(tokens) => {

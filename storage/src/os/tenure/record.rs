@@ -10,11 +10,13 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, mkdirat, renameat, statat};
 use rustix::io::Errno;
 
 use super::token::{self, LockDomain, Predecessor, STALE_AFTER, Token};
-use crate::fs::{LOCK, LockError};
+use crate::error::is_no_space;
+use crate::fs::{Fs, LOCK, LockError};
 use crate::names::OWNER_RECORD_DIR;
+use crate::node_file::NODE_FILE_NAME;
 use crate::os::base::BaseDir;
 use crate::os::lock::{LockRequest, read_holder_pid};
-use crate::os::owner;
+use crate::os::{OsFs, owner};
 
 /// The pause between two looks at a token that is held.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -90,9 +92,38 @@ impl OwnerRecord {
         }
     }
 
+    /// Leaves a challenge to a writer that relies on its locks alone, if the directory has a log and no token. Returns
+    /// whether there is now a name to wait for. A full disk takes no challenge.
+    pub(super) fn challenge(&self) -> io::Result<bool> {
+        let has_log = statat(self.base.fd(), self.dir.join(NODE_FILE_NAME), AtFlags::empty()).is_ok();
+        if !has_log || !self.tokens()?.is_empty() {
+            return Ok(false);
+        }
+
+        let number = u128::from_le_bytes(OsFs.entropy()?) as u64;
+        match self.create(number, &token::challenge_name(number)) {
+            Err(error) if is_no_space(&error) => Ok(false),
+            created => created.map(|_| true),
+        }
+    }
+
+    /// Removes a challenge, which shows its author that this writer runs. Returns `false` if the record has a real token.
+    pub(super) fn answer_challenge(&self) -> io::Result<bool> {
+        for name in self.tokens()? {
+            // Of this unlink and a newcomer's rename, only one succeeds.
+            if !token::is_challenge(&name) || self.base.remove(&self.folder.join(name)).is_err() {
+                return Ok(false);
+            }
+        }
+        let _challenged_again = self.base.remove_dir(&self.folder);
+        Ok(true)
+    }
+
     /// Replaces the tokens `names` by `token`. Returns `false` if they are no longer what the record holds.
     pub(super) fn exchange(&self, names: &[String], token: &Token) -> io::Result<bool> {
-        let Some((first, others)) = names.split_first() else { return self.create(token) };
+        let Some((first, others)) = names.split_first() else {
+            return self.create(token.holder, &token.name());
+        };
         for other in others {
             match self.base.remove(&self.folder.join(other)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -110,13 +141,13 @@ impl OwnerRecord {
         }
     }
 
-    /// Creates the folder together with its token, by a rename that fails if another process was first. Returns `false`
-    /// in that case.
-    fn create(&self, token: &Token) -> io::Result<bool> {
+    /// Creates the folder together with the file `name`, by a rename that fails if another process was first. Returns
+    /// `false` in that case. `number` makes the draft's name unique.
+    fn create(&self, number: u64, name: &str) -> io::Result<bool> {
         let base = &self.base;
         // A kill may leave the draft behind. Under a temporary name, recovery would fail to unlink it as a file.
-        let draft = self.folder.with_extension(format!("{:016x}", token.holder));
-        let file = draft.join(token.name());
+        let draft = self.folder.with_extension(format!("{number:016x}"));
+        let file = draft.join(name);
         match mkdirat(base.fd(), &draft, Mode::from_raw_mode(0o777)) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error.into()),

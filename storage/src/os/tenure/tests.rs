@@ -117,6 +117,40 @@ fn a_process_that_found_no_space_for_its_token_writes_only_if_no_other_has_writt
     }
 }
 
+#[test]
+fn a_process_without_space_for_its_token_stops_once_another_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    fs::write(temp.path().join(SEGMENT), "old").unwrap();
+    let record = OwnerRecord::of(&BaseDir::CURRENT, temp.path());
+    let token = Token { holder: 1, domain: None, renewals: Some(0) };
+    let late = TenureGuard::awaiting_space(record, token, Vec::new()).unwrap();
+
+    late.tenure.notice_other_writer();
+    assert_eq!(*late.tenure.standing(), Standing::AwaitsSpace(token));
+    fs::write(temp.path().join(SEGMENT), "new").unwrap();
+    late.tenure.notice_other_writer();
+    assert_eq!(*late.tenure.standing(), Standing::Lost);
+}
+
+#[test]
+fn a_writer_without_a_token_keeps_a_newcomer_out_by_answering_its_challenge() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fs::write(dir.join(crate::node_file::NODE_FILE_NAME), "").unwrap();
+    let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
+
+    std::thread::scope(|scope| {
+        let second = scope.spawn(|| take(dir, 2));
+        while !second.is_finished() {
+            first.tenure.confirm().unwrap();
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        assert!(matches!(second.join().unwrap(), Err(LockError::Held { .. })));
+    });
+    first.tenure.check_write().unwrap();
+    assert!(!is_recorded(&BaseDir::CURRENT, dir));
+}
+
 /// On a full disk, its successor cannot copy the files away.
 #[test]
 fn a_writer_without_a_token_notices_its_successor_before_it_writes() {

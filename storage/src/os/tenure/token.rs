@@ -41,6 +41,15 @@ impl Token {
     }
 }
 
+/// Returns the name of a challenge. It is no token's name, so it counts as held.
+pub(super) fn challenge_name(number: u64) -> String {
+    format!("{PREFIX}1-{number:016x}-challenge")
+}
+
+pub(super) fn is_challenge(name: &str) -> bool {
+    name.ends_with("-challenge")
+}
+
 /// What became of the last writer of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Predecessor {
@@ -53,7 +62,7 @@ pub(super) enum Predecessor {
     EndedElsewhere,
     /// It has stopped renewing the token: it is dead, or paused.
     Silent,
-    /// There is no token. Any writer relies on its locks alone.
+    /// There is neither a token nor a challenge: the directory is new, or its disk is full.
     Unrecorded,
 }
 
@@ -89,6 +98,7 @@ mod tests {
         let held = Token { holder: 0xAB, domain: LockDomain::new(7), renewals: Some(16) };
         assert_eq!(Token::parse(HELD), Some(held));
         assert_eq!(Token::parse(FREE), Some(Token { renewals: None, ..held }));
+        assert_eq!(challenge_name(0xAB), "token-1-00000000000000ab-challenge");
     }
 
     #[test]
