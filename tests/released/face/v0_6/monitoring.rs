@@ -20,5 +20,5 @@ async fn a_member_with_tables_has_every_released_status_field_and_metric() {
     let address = logged_address(&cluster, "http").await;
     assert_json_fields("/status", &request(&address, "GET", "/status").1, NODE_FIELDS);
     assert!(request(&address, "GET", "/metrics").1.contains("raftmap_apply_stalled"));
-    assert_json_fields("status", &cluster.call(&["status", "--json"]).stdout_text(), "version_held_by");
+    assert_json_fields("status", cluster.call(&["status", "--json"]).stdout_text(), "version_held_by");
 }
