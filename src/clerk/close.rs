@@ -108,6 +108,24 @@ impl Clerk {
         !is_temporary || is_refused || self.shared.has_no_server_left()
     }
 
+    /// Returns whether `error` shows only that the servers do not answer or do not serve at present. A wait outlasts
+    /// such errors, and ends by its caller's limit alone.
+    #[doc(hidden)]
+    pub fn is_outage(&self, error: &Error) -> bool {
+        let is_unserved = matches!(
+            error,
+            Error::Unknown(_)
+                | Error::SessionExpired
+                | Error::NoAnswer { .. }
+                | Error::NotConnected { .. }
+                | Error::NoLeader
+                | Error::NotReady { .. }
+                | Error::LeaderUnreached { .. }
+                | Error::Stopped
+        );
+        is_unserved && !self.is_permanent_error(error)
+    }
+
     /// Returns whether a retry loop must end after `error`, as [`is_permanent_error`](Self::is_permanent_error) does,
     /// but with one exception. After [`Error::ClusterChanged`], a handle that is not tied to one cluster goes on in the
     /// restored or new cluster.

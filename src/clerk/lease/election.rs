@@ -8,9 +8,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Notify;
 
 use super::queue::LockWaitQueue;
+use super::timeout::WaitProgress;
 use crate::clerk::error::Result;
 use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
@@ -65,24 +65,24 @@ impl Election {
     /// # Errors
     /// As [`Watch::next`](crate::Watch::next). An outage is not an error.
     pub async fn changed(&mut self) -> Result<Option<Versioned>> {
-        self.wait_for_change(&Notify::new()).await
+        self.wait_for_change(&WaitProgress::default()).await
     }
 
     /// As [`changed`](Self::changed), but gives up after `timeout`. The holder is checked once however short the
     /// timeout is. Returns whether the holder has changed.
     pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
         let clerk = self.clerk.clone();
-        let must_wait = Notify::new();
-        let change = self.wait_for_change(&must_wait);
-        let changed = clerk.timeout_after_first_check(timeout, &must_wait, change).await?;
+        let progress = WaitProgress::default();
+        let change = self.wait_for_change(&progress);
+        let changed = clerk.timeout_after_first_check(timeout, &progress, change).await?;
         Ok(changed.is_some())
     }
 
-    /// Waits for another holder, through outages and cluster changes, and records that holder. Notifies `must_wait`
+    /// Waits for another holder, through outages and cluster changes, and records that holder. Tells `progress`
     /// when a check finds the holder unchanged.
-    async fn wait_for_change(&mut self, must_wait: &Notify) -> Result<Option<Versioned>> {
+    async fn wait_for_change(&mut self, progress: &WaitProgress) -> Result<Option<Versioned>> {
         loop {
-            match self.wait_for_other_holder(must_wait).await {
+            match self.wait_for_other_holder(progress).await {
                 Ok(holder) => {
                     self.holder.clone_from(&holder);
                     return Ok(holder);
@@ -97,8 +97,8 @@ impl Election {
     }
 
     /// Waits until the holder differs from `self.holder`, and returns the new holder. Fails at the first failed read,
-    /// and if the client changes cluster. Notifies `must_wait` before each wait.
-    async fn wait_for_other_holder(&self, must_wait: &Notify) -> Result<Option<Versioned>> {
+    /// and if the client changes cluster. Tells `progress` before each wait.
+    async fn wait_for_other_holder(&self, progress: &WaitProgress) -> Result<Option<Versioned>> {
         let clerk = self.clerk.with_one_cluster();
         loop {
             // Read the log index before the holder, so that the watch misses no change that follows the read.
@@ -108,7 +108,7 @@ impl Election {
                 return Ok(holder);
             }
 
-            must_wait.notify_one();
+            progress.on_must_wait();
             let keys = LockWaitQueue::for_lock(&self.name).keys();
             clerk.wait_for_key_change(WatchCursor { keys, after }).await?;
         }

@@ -22,11 +22,10 @@
 
 use std::time::Duration;
 
-use tokio::sync::Notify;
-
 use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
 use super::queue::{LeasedKey, LockContenderState, LockWaitQueue};
+use super::timeout::WaitProgress;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
@@ -82,21 +81,21 @@ impl Lease {
     /// TTL. A name segment that begins with `0000` or `~` is escaped with a leading `~`.
     ///
     /// # Errors
-    /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent
-    /// refusal is. [`Error::Released`]: see [`release_all`](Self::release_all).
+    /// As [`Clerk::commit`], if the map refuses the lock's key or this client. An outage is not an error, however long
+    /// it lasts. [`Error::Released`]: see [`release_all`](Self::release_all).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
-        self.acquire_or_wait(name.as_ref(), b"", 1, &Notify::new()).await
+        self.acquire_or_wait(name.as_ref(), b"", 1, &WaitProgress::default()).await
     }
 
     /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired
     /// however short the timeout is: it limits only the wait for other holders.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock).
+    /// As [`lock`](Self::lock). If `timeout` ends while the queue cannot be joined, the error of that outage.
     pub async fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
-        let must_wait = Notify::new();
-        let lock = self.acquire_or_wait(name.as_ref(), b"", 1, &must_wait);
-        let lock = self.keeper.clerk.timeout_after_first_check(timeout, &must_wait, lock).await?;
+        let progress = WaitProgress::default();
+        let lock = self.acquire_or_wait(name.as_ref(), b"", 1, &progress);
+        let lock = self.keeper.clerk.timeout_after_first_check(timeout, &progress, lock).await?;
 
         // Dropping the call has started to remove its key in the background. Wait until the key has left the queue.
         if lock.is_none() {
@@ -142,7 +141,7 @@ impl Lease {
             )));
         }
 
-        self.acquire_or_wait(name.as_ref(), b"", permits, &Notify::new()).await
+        self.acquire_or_wait(name.as_ref(), b"", permits, &WaitProgress::default()).await
     }
 
     /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the
@@ -151,7 +150,7 @@ impl Lease {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock> {
-        self.acquire_or_wait(name.as_ref(), value.as_ref(), 1, &Notify::new()).await
+        self.acquire_or_wait(name.as_ref(), value.as_ref(), 1, &WaitProgress::default()).await
     }
 
     /// Stores `value` under `key` if the key is absent, and ties the key to this lease. Returns `None` if the key
@@ -188,21 +187,21 @@ impl Lease {
         Ok(held.map(|held| Lock { held, is_claim: true }))
     }
 
-    /// Acquires one of the `permits` permits of the lock `name`, and publishes `value` in the contender's key. Notifies
-    /// `must_wait` when the call finds that it has to wait for another holder.
+    /// Acquires one of the `permits` permits of the lock `name`, and publishes `value` in the contender's key. Tells
+    /// `progress` when the call finds that it has to wait for another holder.
     async fn acquire_or_wait(
         &self,
         name: &[u8],
         value: &[u8],
         permits: u32,
-        must_wait: &Notify,
+        progress: &WaitProgress,
     ) -> Result<Lock> {
         let queue = LockWaitQueue::for_lock(name);
         // A change of this count means that `release_all` was called, and that this call must give up.
         let releases = self.keeper.release_all_count();
 
         // A free lock takes one round trip, because the condition makes a read of the queue unnecessary.
-        match self.keeper.join_queue(&queue, value, Some(queue.free_permit_condition(permits))).await {
+        match self.try_join(&queue, value, Some(queue.free_permit_condition(permits)), progress).await {
             Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
                 return Ok(Lock { held, is_claim: false });
             }
@@ -213,13 +212,12 @@ impl Lease {
 
         // Steps 2 to 4 of the module docs.
         while self.keeper.release_all_count() == releases {
-            // Without a condition, the insert always stores the key.
-            let Some(held) = self.keeper.join_queue(&queue, value, None).await? else { continue };
+            let Some(held) = self.try_join(&queue, value, None, progress).await? else { continue };
             if self.keeper.release_all_count() != releases {
                 break;
             }
 
-            let is_holder = held.wait_until_holder(&queue, permits, must_wait).await?;
+            let is_holder = held.wait_until_holder(&queue, permits, progress).await?;
             if is_holder {
                 return Ok(Lock { held, is_claim: false });
             }
@@ -228,6 +226,27 @@ impl Lease {
         }
 
         Err(Error::Released)
+    }
+
+    /// Inserts a contender's key for a call that waits. Returns `None` if `condition` is not met, and after a pause if
+    /// the servers do not answer.
+    async fn try_join(
+        &self,
+        queue: &LockWaitQueue,
+        value: &[u8],
+        condition: Option<Condition>,
+        progress: &WaitProgress,
+    ) -> Result<Option<LeasedKeyGuard>> {
+        let clerk = &self.keeper.clerk;
+        match self.keeper.join_queue(queue, value, condition).await {
+            Err(error) if clerk.is_outage(&error) => {
+                tracing::debug!(%error, "cannot join a lock's wait queue");
+                progress.on_outage(clerk, error);
+                tokio::time::sleep(WATCH_RETRY_PAUSE).await;
+                Ok(None)
+            }
+            joined => joined,
+        }
     }
 }
 
@@ -253,16 +272,16 @@ struct QueuePage {
 
 impl LeasedKeyGuard {
     /// Waits until this key is among the first `permits` keys of `queue`. Returns true if the key holds the lock, and
-    /// false if the key is gone or may have expired first. Notifies `must_wait` before each wait.
+    /// false if the key is gone or may have expired first. Tells `progress` before each wait.
     async fn wait_until_holder(
         &self,
         queue: &LockWaitQueue,
         permits: u32,
-        must_wait: &Notify,
+        progress: &WaitProgress,
     ) -> Result<bool> {
         loop {
             let checked = tokio::select! {
-                checked = self.check_queue_and_wait(queue, permits, must_wait) => checked,
+                checked = self.check_queue_and_wait(queue, permits, progress) => checked,
                 () = self.wait_until_expired() => return Ok(false),
             };
 
@@ -281,19 +300,19 @@ impl LeasedKeyGuard {
         }
     }
 
-    /// Reads this key's state in the queue. If the key has to wait, notifies `must_wait` and waits for one change.
+    /// Reads this key's state in the queue. If the key has to wait, tells `progress` and waits for one change.
     async fn check_queue_and_wait(
         &self,
         queue: &LockWaitQueue,
         permits: u32,
-        must_wait: &Notify,
+        progress: &WaitProgress,
     ) -> Result<QueueCheck> {
         let (after, state) = self.read_queue_state(queue, permits).await?;
         match state {
             LockContenderState::Holds if self.is_valid() => Ok(QueueCheck::Acquired),
             LockContenderState::Holds | LockContenderState::Gone => Ok(QueueCheck::Lost),
             LockContenderState::Waits(keys) => {
-                must_wait.notify_one();
+                progress.on_must_wait();
                 self.clerk.wait_for_key_change(WatchCursor { keys, after }).await?;
                 Ok(QueueCheck::Changed)
             }

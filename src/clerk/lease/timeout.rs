@@ -3,34 +3,63 @@
 //! A call that waits for a lock first checks whether it has to wait at all. A plain timeout that is shorter than a
 //! round trip or a disk sync would end the call before that check, and so fail even on a free lock.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use crate::clerk::Clerk;
-use crate::clerk::error::Result;
+use crate::clerk::error::{Error, Result};
+
+/// What a waiting call has found so far, which decides when and how its timeout ends it.
+#[derive(Debug, Default)]
+pub(super) struct WaitProgress {
+    /// Notified when the call has found that it has to wait for another client.
+    must_wait: Notify,
+    /// The error of the latest request, while the servers do not answer.
+    outage: Mutex<Option<Error>>,
+}
+
+impl WaitProgress {
+    /// Records that the servers have answered, and that the call has to wait for another client.
+    pub(super) fn on_must_wait(&self) {
+        *self.lock_outage() = None;
+        self.must_wait.notify_one();
+    }
+
+    /// Records that a request of `clerk` has failed with `error`, and that the call tries again.
+    pub(super) fn on_outage(&self, clerk: &Clerk, error: Error) {
+        // A key whose insert is in doubt expires by itself, so the wait as a whole has no lasting effect. Keeping the
+        // `Pending` would also block the client's later writes.
+        let error = if error.is_in_doubt() { Error::NoAnswer { deadline: clerk.deadline } } else { error };
+        *self.lock_outage() = Some(error);
+    }
+
+    fn lock_outage(&self) -> MutexGuard<'_, Option<Error>> {
+        self.outage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Clerk {
     /// Runs `call` until it ends, or until `timeout` has passed and the call has made its first check. Returns `None`
-    /// if the call was given up.
+    /// if the call was given up, and the error of an outage that lasts at that moment.
     ///
-    /// `call` must notify `must_wait` once its check shows that it has to wait. The first check itself is limited by
-    /// this handle's deadline.
+    /// `call` reports to `progress`. The first check itself is limited by this handle's deadline.
     pub(super) async fn timeout_after_first_check<T>(
         &self,
         timeout: Duration,
-        must_wait: &Notify,
+        progress: &WaitProgress,
         call: impl Future<Output = Result<T>>,
     ) -> Result<Option<T>> {
         let give_up = async {
-            let looked = tokio::time::timeout(self.deadline, must_wait.notified());
+            let looked = tokio::time::timeout(self.deadline, progress.must_wait.notified());
             tokio::join!(tokio::time::sleep(timeout), looked)
         };
 
         tokio::select! {
             biased;
             result = call => result.map(Some),
-            _ = give_up => Ok(None),
+            _ = give_up => progress.lock_outage().take().map_or(Ok(None), Err),
         }
     }
 }
