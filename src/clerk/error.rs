@@ -274,6 +274,9 @@ pub enum Error {
         /// The reason, and its remedy.
         why: Arc<str>,
     },
+    /// A typed map was used in a transaction, an attempt or a snapshot of another map. Nothing has changed.
+    #[error("the typed map belongs to another map: use a transaction or a snapshot of its own map")]
+    OtherMap,
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -376,6 +379,7 @@ impl Error {
             | Self::Unfinished(_)
             | Self::Other(_)
             | Self::NodeFailed { .. }
+            | Self::OtherMap
             | Self::ClusterChanged => false,
         }
     }

@@ -48,6 +48,7 @@ mod read_snapshot;
 mod readiness;
 mod reads;
 mod restarts;
+mod same_map;
 mod sharing;
 mod transaction;
 mod ttl;

@@ -21,8 +21,8 @@ use super::pairs::{Pairs, ScanPageSource};
 use super::transaction::calls::{check_read_size, values_too_long_error};
 use super::{Clerk, Reads, Restarts, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    Direction, Keys, Page, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,
-    Scan, SelectedKey, Versioned,
+    Direction, Keys, Page, PartsOwner, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse,
+    ReadSnapshotSelection, Scan, SelectedKey, Versioned,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -50,6 +50,8 @@ pub struct Snapshot {
     open: Arc<OpenReadSnapshot>,
     /// The prefix of this handle's keys.
     prefix: Bytes,
+    /// The client of the typed map that reads through this handle, if that is not the snapshot's own client.
+    owner: Option<PartsOwner>,
 }
 
 /// A snapshot that is open on a member. All clones of a [`Snapshot`] share it, and dropping it closes the snapshot.
@@ -93,7 +95,8 @@ impl Clerk {
             ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } => {
                 let id = ReadSnapshotId { index, token };
                 opening.taken = Some(id);
-                Ok(Snapshot { open: Arc::new(OpenReadSnapshot { clerk, id }), prefix: self.prefix.clone() })
+                let open = Arc::new(OpenReadSnapshot { clerk, id });
+                Ok(Snapshot { open, prefix: self.prefix.clone(), owner: None })
             }
             ResponseBody::Snapshot { response: ReadSnapshotResponse::TooMany, .. } => {
                 Err(Error::busy(Limit::Snapshots))
@@ -196,7 +199,13 @@ impl Snapshot {
     /// Returns a handle to this snapshot whose keys are under the prefix of `clerk`.
     #[cfg(feature = "json")]
     pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
-        Self { prefix: clerk.prefix.clone(), ..self.clone() }
+        let owner = Some(clerk.as_owner()).filter(|owner| !self.open.clerk.is_owner(owner));
+        Self { prefix: clerk.prefix.clone(), owner, ..self.clone() }
+    }
+
+    /// Returns whether each read must first check that a typed map belongs to the snapshot's map.
+    pub(super) fn has_other_owner(&self) -> bool {
+        self.owner.is_some()
     }
 
     /// Returns the handle that opened the snapshot. Its prefix may differ from the snapshot's [`prefix`](Self::prefix).
@@ -224,6 +233,8 @@ impl Snapshot {
     /// Sends one read to the member that holds the snapshot, under this handle's prefix.
     async fn read(&self, read: ReadSnapshotSelection) -> Result<ResponseBody> {
         let clerk = Clerk { prefix: self.prefix.clone(), ..self.open.clerk.clone() };
+        clerk.check_owners(self.owner.as_slice()).await?;
+
         let request = ReadSnapshotRequest::Read(self.open.id, read);
         let keys = request.keys_and_scan().0.len();
         check_read_size(keys, request.memory_bytes() + keys * clerk.prefix.len())?;

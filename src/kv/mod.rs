@@ -85,6 +85,7 @@ pub use self::store::footprint::{FootprintGrowth, WriteConditionState};
 pub use self::store::pairs::Versioned;
 pub use self::store::tree::KEYS_PER_PREFETCH_MAX;
 pub(crate) use self::store::ttl::{EXPIRY_TIME_BYTES, map_key_length, queue_key_of};
+pub(crate) use self::transaction::PartsOwner;
 pub use self::transaction::{
     AbortReason, Aborted, CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX,
     PAIRS_COUNTED_OR_CLEARED_MAX, PAIRS_COUNTED_PER_TRANSACTION_MAX, STEPS_MAX, Transact, Transacted,

@@ -4,8 +4,11 @@
 //! rewrites every key and range in the request. With the prefix `app/`, a put of `a` becomes a put of `app/a`, and a
 //! scan of all keys becomes a scan of the keys that start with `app/`. The map itself only ever sees whole keys.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
+use super::PartsOwner;
 use super::command::Command;
 use super::query::read_snapshot::{ReadSnapshotRequest, ReadSnapshotSelection};
 use super::query::scan::{Keys, Scan};
@@ -113,9 +116,26 @@ fn except<'a, T>(parts: &'a mut [T], positions: &'a [usize]) -> impl Iterator<It
     parts.iter_mut().enumerate().filter(|(at, _)| positions.binary_search(at).is_err()).map(|(_, part)| part)
 }
 
-#[cfg(feature = "json")]
 impl Transaction {
+    /// Records that some parts were made for the map of `owner`.
+    pub(crate) fn owned_by(mut self, owner: PartsOwner) -> Self {
+        let owners = &mut self.absolute.get_or_insert_default().owners;
+        if !owners.iter().any(|known| Arc::ptr_eq(&known.0, &owner.0)) {
+            owners.push(owner);
+        }
+        self
+    }
+
+    /// Removes and returns the clients that [`Self::owned_by`] has recorded.
+    pub(crate) fn take_owners(&mut self) -> Vec<PartsOwner> {
+        match &mut self.absolute {
+            Some(absolute) => std::mem::take(&mut absolute.owners),
+            None => Vec::new(),
+        }
+    }
+
     /// Appends the conditions and steps of `parts` with their keys under `prefix`. No later prefix applies to these keys.
+    #[cfg(feature = "json")]
     pub(crate) fn with_absolute_parts(mut self, prefix: &[u8], mut parts: Self) -> Self {
         parts.prepend_prefix(prefix);
 

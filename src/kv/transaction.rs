@@ -13,7 +13,10 @@
 //! `plain` is a faster path for simple ones. The types are stored in the log with bincode, so new variants must go at
 //! the end.
 
+use std::any::Any;
 use std::ops::RangeInclusive;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -81,11 +84,30 @@ pub struct Transaction {
 }
 
 /// The positions, in ascending order, of the conditions and steps whose keys already include their prefix.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct AbsoluteParts {
     pub(super) conditions: Vec<usize>,
     pub(super) steps: Vec<usize>,
+    /// The clients for whose map the parts were made, each once.
+    pub(super) owners: Vec<PartsOwner>,
 }
+
+/// The client for whose map a part of a transaction was made. This module never looks inside.
+#[derive(Clone, Debug)]
+pub(crate) struct PartsOwner(pub(crate) Arc<dyn Any + Send + Sync>);
+
+// A client's state changes only in whole steps.
+impl UnwindSafe for PartsOwner {}
+impl RefUnwindSafe for PartsOwner {}
+
+/// Transactions with the same conditions and steps are equal, whichever clients they were made for.
+impl PartialEq for AbsoluteParts {
+    fn eq(&self, other: &Self) -> bool {
+        self.conditions == other.conditions && self.steps == other.steps
+    }
+}
+
+impl Eq for AbsoluteParts {}
 
 /// A precondition of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

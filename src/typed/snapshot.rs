@@ -64,8 +64,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(self.at(&self.clerk.snapshot().await?))
     }
 
-    /// Returns a handle that reads this map from `snapshot`, so that several maps can be read at one point in time. The
-    /// snapshot must come from this map's client.
+    /// Returns a handle that reads this map from `snapshot`, so that several maps can be read at one point in time. Reads
+    /// from a snapshot of another map fail with [`Error::OtherMap`](crate::Error::OtherMap).
     pub fn at(&self, snapshot: &Snapshot) -> TypedSnapshot<K, V> {
         TypedSnapshot { map: self.clone(), snapshot: snapshot.within_prefix_of(&self.clerk) }
     }

@@ -32,8 +32,8 @@ use crate::{Condition, Transaction};
 /// ```
 ///
 /// A typed condition or step always refers to the keys of its map, whatever [prefix](crate::Clerk::within) the
-/// committing client has. A transaction that was serialized loses this protection, so commit it with a client that has
-/// no prefix.
+/// committing client has. The client of another map refuses it with [`Error::OtherMap`](crate::Error::OtherMap). A
+/// transaction that was serialized loses both protections, so commit it with a client that has no prefix.
 ///
 /// # Errors
 /// The methods that take a value fail with [`TypedError::Value`](super::TypedError::Value) if it cannot be stored as
@@ -240,6 +240,6 @@ impl Transaction {
 
     /// Appends the conditions and steps of `parts`, with their keys under the prefix of the client of `map`.
     fn with_parts_in<K, V>(self, map: &TypedMap<K, V>, parts: Self) -> Self {
-        self.with_absolute_parts(map.clerk.key_prefix(), parts)
+        self.with_absolute_parts(map.clerk.key_prefix(), parts).owned_by(map.clerk.as_owner())
     }
 }

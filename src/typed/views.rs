@@ -66,8 +66,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.clerk.transact(|attempt| body(self.during(&attempt))).await
     }
 
-    /// Returns a handle that reads and writes this map within `attempt`, for a transaction over several maps. The
-    /// attempt must come from this map's client.
+    /// Returns a handle that reads and writes this map within `attempt`, for a transaction over several maps. An
+    /// attempt on another map fails with [`Error::OtherMap`].
     pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
         TypedAttempt { map: self.clone(), attempt: attempt.within_prefix_of(&self.clerk) }
     }

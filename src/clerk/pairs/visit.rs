@@ -145,12 +145,17 @@ impl Pairs {
     ///
     /// - the scan has ended, or one of its keys is too long;
     /// - no lent map is fresh enough, or it lacks the read snapshot;
+    /// - the read snapshot is read for the typed map of another client, which the request checks;
     /// - a block of a table cannot be read, for example because it is not cached.
     fn visit_lent_map<B>(
         &mut self,
         is_blocking: bool,
         visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> Option<VisitStep<B>> {
+        if matches!(&self.source, ScanPageSource::Snapshot(snapshot, _) if snapshot.has_other_owner()) {
+            return None;
+        }
+
         let VisitSource { clerk, prefix, snapshot, direction } = self.source.for_visit();
         let stream_scan = self.scan.as_mut()?;
         crate::clerk::reads::check_key_length(prefix.len() + stream_scan.longest_key()).ok()?;

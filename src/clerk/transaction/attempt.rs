@@ -62,8 +62,8 @@ use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, Turn, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    Condition, ConditionalSelect, KEYS_PER_READ_MAX, Keys, PrefixableKeys, SelectResult, SelectTarget,
-    SelectedKey, Transacted, Transaction, Versioned,
+    Condition, ConditionalSelect, KEYS_PER_READ_MAX, Keys, PartsOwner, PrefixableKeys, SelectResult,
+    SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
 };
 use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
@@ -169,6 +169,8 @@ struct TransactionAttemptState {
     needs_confirmation: bool,
     /// Whether the latest read failed without an answer from the servers.
     is_unanswered: bool,
+    /// The other clients whose typed maps the body has used. Each must have the same map as the attempt's client.
+    owners: Vec<PartsOwner>,
 }
 
 impl TransactionAttemptState {
@@ -197,7 +199,7 @@ impl TransactionAttemptState {
         for step in self.written.steps() {
             transaction = transaction.with_step(step);
         }
-        Some(transaction)
+        Some(self.owners.iter().cloned().fold(transaction, Transaction::owned_by))
     }
 
     /// Adds the keys that this attempt has read or written to `keys`, the keys of the next turn. They go ahead of the
@@ -398,6 +400,12 @@ impl Attempt {
     /// Returns a handle to this attempt whose keys are under the prefix of `clerk`.
     #[cfg(feature = "json")]
     pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
+        let owner = clerk.as_owner();
+        if !self.clerk.is_owner(&owner) {
+            let owners = &mut self.lock_state().owners;
+            owners.retain(|known| !clerk.is_owner(known));
+            owners.push(owner);
+        }
         Self { prefix: clerk.prefix.clone(), ..self.clone() }
     }
 
@@ -409,6 +417,9 @@ impl Attempt {
     /// that was read, and the result. Fails with [`Error::Contended`] if an earlier read is out of date.
     async fn select_if_reads_current(&self, wanted: SelectTarget) -> Result<(u64, SelectResult)> {
         let clerk = self.clerk.with_deadline(self.budget.next_request_deadline()?);
+        let owners = self.lock_state().owners.clone();
+        clerk.check_owners(&owners).await?;
+
         let conditions = self.lock_state().read_conditions();
         let select = ConditionalSelect { conditions, wanted: wanted.clone() };
         let read = if self.confirms_reads {

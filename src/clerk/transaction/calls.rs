@@ -121,6 +121,11 @@ impl Clerk {
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
     ) -> Result<Transacted> {
+        let owners = transaction.take_owners();
+        if !owners.is_empty() {
+            self.check_owners(&owners).await?;
+        }
+
         if !self.prefix.is_empty() {
             // Check the keys before adding the prefix, which would hide an empty key.
             transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
