@@ -12,6 +12,7 @@
 //! Payloads are opaque here. Matching replies to requests, and retrying, are left to the caller.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -172,6 +173,8 @@ struct ClientEndpointState {
 /// The QUIC settings for loopback addresses and for remote addresses, which differ in their largest packet size.
 #[derive(Debug)]
 struct QuicClientConfigs {
+    /// The identity from which the settings were made.
+    identity: Identity,
     local: ClientConfig,
     remote: ClientConfig,
 }
@@ -179,7 +182,7 @@ struct QuicClientConfigs {
 impl QuicClientConfigs {
     fn new(identity: &Identity, limits: &TransportLimits) -> Result<Self, TlsError> {
         let config = |local| tls::client_config(identity, Alpn::Client, limits, local);
-        Ok(Self { local: config(true)?, remote: config(false)? })
+        Ok(Self { identity: identity.clone(), local: config(true)?, remote: config(false)? })
     }
 
     fn config_for(&self, addr: SocketAddr) -> ClientConfig {
@@ -224,6 +227,24 @@ impl ClientEndpoint {
     /// Returns a [`TlsError`], and changes nothing, if the identity's certificate, key and CAs do not match.
     pub fn renew(&self, identity: &Identity) -> Result<(), TlsError> {
         *lock(&self.0.configs) = QuicClientConfigs::new(identity, &self.0.limits)?;
+        Ok(())
+    }
+
+    /// Returns the identity of the next handshake.
+    #[doc(hidden)]
+    pub fn identity(&self) -> Identity {
+        lock(&self.0.configs).identity.clone()
+    }
+
+    /// [Renews](Self::renew) the identity from the files in `dir`, if they have changed. Reads files, so it may block.
+    ///
+    /// # Errors
+    /// The files are incomplete or do not belong together, as while they are being replaced. Nothing changes then.
+    #[doc(hidden)]
+    pub fn reload_identity(&self, dir: &Path) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        if let Some(identity) = self.identity().renewed_for_client(dir)? {
+            self.renew(&identity)?;
+        }
         Ok(())
     }
 

@@ -585,6 +585,8 @@ impl Drop for Node {
         }
 
         if !self.is_private {
+            // The client outlives the node, which has renewed its certificate so far.
+            self.clerk.follow_identity_files(self.options.config.identity.as_deref());
             return self.stop_abruptly();
         }
 

@@ -14,7 +14,7 @@
 
 use std::path::Path;
 
-use super::{Identity, IdentityError, files, unusable_file_error};
+use super::{CertificateRole, Identity, IdentityError, files, unusable_file_error};
 
 impl Identity {
     /// Loads the replacement for this node identity from `dir`. Returns `None` if the files hold the same identity.
@@ -45,6 +45,18 @@ impl Identity {
 
         found.check_node_certificate(dir)?;
         Ok(Some(found))
+    }
+
+    /// Loads the replacement for this identity, a client's or a node's, from `dir`. Returns `None` if the files hold
+    /// the same identity, or that of another name, which would not own this one's sessions.
+    pub(crate) fn renewed_for_client(&self, dir: &Path) -> Result<Option<Self>, IdentityError> {
+        if let CertificateRole::Node(_) = self.role() {
+            return self.renewed(dir);
+        }
+
+        let found = Self::load(dir)?;
+        let is_replacement = found.name() == self.name() && !found.is_same(self);
+        Ok(is_replacement.then_some(found))
     }
 
     /// Returns whether connections made with the two identities are interchangeable.

@@ -22,6 +22,8 @@ use crate::wire::members::Address;
 pub struct ConnectOptions {
     /// A directory with `ca.pem`, `cert.pem` and `key.pem`, or the cluster's secret, which makes this client an operator.
     /// `None` uses the development identity, on loopback addresses only.
+    ///
+    /// A client that a server refuses reads the directory again, so a rotation needs no restart.
     pub identity: Option<PathBuf>,
 }
 
@@ -119,7 +121,10 @@ impl Clerk {
     /// # Panics
     /// As [`connect`](Self::connect).
     pub fn connect_by_name(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let connector = Connector::shared_for_identity(options.identity_for(servers)?)?;
+        // The files are read again after a rotation, by when the program may have another current directory.
+        let dir =
+            options.identity.as_ref().map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
+        let connector = Connector::shared_for_identity(options.identity_for(servers)?, dir.as_deref())?;
         let servers = servers.iter().cloned().map(ServerAddress::Remote).collect();
         Ok(Self::new(servers, connector))
     }

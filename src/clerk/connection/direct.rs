@@ -4,6 +4,7 @@
 //! all reach the one node that holds its image. So a backup opens a [`LocalNodeConnection`] to the node in this
 //! process, or takes the client's list of remote servers and connects to one of them itself.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,6 +104,11 @@ impl Clerk {
                 .collect()
         });
         (servers, self.shared.connector.endpoint())
+    }
+
+    /// Reads the identity from `dir` again whenever a server refuses it, for a client whose node no longer does.
+    pub(crate) fn follow_identity_files(&self, dir: Option<&Path>) {
+        self.shared.connector.follow_identity_files(dir);
     }
 
     /// Returns how long a call of this handle may take.

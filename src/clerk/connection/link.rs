@@ -5,13 +5,17 @@
 //!
 //! A [`Connector`] resolves host names and opens the QUIC connections. Clients that have the same certificate and run
 //! on the same runtime get the same connector, and so share its pool of connections.
+//!
+//! A client outlives a rotation of the cluster's certificates. When a server refuses it, the connector reads the
+//! identity's files again, and repeats the handshake if they have changed.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity, TlsError, TransportLimits};
-use raftmap_process::runtime::lookup_host;
+use raftmap_process::runtime::{lookup_host, spawn_blocking};
 use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -117,6 +121,8 @@ struct ConnectorInner {
     /// The QUIC endpoint. `None` for the client of a private map, which has no network.
     endpoint: Option<ClientEndpoint>,
     pool: ConnectionPool,
+    /// The directory from which the identity is read again after a refusal, if there is one.
+    identity_dir: OnceLock<PathBuf>,
 }
 
 /// A connector that later clients with the same runtime and identity may reuse.
@@ -127,15 +133,17 @@ struct SharedConnector {
 }
 
 impl SharedConnector {
-    /// Returns the connector if it suits `runtime` and `identity`, is still in use, and its endpoint has not broken.
-    fn reuse_for(&self, runtime: runtime::Id, identity: &Identity) -> Option<Connector> {
+    /// Returns the connector if it suits `runtime` and the `identity` in `dir`, is still in use, and its endpoint has
+    /// not broken.
+    fn reuse_for(&self, runtime: runtime::Id, identity: &Identity, dir: Option<&Path>) -> Option<Connector> {
         if self.runtime != runtime || !self.identity.passes_for(identity) {
             return None;
         }
 
         let inner = self.inner.upgrade()?;
         let is_sound = inner.endpoint.as_ref().is_some_and(ClientEndpoint::is_sound);
-        if is_sound { Some(Connector(inner)) } else { None }
+        let has_same_files = inner.identity_dir.get().map(PathBuf::as_path) == dir;
+        if is_sound && has_same_files { Some(Connector(inner)) } else { None }
     }
 }
 
@@ -148,40 +156,61 @@ static SHARED_CONNECTORS_ORIGIN: LazyLock<ForkDetector> = LazyLock::new(ForkDete
 impl Connector {
     /// Creates a connector with a pool of its own.
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
-        Self(Arc::new(ConnectorInner { endpoint: Some(endpoint), pool: ConnectionPool::default() }))
+        Self::with_endpoint(Some(endpoint))
     }
 
     /// Creates a connector without a network, whose connection attempts all fail.
     pub(crate) fn offline() -> Self {
-        Self(Arc::new(ConnectorInner { endpoint: None, pool: ConnectionPool::default() }))
+        Self::with_endpoint(None)
+    }
+
+    fn with_endpoint(endpoint: Option<ClientEndpoint>) -> Self {
+        Self(Arc::new(ConnectorInner {
+            endpoint,
+            pool: ConnectionPool::default(),
+            identity_dir: OnceLock::new(),
+        }))
+    }
+
+    /// Creates a connector with a pool of its own, on the current runtime. `dir` is where `identity` was loaded from.
+    pub(crate) fn for_identity(identity: Identity, dir: Option<&Path>) -> Result<Self, TlsError> {
+        let connector =
+            Self::new(ClientEndpoint::new(identity, TransportLimits::default(), &Handle::current())?);
+        connector.follow_identity_files(dir);
+        Ok(connector)
+    }
+
+    /// Reads the identity from `dir` again whenever a server refuses it. Only the first directory counts.
+    pub(crate) fn follow_identity_files(&self, dir: Option<&Path>) {
+        if let Some(dir) = dir {
+            self.0.identity_dir.get_or_init(|| dir.into());
+        }
     }
 
     pub(crate) fn endpoint(&self) -> Option<ClientEndpoint> {
         self.0.endpoint.clone()
     }
 
-    /// Returns the connector for `identity` on the current runtime. It is shared by all such clients that exist at the
-    /// same time.
-    pub(crate) fn shared_for_identity(identity: Identity) -> Result<Self, TlsError> {
+    /// Returns the connector for the `identity` in `dir` on the current runtime. It is shared by all such clients that
+    /// exist at the same time.
+    pub(crate) fn shared_for_identity(identity: Identity, dir: Option<&Path>) -> Result<Self, TlsError> {
         let runtime = Handle::current();
         let is_forked = SHARED_CONNECTORS_ORIGIN.is_forked();
         let mut shared = match SHARED_CONNECTORS.try_lock() {
             Ok(shared) => shared,
             // In a forked child, the lock may be held by a thread of the parent and never be released. Do without
             // sharing.
-            Err(_) if is_forked => {
-                return Ok(Self::new(ClientEndpoint::new(identity, TransportLimits::default(), &runtime)?));
-            }
+            Err(_) if is_forked => return Self::for_identity(identity, dir),
             Err(_) => SHARED_CONNECTORS.lock().unwrap_or_else(PoisonError::into_inner),
         };
 
         shared.retain(|entry| entry.inner.strong_count() > 0);
-        if let Some(connector) = shared.iter().find_map(|entry| entry.reuse_for(runtime.id(), &identity)) {
+        if let Some(connector) = shared.iter().find_map(|entry| entry.reuse_for(runtime.id(), &identity, dir))
+        {
             return Ok(connector);
         }
 
-        let connector =
-            Self::new(ClientEndpoint::new(identity.clone(), TransportLimits::default(), &runtime)?);
+        let connector = Self::for_identity(identity.clone(), dir)?;
         shared.push(SharedConnector { runtime: runtime.id(), identity, inner: Arc::downgrade(&connector.0) });
         Ok(connector)
     }
@@ -218,15 +247,35 @@ impl Connector {
         timeout: Duration,
         listener: impl ConnectionListener,
     ) -> Result<ServerLink, ConnectFailure> {
-        let ConnectorInner { endpoint: Some(endpoint), pool } = &*self.0 else {
+        let ConnectorInner { endpoint: Some(endpoint), pool, identity_dir } = &*self.0 else {
             return Err(ConnectFailure {
                 why: "a private map has no network".into(),
                 cause: ConnectFailureKind::Silence,
             });
         };
 
-        let slot = pool.connect(endpoint, address, timeout, listener).await?;
-        Ok(ServerLink::Remote(Arc::new(slot)))
+        let listener: Arc<dyn ConnectionListener> = Arc::new(listener);
+        let presented = endpoint.identity();
+        let mut connected = pool.connect(endpoint, address, timeout, &listener).await;
+
+        let is_refused =
+            connected.as_ref().is_err_and(|failure| failure.cause != ConnectFailureKind::Silence);
+        if is_refused && let Some(dir) = identity_dir.get() {
+            reload_identity(endpoint.clone(), dir.clone()).await;
+
+            // Another attempt may have loaded the new identity first.
+            if !endpoint.identity().passes_for(&presented) {
+                connected = pool.connect(endpoint, address, timeout, &listener).await;
+            }
+        }
+        Ok(ServerLink::Remote(Arc::new(connected?)))
+    }
+}
+
+/// Gives `endpoint` the identity in `dir`. Files that cannot be used are ignored, and read again at the next refusal.
+async fn reload_identity(endpoint: ClientEndpoint, dir: PathBuf) {
+    if let Ok(Err(error)) = spawn_blocking(move || endpoint.reload_identity(&dir)).await {
+        tracing::debug!(%error, "cannot read the client's identity again");
     }
 }
 

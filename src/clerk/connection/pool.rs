@@ -64,17 +64,16 @@ impl ConnectionPool {
         endpoint: &ClientEndpoint,
         address: SocketAddr,
         timeout: Duration,
-        listener: impl ConnectionListener,
+        listener: &Arc<dyn ConnectionListener>,
     ) -> Result<PooledConnectionHandle, ConnectFailure> {
-        let listener: Arc<dyn ConnectionListener> = Arc::new(listener);
-        if let Some(slot) = self.join_open_connection(address, &listener) {
+        if let Some(slot) = self.join_open_connection(address, listener) {
             return Ok(slot);
         }
 
         // Wait for the clients that are ahead in the group. One of them may open a connection with a free slot.
         let group = self.dial_group_for(address);
         let locked = tokio::time::timeout(timeout, group.lock()).await;
-        if let Some(slot) = self.join_open_connection(address, &listener) {
+        if let Some(slot) = self.join_open_connection(address, listener) {
             return Ok(slot);
         }
 
@@ -83,7 +82,7 @@ impl ConnectionPool {
         let shared = Arc::new(SharedConnection::dial(endpoint, address, timeout).await?);
 
         // Take a slot before publishing the connection, or other clients could take them all.
-        let slot = shared.take_slot(&listener);
+        let slot = shared.take_slot(listener);
         lock(&self.open).entry(address).or_default().push(Arc::downgrade(&shared));
         slot.ok_or_else(|| ConnectFailure {
             why: format!("{address} closed the connection"),
