@@ -19,13 +19,14 @@ use raftmap_net::ClientEndpoint;
 pub(crate) use self::conversation::AdminConnection;
 pub(crate) use self::init::check_member_list;
 pub use self::init::{InitError, Initialized, init, init_with_progress};
+use crate::clerk::connection::names;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, ConnectOptions};
 #[doc(hidden)]
 pub use crate::compat::in_admin::*;
 use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterInfo;
-use crate::wire::members::{Members, NodeInfo};
+use crate::wire::members::{Address, Members, NodeInfo};
 use crate::wire::report::{NodeReport, Readiness};
 
 /// Returns the status of the node at `server`.
@@ -102,8 +103,56 @@ pub async fn report(server: SocketAddr, options: &ConnectOptions, timeout: Durat
     report_via_endpoint(options.new_endpoint(&[server.into()])?, server, timeout).await
 }
 
+/// Returns the report from whichever address of `name` answers, or else a text that describes the failure.
+#[cfg(feature = "http")]
+pub(crate) async fn report_by_name(
+    endpoint: &ClientEndpoint,
+    name: &Address,
+    timeout: Duration,
+) -> Result<NodeReport, String> {
+    let report = names::reach_by_name(name, |server| report_via_endpoint(endpoint.clone(), server, timeout));
+    report.await.map_err(|unreached| unreached.describe(&format!("{name} does not respond")))
+}
+
+/// Returns one address for each server that `name` stands for, or else a text that describes the failure.
+///
+/// A machine with an IPv4 and an IPv6 address must not count twice, so all addresses are of one family: the one in
+/// which a server answers within `timeout`, and otherwise IPv4.
+#[doc(hidden)]
+pub async fn servers_named(
+    name: &Address,
+    options: &ConnectOptions,
+    timeout: Duration,
+) -> Result<Vec<SocketAddr>, String> {
+    servers_named_via(name, |server| options.new_endpoint(&[server.into()]).ok(), timeout).await
+}
+
+/// Implements [`servers_named`]. `endpoint` returns the endpoint from which an address is dialled, if there is one.
+pub(crate) async fn servers_named_via(
+    name: &Address,
+    endpoint: impl Fn(SocketAddr) -> Option<ClientEndpoint>,
+    timeout: Duration,
+) -> Result<Vec<SocketAddr>, String> {
+    let mut addresses = names::resolve(name).await?;
+    let mut uses_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
+
+    if uses_ipv4 && addresses.iter().any(SocketAddr::is_ipv6) {
+        let connect = |server| {
+            let endpoint = endpoint(server);
+            async move { AdminConnection::connect(server, endpoint.ok_or(())?, timeout).await.map_err(drop) }
+        };
+        if let Ok(connection) = names::reach_any(&addresses, connect).await {
+            uses_ipv4 = connection.server().is_ipv4();
+        }
+    }
+
+    addresses.retain(|address| address.is_ipv4() == uses_ipv4);
+    addresses.sort_unstable();
+    Ok(addresses)
+}
+
 /// Requests a report like [`report`], through an existing `endpoint`.
-pub(crate) async fn report_via_endpoint(
+async fn report_via_endpoint(
     endpoint: ClientEndpoint,
     server: SocketAddr,
     timeout: Duration,

@@ -6,11 +6,11 @@
 //! and [`admin::init`] creates the cluster.
 
 use std::fmt::Display;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap_process::without_forks;
+use raftmap_net::listen::all_interfaces;
 
 use crate::admin::{self, InitError, Initialized};
 use crate::errors::{OptionsError, StartError};
@@ -27,9 +27,10 @@ impl Node {
     /// Make the same call at every start. With an empty directory the node joins the cluster of the others, which is also how a
     /// member is added or a lost disk is replaced. If there is no cluster yet, it waits for [`init_cluster`](Self::init_cluster).
     ///
-    /// If the member's own address is an IP address or `localhost`, the node listens there. If it is another name, the node
-    /// listens on that port of all interfaces. For another listen address, as behind a NAT, or for other settings, pass
-    /// [`NodeOptions::join_members`] to [`start`](Self::start).
+    /// If the member's own address is an IP address or `localhost`, the node listens there. If it is another name, or the
+    /// list has both IPv4 and IPv6 addresses, the node listens on that port of all interfaces. For another
+    /// [listen address](NodeOptions::listen), as behind a NAT, or for other settings, pass [`NodeOptions::for_member`] to
+    /// [`start`](Self::start).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?; let dir = dir.path();
@@ -104,7 +105,7 @@ impl NodeOptions {
         secret: impl Into<PathBuf>,
     ) -> Result<Self, OptionsError> {
         let list = MemberList::parse(id, members)?;
-        let mut config = NodeConfig::new(id, dir, listen_address_for(&list.own_address));
+        let mut config = NodeConfig::new(id, dir, list.listen_address());
         config.identity = Some(secret.into());
         Ok(list.add_to(Self::of(config)))
     }
@@ -164,6 +165,24 @@ impl MemberList {
         Ok(Self { own_address: own_address.clone(), members })
     }
 
+    /// Returns the address that the node listens on.
+    fn listen_address(&self) -> SocketAddr {
+        let port = self.own_address.port();
+        let sockets = || self.members.iter().filter_map(|(_, address)| address.socket());
+
+        // A node dials from its listening socket, which must therefore have the address families of all members.
+        let has_both_families =
+            sockets().any(|socket| socket.is_ipv4()) && sockets().any(|socket| socket.is_ipv6());
+        match self.own_address.socket() {
+            _ if has_both_families => all_interfaces(port),
+            Some(socket) => socket,
+            None if self.own_address.is_loopback() => (Ipv4Addr::LOCALHOST, port).into(),
+            // Resolving the name would not tell where to listen: it may not resolve yet, and many machines resolve
+            // their own name to loopback.
+            None => all_interfaces(port),
+        }
+    }
+
     /// Returns `options` set to join the listed members, and to advertise the node's own entry.
     fn add_to(self, options: NodeOptions) -> NodeOptions {
         let addresses = self.members.iter().map(|(_, address)| address.clone());
@@ -185,23 +204,6 @@ fn parse_member_address(id: u64, text: &str) -> Result<Address, OptionsError> {
     Ok(address)
 }
 
-/// Returns the address that a member listens on, given the address at which the others reach it.
-fn listen_address_for(advertised: &Address) -> SocketAddr {
-    if let Some(socket) = advertised.socket() {
-        return socket;
-    }
-
-    let port = advertised.port();
-    if advertised.is_loopback() {
-        return (Ipv4Addr::LOCALHOST, port).into();
-    }
-
-    // Resolving the name would not tell where to listen: it may not resolve yet, and many machines resolve their own name to
-    // loopback. A socket on all IPv6 interfaces also serves IPv4, but not every machine has IPv6.
-    let has_ipv6 = without_forks(|| UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok());
-    if has_ipv6 { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -212,12 +214,12 @@ mod tests {
 
     #[test]
     fn a_member_listens_on_its_own_ip_address_or_on_all_interfaces_for_a_name() {
-        let members = [(1, "10.0.0.1:7001"), (2, "[fd00::2]:7002"), (3, "localhost:7003"), (4, "db-4:7004")];
+        let members = [(1, "10.0.0.1:7001"), (3, "localhost:7003"), (4, "db-4:7004")];
         let listen = |id| options(id, &members).unwrap().config.listen;
-        assert_eq!(
-            [1, 2, 3].map(|id| listen(id).to_string()),
-            ["10.0.0.1:7001", "[fd00::2]:7002", "127.0.0.1:7003"]
-        );
+        assert_eq!([1, 3].map(|id| listen(id).to_string()), ["10.0.0.1:7001", "127.0.0.1:7003"]);
+        assert_eq!(options(2, &[(2, "[fd00::2]:7002")]).unwrap().config.listen.to_string(), "[fd00::2]:7002");
+        let mixed = [(1, "10.0.0.1:7001"), (2, "[fd00::2]:7002")];
+        assert_eq!(options(1, &mixed).unwrap().config.listen, all_interfaces(7001));
         assert_eq!((listen(4).ip().is_unspecified(), listen(4).port()), (true, 7004));
         assert_eq!(options(4, &members).unwrap().advertised_address().as_str(), "db-4:7004");
     }

@@ -33,6 +33,8 @@ mod endpoint;
 pub mod frame;
 pub mod identity;
 mod limits;
+#[doc(hidden)]
+pub mod listen;
 mod peers;
 mod queue;
 mod quic;

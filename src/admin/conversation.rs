@@ -11,10 +11,12 @@ use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
 use crate::clerk::connection::link::{ConnectionListener, Connector, SendOutcome, ServerLink};
-use crate::clerk::error::{Error, Result};
+use crate::clerk::connection::names::{Unreached, reach_by_name};
+use crate::clerk::error::{Error, Result, chain};
 use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::wire::WireError;
 use crate::wire::client::{ReportedClusterId, Request, RequestBody, Response, ResponseBody};
+use crate::wire::members::Address;
 
 /// The number of refused handshakes after which the refusal counts as final. One refusal proves little, because a busy
 /// server also aborts a handshake that takes too long.
@@ -42,8 +44,21 @@ impl AdminConnection {
         endpoint: ClientEndpoint,
         timeout: Duration,
     ) -> Result<Self> {
+        Self::connect_with(server, Connector::new(endpoint), timeout).await
+    }
+
+    /// Connects to whichever address of `name` answers. If all fail, the first failure counts, because a refusal
+    /// arrives before a silence is noticed.
+    pub(crate) async fn connect_by_name(
+        name: &Address,
+        connector: &Connector,
+        timeout: Duration,
+    ) -> Result<Self, Unreached<Error>> {
+        reach_by_name(name, |server| Self::connect_with(server, connector.with_new_pool(), timeout)).await
+    }
+
+    async fn connect_with(server: SocketAddr, connector: Connector, timeout: Duration) -> Result<Self> {
         let (sender, responses) = mpsc::unbounded_channel();
-        let connector = Connector::new(endpoint);
 
         let mut handshakes = 1;
         let link = loop {
@@ -61,6 +76,16 @@ impl AdminConnection {
         };
 
         Ok(Self { server, timeout, link, _connector: connector, responses, last_request_id: 0 })
+    }
+
+    /// Returns the address at which the server has answered.
+    pub(crate) fn server(&self) -> SocketAddr {
+        self.server
+    }
+
+    /// Returns the id of the node that has answered.
+    pub(crate) fn node(&self) -> Option<u64> {
+        self.link.remote_node().map(|node| node.0)
     }
 
     /// Returns whether the server can decode the requests that release 0.3.0 added. That release also began to report
@@ -93,6 +118,19 @@ impl AdminConnection {
             return Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)));
         }
         response.body.map_err(Error::from)
+    }
+}
+
+impl Unreached<Error> {
+    /// Describes the first failure in a few words. `silence` stands for a server that has not answered in time.
+    pub(crate) fn describe(self, silence: &str) -> String {
+        match self {
+            Self::Unresolved(why) => why,
+            Self::Failed(errors) => match errors.into_iter().next() {
+                None | Some(Error::NoAnswer { .. }) => silence.into(),
+                Some(error) => chain(&error),
+            },
+        }
     }
 }
 

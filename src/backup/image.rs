@@ -31,7 +31,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_net::ClientEndpoint;
-use raftmap_process::runtime::lookup_host;
 use raftmap_storage::snapshot::SnapshotFileHeader;
 use raftmap_storage::types::Index;
 
@@ -198,7 +197,8 @@ pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupIm
     let mut servers = Vec::new();
     let endpoint = endpoint.ok_or(Error::Stopped)?;
     for name in names {
-        servers.extend(lookup_host(name.as_str()).await.into_iter().flatten());
+        let named = crate::admin::servers_named_via(&name, |_| Some(endpoint.clone()), clerk.call_timeout());
+        servers.extend(named.await.unwrap_or_default());
     }
 
     let (held, _cluster_id) =

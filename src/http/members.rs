@@ -10,13 +10,12 @@
 
 use std::time::Duration;
 
-use raftmap_process::runtime::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::cluster::{AddressFault, WrongAddress};
 use crate::status::NodeStatusRow;
-use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain};
+use crate::{Address, Monitor, NodeReport, Result, admin};
 
 /// How long to wait for a member's report from one IP address. A member gets twice this time in all, for resolving its
 /// name and trying its addresses.
@@ -74,18 +73,10 @@ async fn remote_status_row(monitor: &Monitor, id: u64, address: Address) -> Node
     }
 }
 
-/// Resolves `name`, and returns the report from the first of its addresses that answers. The error describes the last
+/// Resolves `name`, and returns the report from the first of its addresses that answers. The error describes the first
 /// failure.
 async fn request_report(monitor: &Monitor, name: &Address) -> Result<NodeReport, String> {
     let endpoint = monitor.endpoint.as_ref().ok_or("a private map has no network")?;
 
-    let mut why = format!("{name} cannot be resolved");
-    for address in lookup_host(name.as_str()).await.into_iter().flatten() {
-        match admin::report_via_endpoint(endpoint.clone(), address, MEMBER_REPORT_TIMEOUT).await {
-            Ok(report) => return Ok(report),
-            Err(Error::NoAnswer { .. }) => why = format!("{name} does not respond"),
-            Err(error) => why = chain(&error),
-        }
-    }
-    Err(why)
+    admin::report_by_name(endpoint, name, MEMBER_REPORT_TIMEOUT).await
 }

@@ -39,7 +39,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap_process::ParentOnly;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use self::routes::{HttpState, Rewording};
@@ -60,7 +59,7 @@ pub struct Listener {
 /// # Errors
 /// The address cannot be bound.
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
-    let socket = ParentOnly::open_async(TcpListener::bind(address)).await?;
+    let socket = ParentOnly::open_async(raftmap_net::listen::listen_tcp(address)).await?;
     let address = socket.local_addr()?;
 
     let site = Arc::new(HttpState::default());

@@ -8,7 +8,7 @@
 //! bootstraps by itself, and asks the cluster at those addresses to add it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use raftmap_process::error::{apply, debug_with_message};
@@ -202,6 +202,14 @@ impl NodeOptions {
     #[must_use]
     pub fn advertise(self, address: Address) -> Self {
         Self { advertise: Some(address), ..self }
+    }
+
+    /// Sets the address that the node listens on, in place of [`NodeConfig::listen`]. A member behind a NAT or in a
+    /// container needs this, because the address in its [list of members](Self::for_member) is not one of its own.
+    #[must_use]
+    pub fn listen(mut self, address: SocketAddr) -> Self {
+        self.config.listen = address;
+        self
     }
 
     /// Replaces the member `id`, which is removed when this node becomes a voter, so the cluster is never one voter short.
@@ -398,6 +406,13 @@ impl NodeOptions {
     pub(crate) fn is_reachable_from_other_hosts(&self) -> bool {
         let is_on_loopback = self.advertised_address().socket().is_some_and(raftmap_net::is_loopback);
         self.config.identity.is_some() && !is_on_loopback
+    }
+
+    /// Returns the address at which processes of the node's own machine reach it.
+    pub(crate) fn address_on_own_machine(&self) -> SocketAddr {
+        let listen = self.config.listen;
+        // A socket on all IPv6 interfaces also serves IPv4.
+        if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen }
     }
 
     /// Returns the address at which other members and clients reach this node. See [`advertise`](Self::advertise).

@@ -250,7 +250,8 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
     };
 
     let bind_error = |source| ListenError::Bind { address: options.address, source };
-    let socket = ParentOnly::open_async(TcpListener::bind(options.address)).await.map_err(bind_error)?;
+    let socket =
+        ParentOnly::open_async(raftmap_net::listen::listen_tcp(options.address)).await.map_err(bind_error)?;
     let address = socket.local_addr().map_err(bind_error)?;
 
     let server = Arc::new(server);
@@ -320,7 +321,8 @@ async fn serve_connection(
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
-        let own_address = server.advertised.clone().unwrap_or(stream.local_addr()?.into());
+        let own_address =
+            server.advertised.clone().unwrap_or(raftmap_net::listen::unmapped(stream.local_addr()?).into());
         let stream: Pin<Box<dyn connection::ClientStream>> = match &server.access.tls {
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept_stream(stream)).await??),
             None => Box::pin(stream),

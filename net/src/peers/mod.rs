@@ -162,7 +162,8 @@ fn bind_error_advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::AddrInUse => "; is another node running there?",
         ErrorKind::AddrNotAvailable => {
-            ", which is not an address of this machine; behind a NAT, or in a container, listen on 0.0.0.0"
+            ", which is not an address of this machine; behind a NAT, or in a container, listen on 0.0.0.0 with \
+             `NodeOptions::listen`, and keep that address as the one that others call"
         }
         ErrorKind::PermissionDenied => "; ports below 1024 need a privilege",
         _ => "",

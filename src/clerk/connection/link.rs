@@ -15,10 +15,12 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity, TlsError, TransportLimits};
-use raftmap_process::runtime::{lookup_host, spawn_blocking};
+use raftmap_process::runtime::spawn_blocking;
+use raftmap_storage::types::NodeId;
 use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::names::{Unreached, reach_by_name};
 use super::pool::{ConnectionPool, PooledConnectionHandle};
 use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::ServerClusterInfo;
@@ -26,12 +28,6 @@ use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
-
-/// The maximum number of addresses that are tried for one host name.
-const ADDRESSES_PER_HOST_MAX: usize = 4;
-
-/// How long a DNS lookup may take. The resolver waits 5 s for each name server that is down, and tries up to three, twice each.
-const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of passing a request to a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +96,14 @@ impl ServerLink {
         match self {
             Self::Local(node) => node.cluster_info(),
             Self::Remote(slot) => slot.cluster_info(),
+        }
+    }
+
+    /// Returns the id of the node at the other end of a connection over the network.
+    pub(crate) fn remote_node(&self) -> Option<NodeId> {
+        match self {
+            Self::Local(_) => None,
+            Self::Remote(slot) => Some(slot.welcome().node),
         }
     }
 
@@ -187,6 +191,13 @@ impl Connector {
         }
     }
 
+    /// Returns a connector with the same endpoint and identity, which shares no connection with this one.
+    pub(crate) fn with_new_pool(&self) -> Self {
+        let connector = Self::with_endpoint(self.endpoint());
+        connector.follow_identity_files(self.0.identity_dir.get().map(PathBuf::as_path));
+        connector
+    }
+
     pub(crate) fn endpoint(&self) -> Option<ClientEndpoint> {
         self.0.endpoint.clone()
     }
@@ -215,26 +226,27 @@ impl Connector {
         Ok(connector)
     }
 
-    /// Resolves `name`, and tries its addresses in order until a connection succeeds. Returns the connection and its
-    /// address, or the last failure. `timeout` is divided among the addresses.
+    /// Connects to whichever address of `name` answers. Returns the connection and its address, or the most permanent
+    /// failure.
     pub(crate) async fn connect_by_name(
         &self,
         name: &Address,
         timeout: Duration,
         listener: impl ConnectionListener + Clone,
     ) -> Result<(ServerLink, SocketAddr), ConnectFailure> {
-        let addresses = resolve(name).await?;
-        let timeout_per_address = timeout / u32::try_from(addresses.len().max(1)).unwrap_or(1);
+        let attempt = |address| {
+            let listener = listener.clone();
+            async move { Ok((self.connect(address, timeout, listener).await?, address)) }
+        };
 
-        let mut last_failure = resolve_failure(name, "it has no address");
-        for address in addresses {
-            match self.connect(address, timeout_per_address, listener.clone()).await {
-                Ok(link) => return Ok((link, address)),
-                Err(failure) => last_failure = failure,
+        reach_by_name(name, attempt).await.map_err(|unreached: Unreached<ConnectFailure>| match unreached {
+            // A name that cannot be resolved counts as temporary, like a server that is silent.
+            Unreached::Unresolved(why) => why.as_str().into(),
+            Unreached::Failed(failures) => {
+                let worst = failures.into_iter().rev().max_by_key(|failure| failure.cause);
+                worst.unwrap_or_else(|| "no address was tried".into())
             }
-        }
-
-        Err(last_failure)
+        })
     }
 
     /// Connects to `address`, and sends the connection's events to `listener`.
@@ -277,19 +289,4 @@ async fn reload_identity(endpoint: ClientEndpoint, dir: PathBuf) {
     if let Ok(Err(error)) = spawn_blocking(move || endpoint.reload_identity(&dir)).await {
         tracing::debug!(%error, "cannot read the client's identity again");
     }
-}
-
-/// Returns the addresses to try for `name`.
-async fn resolve(name: &Address) -> Result<Vec<SocketAddr>, ConnectFailure> {
-    let lookup = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, lookup_host(name.as_str())).await;
-    match lookup {
-        Ok(Ok(addresses)) => Ok(addresses.take(ADDRESSES_PER_HOST_MAX).collect()),
-        Ok(Err(error)) => Err(resolve_failure(name, &error.to_string())),
-        Err(_) => Err(resolve_failure(name, "no answer from the name service")),
-    }
-}
-
-/// Returns the failure for a name that cannot be resolved. It counts as temporary, like a server that is silent.
-fn resolve_failure(name: &Address, why: &str) -> ConnectFailure {
-    ConnectFailure { why: format!("{name} cannot be resolved: {why}"), cause: ConnectFailureKind::Silence }
 }

@@ -6,6 +6,7 @@
 //! | `driver`  | passes inputs to the state machine, and carries out its actions      |
 //! | `flush`   | decides when a batch of concurrent writes is sent                    |
 //! | `link`    | opens connections, and gives remote and local servers one interface  |
+//! | `names`   | reaches a server at whichever address of its host name answers       |
 //! | `pool`    | lets several clients share one QUIC connection                       |
 //! | `direct`  | sends requests to one fixed server, bypassing the state machine      |
 //! | `inline`  | lets a blocking caller run a private map's replica on its own thread |
@@ -17,5 +18,6 @@ pub(super) mod driver;
 pub(super) mod flush;
 pub(crate) mod inline;
 pub(crate) mod link;
+pub(crate) mod names;
 pub(super) mod pool;
 pub(crate) mod shelf;

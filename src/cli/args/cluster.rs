@@ -14,7 +14,6 @@ use std::time::Duration;
 use raftmap::net::identity::{self, Rights};
 use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions, admin};
 
-use crate::cli::args::address::dedup_addresses_preferring_ipv4;
 use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::{duration, standalone};
@@ -100,10 +99,16 @@ impl ClusterConnectionArgs {
         if addresses.is_empty() { Err(CliFailure::not_done(errors.join("; "))) } else { Ok(addresses) }
     }
 
+    /// Resolves a name, which may stand for several servers, to at least one address. Returns the reason as text if
+    /// there is none.
+    pub(crate) async fn resolve(&self, server: &Address) -> Result<Vec<SocketAddr>, String> {
+        admin::servers_named(server, &self.options(), self.timeout).await
+    }
+
     /// Resolves one server's name and, with `--cluster-id`, keeps the addresses that report that id. If no address is
     /// left, returns the reason as text.
     async fn resolve_and_check_id(self, server: Address) -> Result<Vec<SocketAddr>, String> {
-        let addresses = resolve_server_address(&server).await?;
+        let addresses = self.resolve(&server).await?;
         let Some(pinned) = self.cluster_id else { return Ok(addresses) };
 
         let mut found = Vec::new();
@@ -154,14 +159,4 @@ pub(crate) fn cluster_id_mismatch_message(
 ) -> String {
     let what = found.map_or_else(|| "has no cluster id".into(), |id| format!("belongs to cluster {id}"));
     format!("{server} {what}, and --cluster-id is {pinned}")
-}
-
-/// Resolves a name, which may stand for several servers, to at least one address. Returns the reason as text if there
-/// is none.
-pub(crate) async fn resolve_server_address(server: &Address) -> Result<Vec<SocketAddr>, String> {
-    let found = tokio::net::lookup_host(server.as_str()).await;
-    let found = dedup_addresses_preferring_ipv4(
-        found.map_err(|error| format!("{server} cannot be resolved: {error}"))?,
-    );
-    if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
 }

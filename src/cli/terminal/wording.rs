@@ -20,6 +20,10 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("address with `NodeOptions::advertise`", "address with --advertise HOST:PORT"),
     ("`NodeOptions::advertise`", "--advertise"),
     ("`NodeOptions::join`", "--join"),
+    (
+        "`NodeOptions::listen`, and keep that address as the one that others call",
+        "--listen, and give that address to --advertise",
+    ),
     ("`NodeOptions::max_protocol`", "--max-protocol"),
     ("`NodeOptions::no_lead`", "--no-lead"),
     ("`NodeOptions::replacing`", "--replace"),

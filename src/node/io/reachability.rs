@@ -9,13 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftmap_net::ClientEndpoint;
-use raftmap_process::runtime::lookup_host;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 
 use super::inbox::InboxLane;
 use crate::admin::AdminConnection;
+use crate::clerk::connection::names::reach_by_name;
 use crate::clerk::error::Error;
 use crate::node::core::membership::AddressProbeResult;
 use crate::node::core::replica::ReplicaInput;
@@ -27,8 +26,6 @@ use crate::wire::members::Address;
 
 /// How long a probe waits for the handshake, and for each response.
 const ADDRESS_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of socket addresses that are tried for one host name.
-const PROBED_ADDRESSES_PER_HOST_MAX: usize = 4;
 /// The maximum number of probes that run at once. A further probe is not started, and the replica asks for it again.
 const RUNNING_ADDRESS_PROBES_MAX: usize = 4 * MEMBERS_MAX;
 
@@ -63,9 +60,9 @@ impl AddressProber {
 
         let this = self.clone();
         self.runtime.spawn(async move {
-            let responder = probe_all_resolved_addresses(&this.endpoint, &address)
+            let responder = reach_by_name(&address, |socket| probe_socket(this.endpoint.clone(), socket))
                 .await
-                .unwrap_or_else(AddressProbeResult::Unreachable);
+                .unwrap_or_else(|unreached| AddressProbeResult::Unreachable(unreached.describe("no answer")));
             lock(&this.running).remove(&address);
 
             let _stopping =
@@ -82,29 +79,6 @@ impl AddressProber {
         }
         running.insert(address.clone())
     }
-}
-
-/// Dials the socket addresses of a host name at once, and returns the first answer, or else the reason of the last
-/// failure. One address is not enough: `localhost`, for example, has one on which few nodes listen.
-async fn probe_all_resolved_addresses(
-    endpoint: &ClientEndpoint,
-    address: &Address,
-) -> Result<AddressProbeResult, String> {
-    let found = lookup_host(address.as_str()).await.map_err(|error| error.to_string())?;
-    let mut probes: JoinSet<_> = found
-        .take(PROBED_ADDRESSES_PER_HOST_MAX)
-        .map(|socket| probe_socket(endpoint.clone(), socket))
-        .collect();
-
-    let mut last_failure = "the name has no address".to_owned();
-    while let Some(Ok(result)) = probes.join_next().await {
-        last_failure = match result {
-            Ok(responder) => return Ok(responder),
-            Err(Error::NoAnswer { .. }) => "no answer".into(),
-            Err(error) => error.to_string(),
-        };
-    }
-    Err(last_failure)
 }
 
 /// Connects to `socket`, and asks the node there for its incarnation (its node id and disk id) and its cluster id.

@@ -151,7 +151,8 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     with_pool_signal_mask(|| tokio::task::spawn_blocking(work))
 }
 
-/// Resolves a host name and port, like [`tokio::net::lookup_host`], but under [`with_pool_signal_mask`].
+/// Resolves a host name and port, like [`tokio::net::lookup_host`], but under [`with_pool_signal_mask`]. The
+/// addresses are in the order of [`order_for_dialling`].
 ///
 /// # Errors
 /// `name` does not have the form `host:port`, or the host has no address.
@@ -162,5 +163,22 @@ pub async fn lookup_host(name: &str) -> io::Result<impl Iterator<Item = SocketAd
     }
 
     let name = name.to_owned();
-    spawn_blocking(move || std::net::ToSocketAddrs::to_socket_addrs(&name)).await?
+    let found = spawn_blocking(move || std::net::ToSocketAddrs::to_socket_addrs(&name)).await??;
+    Ok(order_for_dialling(found).into_iter())
+}
+
+/// Returns the distinct addresses of a name, with IPv4 and IPv6 in turns. A caller that tries only the first few thus
+/// tries both families. IPv4 begins, because few nodes listen on the IPv6 address of `localhost`.
+pub fn order_for_dialling(found: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let mut ranked: Vec<(usize, SocketAddr)> = Vec::new();
+    for address in found {
+        if ranked.iter().all(|(_, known)| *known != address) {
+            let place_in_family =
+                ranked.iter().filter(|(_, known)| known.is_ipv6() == address.is_ipv6()).count();
+            ranked.push((place_in_family, address));
+        }
+    }
+
+    ranked.sort_by_key(|(place_in_family, address)| (*place_in_family, address.is_ipv6()));
+    ranked.into_iter().map(|(_, address)| address).collect()
 }

@@ -13,13 +13,13 @@
 //! in one of them, such as a forgotten unit, is therefore refused (see [`BootstrapSetting`]).
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
+use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftmap::net::listen::{ListenAddress, all_interfaces};
 use raftmap::{Address, NodeConfig, NodeOptions, Repair, redis};
 
-use crate::cli::args::address::parse_listen_address;
 use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::size::{self, SizeLimit};
@@ -84,9 +84,9 @@ pub(crate) struct ServeArgs {
     /// Data directory for the write-ahead log and snapshots: on a local disk, one per node; created if missing
     #[arg(long, env = "RAFTMAP_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Listen address (UDP) for members and clients
-    #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_listen_address)]
-    listen: Option<SocketAddr>,
+    /// Listen address (UDP) for members and clients; :PORT means every interface, with IPv4 and IPv6
+    #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT")]
+    listen: Option<ListenAddress>,
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
     #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member))]
     #[arg(requires_all = ["id", "dir", "listen"])]
@@ -156,12 +156,12 @@ pub(crate) struct ServeArgs {
     pub(in crate::cli) memory: Option<u64>,
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
-    #[arg(long, env = "RAFTMAP_HTTP", value_name = "IP:PORT", value_parser = parse_listen_address)]
-    pub(super) http: Option<SocketAddr>,
+    #[arg(long, env = "RAFTMAP_HTTP", value_name = "IP:PORT")]
+    pub(super) http: Option<ListenAddress>,
     /// Serve the Redis protocol (strings only) on this TCP address. Except on loopback, requires --redis-tls and either a
     /// password or client certificates
-    #[arg(long, env = "RAFTMAP_REDIS", value_name = "IP:PORT", value_parser = parse_listen_address)]
-    redis: Option<SocketAddr>,
+    #[arg(long, env = "RAFTMAP_REDIS", value_name = "IP:PORT")]
+    redis: Option<ListenAddress>,
     /// Directory with cert.pem and key.pem for the Redis listener; if it also has a ca.pem, clients need certificates
     #[arg(long, env = "RAFTMAP_REDIS_TLS", value_name = "DIR", requires = "redis")]
     redis_tls: Option<PathBuf>,
@@ -273,12 +273,42 @@ fn warn_of_missing_unit(flag: &str, bytes: u64, consequence: &str) {
     tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: is its unit missing?");
 }
 
+/// Returns whether this machine resolves `address` to loopback.
+fn is_on_loopback(address: &Address) -> bool {
+    address.as_str().to_socket_addrs().is_ok_and(|mut found| found.any(raftmap::net::is_loopback))
+}
+
 impl ServeArgs {
+    /// Takes `--listen NAME:PORT` for the name by which other machines call this node, if the name means loopback only
+    /// here. The node then listens on every interface, and advertises the name.
+    pub(super) fn widen_loopback_name(&mut self) {
+        let Some(ListenAddress { socket, name_on_loopback: Some(name), .. }) = &self.listen else { return };
+        let Ok(name) = name.parse::<Address>() else { return };
+
+        let peers = self.peers.concat().into_iter().map(|(_, address)| address);
+        let has_other_machines = peers.chain(self.join.concat()).any(|member| !is_on_loopback(&member));
+        if !has_other_machines || self.identity.is_none() {
+            return;
+        }
+
+        let everywhere = all_interfaces(socket.port());
+        tracing::info!(
+            "{name} is the loopback address {socket} on this machine, so the node listens on {everywhere}"
+        );
+        self.listen = Some(everywhere.into());
+        if self.peers.is_empty() {
+            self.advertise.get_or_insert(name);
+        }
+    }
+
     /// Returns the node's basic configuration, with the defaults of a standalone node for a missing id, directory or
     /// address.
     pub(super) fn node_config(&self) -> Result<NodeConfig, CliFailure> {
         let dir = self.dir.clone().map_or_else(standalone::default_data_directory, Ok)?;
-        let listen = self.listen.map_or_else(standalone::standalone_address, Ok)?;
+        let listen = match self.listen.clone() {
+            Some(listen) => listen.into_socket(),
+            None => standalone::standalone_address()?,
+        };
         let mut config = NodeConfig::new(self.id.unwrap_or(standalone::STANDALONE_NODE_ID), dir, listen);
 
         config.max_raft_state = self.max_raft_state.map_or(config.max_raft_state, |bound| bound.0);
@@ -304,7 +334,10 @@ impl ServeArgs {
 
     /// Returns the validated settings of the Redis listener, or `None` without `--redis`.
     pub(super) fn redis_options(&self) -> Result<Option<redis::Options>, CliFailure> {
-        let Some(mut options) = self.redis.map(redis::Options::new) else { return Ok(None) };
+        let Some(mut options) = self.redis.clone().map(|listen| redis::Options::new(listen.into_socket()))
+        else {
+            return Ok(None);
+        };
 
         options.tls = self.redis_tls.clone();
         options.password_file = self.redis_password_file.clone();

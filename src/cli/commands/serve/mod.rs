@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use raftmap::net::listen::ListenAddress;
 use raftmap::net::{IdentityError, RenewError};
 use raftmap::storage::os::{OsFs, PinnedDirFs};
 use raftmap::storage::quota::QuotaFs;
@@ -58,15 +59,16 @@ fn raise_file_limit() {
 }
 
 /// Runs a node until it is asked to stop, or stops by itself.
-pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
+pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
     let exit_with_stdin = args.exit_with_stdin;
     let disk_quota = args.disk_quota;
     let is_standalone = args.id.is_none();
     raise_file_limit();
 
+    args.widen_loopback_name();
     let config = args.node_config()?;
     let redis = args.redis_options()?;
-    let http = args.http;
+    let http = args.http.clone().map(ListenAddress::into_socket);
     let options = args.options(config.clone())?;
     warn_of_small_sizes(&config);
 

@@ -29,7 +29,7 @@ use raftmap::{Address, admin};
 use serde_json::Value;
 
 use self::text::format_status_table;
-use crate::cli::args::cluster::{ClusterConnectionArgs, cluster_id_mismatch_message, resolve_server_address};
+use crate::cli::args::cluster::{ClusterConnectionArgs, cluster_id_mismatch_message};
 use crate::cli::args::map::MapArgs;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
@@ -109,7 +109,7 @@ type Verdict = Option<String>;
 /// Resolves the name `server`, and returns a row for each of its addresses. A name that does not resolve gives one row
 /// with the error.
 async fn query_server_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
-    let addresses = match resolve_server_address(&server).await {
+    let addresses = match cluster.resolve(&server).await {
         Ok(addresses) => addresses,
         Err(why) => return vec![NodeStatusRow::for_unreachable_server(server, why)],
     };

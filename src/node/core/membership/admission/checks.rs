@@ -35,6 +35,8 @@ impl PeerAdmission {
         if !self.uses_handshake_extension() {
             handshake.extension = None;
         }
+        // Clients are redirected to this address, and may have no IPv6.
+        let socket = raftmap_net::listen::unmapped(socket);
         PeerHandshake { id, socket, dialled_address, handshake: Arc::new(handshake) }
     }
 
