@@ -10,6 +10,7 @@ mod init;
 pub mod init_addresses;
 #[doc(hidden)]
 pub mod init_plan;
+mod init_routes;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,6 +19,8 @@ use raftmap_net::ClientEndpoint;
 
 pub(crate) use self::conversation::AdminConnection;
 pub(crate) use self::init::check_member_list;
+#[doc(hidden)]
+pub use self::init::init_beside;
 pub use self::init::{InitError, Initialized, init, init_with_progress};
 use crate::clerk::connection::names;
 use crate::clerk::error::{Error, Result};

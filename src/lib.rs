@@ -230,6 +230,7 @@ pub mod cluster {
     pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
     pub use crate::wire::quota::{Quota, QuotaSource};
     pub use crate::wire::report::{NodeReport, Readiness};
+    pub use crate::wire::roster::ListMismatch;
 }
 
 /// The error types other than [`Error`], and the types that its variants contain.

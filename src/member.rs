@@ -78,8 +78,9 @@ impl Node {
             return Err(InitError::Members(NO_LIST_OF_MEMBERS.into()));
         };
 
+        let own = [(options.config.id, options.address_on_own_machine())];
         let connect = ConnectOptions { identity: options.config.identity };
-        admin::init(&options.listed_members, &connect, timeout).await
+        admin::init_beside(&options.listed_members, own.into(), &connect, timeout, |_| {}).await
     }
 }
 

@@ -38,6 +38,7 @@ use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
 use crate::wire::quota::QuotaSource;
 use crate::wire::report::NodeReport;
+use crate::wire::roster::{ListMismatch, RosterReport};
 pub use crate::wire::software::LoadedAuthorities;
 use crate::wire::software::{NEWEST_CLUSTER_VERSION, peer_protocol_gauge};
 
@@ -346,6 +347,18 @@ pub fn wrong_addresses(rows: &[NodeStatusRow]) -> Vec<&WrongAddress> {
     all
 }
 
+/// Returns where the cluster differs from the list of members of any node, each with the ids of those nodes.
+pub fn list_mismatches(rows: &[NodeStatusRow]) -> BTreeMap<ListMismatch, BTreeSet<u64>> {
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    for row in rows {
+        let Ok(node) = &row.answer else { continue };
+        for mismatch in RosterReport::from_counters(&row.counters).mismatches {
+            all.entry(mismatch).or_default().insert(node.id.0);
+        }
+    }
+    all
+}
+
 /// Returns what determines the quota, according to the leader's metrics.
 pub fn quota_source(rows: &[NodeStatusRow]) -> Option<QuotaSource> {
     let leader = find_leader(responding_nodes(rows))?;
@@ -423,8 +436,13 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
     let ids: Vec<String> = servers_by_cluster_id(rows).keys().map(ToString::to_string).collect();
     let wrong = |wrong: &WrongAddress| json!({ "id": wrong.node, "address": wrong.address, "why": wrong.to_string() });
     let holder = |VersionHolder { id, why }| json!({ "id": id, "why": why });
+    let mismatch = |(mismatch, lists_of): (ListMismatch, BTreeSet<u64>)| {
+        let votes = matches!(mismatch, ListMismatch::UnlistedVoter(_));
+        json!({ "id": mismatch.node(), "votes": votes, "lists_of": lists_of, "why": mismatch.to_string() })
+    };
 
     json!({
+        "list_mismatches": Vec::from_iter(list_mismatches(rows).into_iter().map(mismatch)),
         "wrong_addresses": Vec::from_iter(wrong_addresses(rows).into_iter().map(wrong)),
         "cluster_id": if ids.len() == 1 { ids.first() } else { None },
         "cluster_ids": ids,

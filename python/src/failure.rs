@@ -44,6 +44,7 @@ where
             Error::NoAnswer { .. }
             | Error::NotConnected { .. }
             | Error::NoLeader
+            | Error::NoQuorum { .. }
             | Error::LeaderUnreached { .. }
             | Error::Contended
             | Error::DeadlineExceeded { .. } => "Timeout",

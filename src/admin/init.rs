@@ -18,17 +18,19 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_process::error::{apply, debug_with_message};
-use raftmap_process::runtime::lookup_host;
 use tokio::time::Instant;
 
 use super::init_addresses::{self, ReportedAddresses};
 use super::init_plan::{self, InitStep, InspectedNode};
+use super::init_routes::{InitRoutes, Routed};
+use crate::clerk::connection::link::Connector;
 use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
 use crate::wire::addresses::{NodeAddresses, WRONG_ADDRESSES_GAUGE};
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::cluster::{ClusterInitRequest, ClusterUuid};
 use crate::wire::members::{Address, MEMBERS_MAX};
+use crate::wire::roster::RosterReport;
 
 /// How long a node may take to respond to one request at first. See [`request_timeout_after`].
 const INIT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,6 +91,8 @@ pub enum InitError {
 /// A cluster is bootstrapped only if all of the following hold:
 ///
 /// - Every listed node responds with its listed id, both at its listed address and at the address that it advertises.
+///   A node of this machine that does not, as behind a NAT, must have been found there by another listed node.
+/// - Any two listed nodes listen in a common address family.
 /// - Every listed node is empty, and has heard of no cluster.
 /// - The list includes the lowest id among the nodes that wait at the join addresses of the listed nodes.
 ///
@@ -132,16 +136,33 @@ pub async fn init_with_progress(
     members: &[(u64, Address)],
     options: &ConnectOptions,
     timeout: Duration,
+    progress: impl FnMut(&str),
+) -> Result<Initialized, InitError> {
+    init_beside(members, BTreeMap::new(), options, timeout, progress).await
+}
+
+/// Bootstraps a cluster as [`init_with_progress`] does. `on_this_machine` has the addresses at which this machine reaches
+/// the members that it runs itself, by node id.
+///
+/// # Errors
+/// See [`InitError`].
+pub async fn init_beside(
+    members: &[(u64, Address)],
+    on_this_machine: BTreeMap<u64, SocketAddr>,
+    options: &ConnectOptions,
+    timeout: Duration,
     mut progress: impl FnMut(&str),
 ) -> Result<Initialized, InitError> {
     check_member_list(members).map_err(InitError::Members)?;
 
     // Fail early if the certificate is unusable. The polls would report that as nodes that do not answer.
     let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
-    options.new_endpoint(&addresses)?;
+    let connector = Connector::new(options.new_endpoint(&addresses)?);
 
     let mut run = ClusterInitRun {
         options,
+        routes: InitRoutes::new(connector, on_this_machine),
+        detours: BTreeMap::new(),
         request_timeout: INIT_REQUEST_TIMEOUT,
         created: false,
         has_begun: false,
@@ -208,6 +229,9 @@ pub(crate) fn check_member_list(members: &[(u64, Address)]) -> Result<(), String
 /// The state of one call of [`init`].
 struct ClusterInitRun<'a> {
     options: &'a ConnectOptions,
+    routes: InitRoutes,
+    /// For each listed address that was silent in the latest poll, the address of this machine at which its node answered.
+    detours: BTreeMap<Address, Address>,
     /// How long a node may take to respond to one request of the next poll.
     request_timeout: Duration,
     /// Whether a node has confirmed that this call bootstrapped the cluster.
@@ -224,14 +248,12 @@ impl ClusterInitRun<'_> {
         &mut self,
         members: &[(u64, Address)],
     ) -> Result<Option<ClusterUuid>, InitError> {
-        let nodes = request_cluster_infos(members, self.options, self.request_timeout).await?;
+        let nodes = self.request_cluster_infos(members).await?;
         match init_plan::next_init_step(&nodes)? {
-            InitStep::Bootstrap(init) => {
-                match check_node_addresses(&init, self.options, self.request_timeout).await? {
-                    Some(why) => self.waits_for = why,
-                    None => self.bootstrap(init).await?,
-                }
-            }
+            InitStep::Bootstrap(init) => match self.check_node_addresses(&init).await? {
+                Some(why) => self.waits_for = why,
+                None => self.bootstrap(init).await?,
+            },
             InitStep::AwaitRead(cluster_id, addresses) => {
                 self.has_begun = true;
                 self.waits_for = format!(
@@ -259,8 +281,9 @@ impl ClusterInitRun<'_> {
         addresses: &[Address],
         listed: usize,
     ) -> Result<bool, InitError> {
+        let addresses = Vec::from_iter(addresses.iter().map(|address| self.route_to(address).clone()));
         let clerk =
-            Clerk::connect_pinned(addresses, self.options, cluster_id)?.with_deadline(self.request_timeout);
+            Clerk::connect_pinned(&addresses, self.options, cluster_id)?.with_deadline(self.request_timeout);
         if clerk.read_index().await.is_err() {
             return Ok(false);
         }
@@ -280,7 +303,7 @@ impl ClusterInitRun<'_> {
         self.waits_for = format!("waiting for node {} to bootstrap", first.incarnation.id);
 
         let request = RequestBody::Init(init);
-        match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, request).await {
+        match self.routes.request(self.route_to(&first.address), BOOTSTRAP_TIMEOUT, request).await {
             Some(Ok(_granted)) => self.created = true,
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
             // A concurrent call may have bootstrapped first: the next poll shows that.
@@ -290,115 +313,114 @@ impl ClusterInitRun<'_> {
 
         Ok(())
     }
-}
 
-/// Asks all listed nodes at once which cluster they belong to, and returns the answers by node id. Fails if a node is
-/// too old to take part in `init`.
-async fn request_cluster_infos(
-    members: &[(u64, Address)],
-    options: &ConnectOptions,
-    timeout: Duration,
-) -> Result<BTreeMap<u64, InspectedNode>, InitError> {
-    let mut asking = tokio::task::JoinSet::new();
-    for (id, address) in members.iter().cloned() {
-        let options = options.clone();
-        asking.spawn(async move {
-            let answer = resolve_and_request(&address, &options, timeout, RequestBody::ClusterInfo).await;
-            (id, address, answer)
-        });
+    /// Returns the address at which the node that is listed at `listed` has answered.
+    fn route_to<'a>(&'a self, listed: &'a Address) -> &'a Address {
+        self.detours.get(listed).unwrap_or(listed)
     }
 
-    let mut nodes = BTreeMap::new();
-    for (id, address, answer) in asking.join_all().await {
-        let info = match answer {
-            Some(Ok(ResponseBody::ClusterInfo(info))) => Ok(info),
-            Some(Ok(_) | Err(Error::Unsupported(_))) => {
-                return Err(InitError::Refused(format!(
-                    "node {id} at {address} runs a version before 0.3.0: upgrade it"
-                )));
-            }
-            Some(Err(Error::Unreachable { why, .. })) => Err(why),
-            Some(Err(Error::NoAnswer { .. })) => Err("is it up, and does UDP pass?".into()),
-            Some(Err(error)) => Err(chain(&error)),
-            None => Err("the name is not resolved".into()),
-        };
-        nodes.insert(id, (address, info));
-    }
-    Ok(nodes)
-}
+    /// Asks all listed nodes at once which cluster they belong to, and returns the answers by node id. Fails if a node is
+    /// too old to take part in `init`.
+    async fn request_cluster_infos(
+        &mut self,
+        members: &[(u64, Address)],
+    ) -> Result<BTreeMap<u64, InspectedNode>, InitError> {
+        let mut asking = tokio::task::JoinSet::new();
+        for (id, address) in members.iter().cloned() {
+            let routes = self.routes.clone();
+            let timeout = self.request_timeout;
+            asking.spawn(async move { (id, routes.find_node(id, &address, timeout).await, address) });
+        }
 
-/// Checks the addresses that the members advertise and join at. Returns `None` if `init` may bootstrap, and otherwise a
-/// reason to wait.
-async fn check_node_addresses(
-    init: &ClusterInitRequest,
-    options: &ConnectOptions,
-    timeout: Duration,
-) -> Result<Option<String>, InitError> {
-    // Ask each member which addresses it was configured with.
-    let mut reported = ReportedAddresses::new();
-    for member in &init.members {
-        let id = member.incarnation.id.0;
-        match request_addresses(&member.address, options, timeout).await {
-            AddressReport::Reported(addresses) => {
-                reported.insert(id, *addresses);
+        let mut nodes = BTreeMap::new();
+        self.detours.clear();
+        for (id, Routed { via, answer }, address) in asking.join_all().await {
+            let info = match answer {
+                Some(Ok(ResponseBody::ClusterInfo(info))) => Ok(info),
+                Some(Ok(_) | Err(Error::Unsupported(_))) => {
+                    return Err(InitError::Refused(format!(
+                        "node {id} at {address} runs a version before 0.3.0: upgrade it"
+                    )));
+                }
+                Some(Err(Error::Unreachable { why, .. })) => Err(why),
+                Some(Err(Error::NoAnswer { .. })) => Err("is it up, and does UDP pass?".into()),
+                Some(Err(error)) => Err(chain(&error)),
+                None => Err("the name is not resolved".into()),
+            };
+
+            if via != address {
+                self.detours.insert(address.clone(), via);
             }
-            AddressReport::TooOld => {}
-            AddressReport::NoAnswer => {
-                return Ok(Some(format!("node {id} does not answer at {}", member.address)));
+            nodes.insert(id, (address, info));
+        }
+        Ok(nodes)
+    }
+
+    /// Checks the addresses that the members listen on, advertise and join at. Returns `None` if `init` may bootstrap,
+    /// and otherwise a reason to wait.
+    async fn check_node_addresses(&self, init: &ClusterInitRequest) -> Result<Option<String>, InitError> {
+        // Ask each member which addresses it was configured with, and whom it reaches.
+        let mut reported = ReportedAddresses::new();
+        let mut rosters = BTreeMap::new();
+        for member in &init.members {
+            let id = member.incarnation.id.0;
+            match self.request_addresses(self.route_to(&member.address)).await {
+                AddressReport::Reported(addresses, roster) => {
+                    reported.insert(id, *addresses);
+                    rosters.insert(id, roster);
+                }
+                AddressReport::TooOld => {}
+                AddressReport::NoAnswer => {
+                    return Ok(Some(format!("node {id} does not answer at {}", member.address)));
+                }
             }
         }
+
+        init_addresses::check_families(&rosters)?;
+        init_addresses::add_confirmations(&mut reported, &rosters);
+        for member in init.members.iter().filter(|member| self.detours.contains_key(&member.address)) {
+            if let Some(why) = init_addresses::check_silent_address(init, member, &reported) {
+                return Ok(Some(why));
+            }
+        }
+
+        // Find out who answers at those that are not in the member list.
+        let mut asking = tokio::task::JoinSet::new();
+        for address in init_addresses::unlisted_addresses_to_dial(init, &reported) {
+            let routes = self.routes.clone();
+            asking.spawn(async move {
+                let answer = routes.request(&address, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo).await;
+                let Some(Ok(ResponseBody::ClusterInfo(info))) = answer else { return None };
+                Some((address, info))
+            });
+        }
+
+        let found: BTreeMap<_, _> = asking.join_all().await.into_iter().flatten().collect();
+        init_addresses::check_reported_addresses(init, &reported, &found)
     }
 
-    // Find out who answers at those that are not in the member list.
-    let mut asking = tokio::task::JoinSet::new();
-    for address in init_addresses::unlisted_addresses_to_dial(init, &reported) {
-        let options = options.clone();
-        asking.spawn(async move {
-            let asked = tokio::time::timeout(
-                INIT_REQUEST_TIMEOUT,
-                resolve_and_request(&address, &options, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo),
-            );
-            let Ok(Some(Ok(ResponseBody::ClusterInfo(info)))) = asked.await else { return None };
-            Some((address, info))
-        });
-    }
+    /// Asks `node` for the addresses that it was configured with.
+    async fn request_addresses(&self, node: &Address) -> AddressReport {
+        // An old node cannot decode the request for its addresses. Only nodes that can decode it have this metric.
+        let answer = self.routes.request(node, self.request_timeout, RequestBody::Metrics).await;
+        let Some(Ok(ResponseBody::Metrics(metrics))) = answer else { return AddressReport::NoAnswer };
+        if !metrics.counters.contains_key(WRONG_ADDRESSES_GAUGE) {
+            return AddressReport::TooOld;
+        }
 
-    let found: BTreeMap<_, _> = asking.join_all().await.into_iter().flatten().collect();
-    init_addresses::check_reported_addresses(init, &reported, &found)
+        match self.routes.request(node, self.request_timeout, RequestBody::Addresses).await {
+            Some(Ok(ResponseBody::Addresses(addresses))) => {
+                AddressReport::Reported(addresses, RosterReport::from_counters(&metrics.counters))
+            }
+            _ => AddressReport::NoAnswer,
+        }
+    }
 }
 
 /// The result of asking a node for the addresses that it was configured with.
 enum AddressReport {
-    Reported(Box<NodeAddresses>),
+    Reported(Box<NodeAddresses>, RosterReport),
     /// The node runs a release that cannot report its addresses.
     TooOld,
     NoAnswer,
-}
-
-/// Asks `node` for the addresses that it was configured with.
-async fn request_addresses(node: &Address, options: &ConnectOptions, timeout: Duration) -> AddressReport {
-    // An old node cannot decode the request for its addresses. Only nodes that can decode it have this metric.
-    let answer = resolve_and_request(node, options, timeout, RequestBody::Metrics).await;
-    let Some(Ok(ResponseBody::Metrics(metrics))) = answer else { return AddressReport::NoAnswer };
-    if !metrics.counters.contains_key(WRONG_ADDRESSES_GAUGE) {
-        return AddressReport::TooOld;
-    }
-
-    match resolve_and_request(node, options, timeout, RequestBody::Addresses).await {
-        Some(Ok(ResponseBody::Addresses(addresses))) => AddressReport::Reported(addresses),
-        _ => AddressReport::NoAnswer,
-    }
-}
-
-/// Resolves `address`, and sends one request to the node there. Returns `None` if the name does not resolve, which may
-/// change while `init` runs.
-async fn resolve_and_request(
-    address: &Address,
-    options: &ConnectOptions,
-    timeout: Duration,
-    body: RequestBody,
-) -> Option<Result<ResponseBody, Error>> {
-    // Prefers IPv4: `localhost` resolves to its IPv6 address first, on which few nodes listen.
-    let server = lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
-    Some(super::request_once(server, options, timeout, body).await)
 }

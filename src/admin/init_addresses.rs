@@ -24,6 +24,7 @@ use super::InitError;
 use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, InitialMember};
 use crate::wire::members::Address;
+use crate::wire::roster::RosterReport;
 
 /// The addresses that the listed nodes have reported, by node id. A node of release 0.3.0 cannot report them, and is
 /// left out.
@@ -37,6 +38,49 @@ pub fn unlisted_addresses_to_dial(
 ) -> BTreeSet<Address> {
     let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
     all.filter(|address| member_listed_at(init, address).is_none()).cloned().collect()
+}
+
+/// Fails if two listed nodes listen in different address families. The first member would bootstrap, and then wait for
+/// the other for ever. `rosters` has the nodes' reports by id.
+pub(super) fn check_families(rosters: &BTreeMap<u64, RosterReport>) -> Result<(), InitError> {
+    let families = || rosters.iter().filter_map(|(id, roster)| Some((id, roster.families?)));
+    for (one, ours) in families() {
+        if let Some((other, theirs)) = families().find(|(_, theirs)| !ours.overlaps(*theirs)) {
+            return Err(InitError::Refused(format!(
+                "node {one} listens only on {ours}, and node {other} only on {theirs}, so they cannot connect: give all \
+                 members addresses of one family, or let them listen on [::], which has both"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Counts a node's advertised address as confirmed if another listed node has found the node there.
+pub(super) fn add_confirmations(reported: &mut ReportedAddresses, rosters: &BTreeMap<u64, RosterReport>) {
+    for (id, addresses) in reported {
+        addresses.is_confirmed |= rosters.values().any(|roster| roster.found_at_address.contains(id));
+    }
+}
+
+/// Checks a `member` that `init` has found on its own machine, but not at its listed address. Returns a reason to wait
+/// unless the other members reach the node at that address.
+pub(super) fn check_silent_address(
+    init: &ClusterInitRequest,
+    member: &InitialMember,
+    reported: &ReportedAddresses,
+) -> Option<String> {
+    let id = member.incarnation.id.0;
+    if let Some(addresses) = reported.get(&id)
+        && addresses.advertised == member.address
+        && (addresses.is_confirmed || init.members.len() == 1)
+    {
+        return None;
+    }
+    Some(format!(
+        "node {id} runs on this machine, but neither this machine nor another member finds it at {}: is that its address, \
+         and does UDP pass?",
+        member.address
+    ))
 }
 
 /// Checks the addresses of all listed nodes. Returns `None` if `init` may bootstrap, and otherwise the first reason to
@@ -91,8 +135,8 @@ fn check_advertised_address(
     } else if let Some(info) = found.get(advertised) {
         (info.node, info.disk)
     } else if *is_confirmed && !advertised.is_loopback() {
-        // The node has reached itself at the address. That suffices, because the members' names may not resolve where
-        // `init` runs.
+        // The node or another member has reached the node at the address. That suffices, because the members' names may
+        // not resolve where `init` runs.
         return Ok(None);
     } else {
         return Ok(Some(wrong(AddressFault::NoAnswer)));

@@ -49,8 +49,8 @@ impl Map {
         Some(runtime.wrap_as_blocking(monitor))
     }
 
-    /// Waits until the cluster serves. A member also waits until it has applied everything that was committed before
-    /// the call.
+    /// Waits until the cluster serves. A member also waits until it votes and has caught up, so that the next member
+    /// may be stopped.
     ///
     /// # Errors
     /// As [`crate::Node::wait_ready`], whose message says what the member was still waiting for.
@@ -84,7 +84,7 @@ impl Map {
 }
 
 impl Node {
-    /// Waits until there is a leader, and this node has applied everything that was committed before the call.
+    /// Waits until there is a leader, and this node votes and has caught up.
     ///
     /// # Errors
     /// As [`crate::Node::wait_ready`].

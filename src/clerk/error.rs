@@ -66,8 +66,8 @@ pub enum Error {
     },
     /// Servers responded, but this client found no leader in time. Retry later.
     #[error(
-        "no leader was found in time: the cluster is not bootstrapped yet (see `admin::init`), too few of its voters are up, or a \
-         restored node still waits for the others"
+        "no leader was found in time: too few voters are up and reach each other, or the cluster is new or restored and does \
+         not serve yet; `Node::wait_ready` on a member says which"
     )]
     NoLeader,
     /// This client cannot connect to the leader. Check the leader's advertised address: clients must reach it too.
@@ -277,6 +277,14 @@ pub enum Error {
     /// A typed map was used in a transaction, an attempt or a snapshot of another map. Nothing has changed.
     #[error("the typed map belongs to another map: use a transaction or a snapshot of its own map")]
     OtherMap,
+    /// [`Node::wait_ready`](crate::Node::wait_ready) has found no leader, because the node reaches too few voters. The
+    /// message names the others.
+    #[error("no leader was found in time: {why}")]
+    #[non_exhaustive]
+    NoQuorum {
+        /// The voters that are missing, with their addresses.
+        why: String,
+    },
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -349,6 +357,7 @@ impl Error {
             Self::NoAnswer { .. }
             | Self::NotConnected { .. }
             | Self::NoLeader
+            | Self::NoQuorum { .. }
             | Self::NotReady { .. }
             | Self::LeaderUnreached { .. }
             | Self::Unreachable { .. }

@@ -43,7 +43,7 @@ use std::time::Duration;
 use raftmap_net::{IdentityError, PeerTransport};
 use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::types::{ClusterId, Index};
+use raftmap_storage::types::ClusterId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinError;
@@ -75,9 +75,6 @@ use crate::clerk::error::{Error, Result};
 use crate::raft::SoftState;
 use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::cluster::BootstrapState;
-
-/// How often [`Node::wait_ready`] checks whether the node has caught up.
-const APPLIED_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How often [`Node::crash`] checks whether the node's threads have ended.
 const CRASH_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -226,8 +223,9 @@ impl Node {
         Ok(node)
     }
 
-    /// Waits until there is a leader, this node has applied everything that was committed before the call, and requests are
-    /// served.
+    /// Waits until this node is [ready](crate::cluster::Readiness::Ready): requests are served, the node has applied
+    /// everything that was committed before the call, and it votes unless it was started [without a
+    /// vote](NodeOptions::without_vote). In a rollout, the next member may then be stopped or replaced.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -239,45 +237,13 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// If the deadline passes first, the error is [`Error::NotReady`] if this node is not a member yet, as before
-    /// [`init`](crate::admin::init) or while it joins. Any other error at the deadline means that a quorum may not be
-    /// up.
+    /// If the deadline passes first, [`Error::NotReady`] says what this node waits for, such as
+    /// [`init`](crate::admin::init) or its vote, and [`Error::NoQuorum`] names the voters that it does not reach. Any
+    /// other error at the deadline also means that a quorum may not be up.
     ///
     /// The call fails at once if the node is stopping, or with [`Error::Busy`].
     pub async fn wait_ready(&self, deadline: Duration) -> Result<()> {
-        self.check_usable()?;
-
-        // The read index is the leader's commit index at the time of the call.
-        let ready = async {
-            let read_index = self.clerk.with_deadline(deadline).read_index().await?;
-            while self.node_status().await?.applied < Index(read_index) {
-                tokio::time::sleep(APPLIED_INDEX_POLL_INTERVAL).await;
-            }
-            Ok(())
-        };
-
-        let result = tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline }));
-        match result {
-            Err(error) if self.may_know_better_cause(&error) => {
-                Err(self.monitor.not_ready_error().await.unwrap_or(error))
-            }
-            result => result,
-        }
-    }
-
-    /// Returns whether this node's own state may explain a failed wait better than the client's `error` does.
-    fn may_know_better_cause(&self, error: &Error) -> bool {
-        if self.clerk.is_private() {
-            return false;
-        }
-
-        // The client also reports `Stopped` if the last member that it has tried was stopping.
-        let is_running = !self.shared.is_stopping.load(Ordering::Acquire);
-        match error {
-            Error::NoAnswer { .. } | Error::NoLeader | Error::NotReady { .. } => true,
-            Error::Stopped => is_running,
-            _ => false,
-        }
+        self.monitor.wait_ready(deadline).await
     }
 
     /// Returns this node's status: its role, log positions, sizes and fsync latencies.

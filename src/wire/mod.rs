@@ -28,6 +28,7 @@ pub mod peer;
 pub mod quota;
 pub mod report;
 pub mod restored;
+pub mod roster;
 pub mod sharing;
 pub mod software;
 mod status;

@@ -14,6 +14,7 @@ use super::addresses::{WRONG_ADDRESSES_GAUGE, WrongAddress};
 use super::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use super::cluster::{BootstrapState, ClusterInfo};
 use super::members::{MemberRole, Members, NodeInfo};
+use super::roster::{ListMismatch, RosterReport};
 
 /// Everything that one node reports about itself. A part is `None` if the node's release lacks it, or if it did not
 /// arrive in time.
@@ -39,11 +40,12 @@ pub struct NodeReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Readiness {
-    /// The node is a voter or a learner, a quorum has just confirmed the leader, and the node has applied every write that was
-    /// acknowledged before the check.
+    /// The node has the role that it was started for, a quorum has just confirmed the leader, and the node has applied
+    /// every write that was acknowledged before the check. In a rollout, the next member may now be stopped or replaced.
     Ready,
-    /// The node does not work as a member, for one of three reasons. It is not yet, or no longer, a voter or a learner.
-    /// Or it cannot apply entries. Or it reaches no quorum because its handshakes with other nodes fail.
+    /// The node does not work as a member, for one of four reasons. It is not yet, or no longer, a voter or a learner.
+    /// Or it cannot apply entries. Or it reaches no quorum because its handshakes with other nodes fail. Or an
+    /// [unlisted voter](ListMismatch::UnlistedVoter) that is down costs the cluster its fault tolerance.
     #[non_exhaustive]
     NotAMember {
         /// What the node waits for, if it can tell.
@@ -138,11 +140,56 @@ impl NodeReport {
             return Readiness::NoLeader;
         }
 
+        // The node's role counts only once the configuration that gives it is committed.
+        let needed = committed.max(self.members.as_ref().map_or(0, |members| members.index));
         let applied = self.status.applied.0;
-        if applied < committed {
-            return Readiness::CatchingUp { behind: committed - applied };
+        if applied < needed {
+            return Readiness::CatchingUp { behind: needed - applied };
         }
         Readiness::Ready
+    }
+
+    /// Returns where the cluster differs from the list of members that the node was started with. Each difference
+    /// displays its remedy.
+    pub fn list_mismatches(&self) -> Vec<ListMismatch> {
+        self.roster().mismatches
+    }
+
+    /// Returns what the node reports about the other members.
+    pub(crate) fn roster(&self) -> RosterReport {
+        self.metrics
+            .as_ref()
+            .map(|metrics| RosterReport::from_counters(&metrics.counters))
+            .unwrap_or_default()
+    }
+
+    /// Names the voters that the node does not reach, if it knows no leader and the other voters are too few to elect one.
+    pub(crate) fn describe_missing_quorum(&self) -> Option<String> {
+        let members = self.members.as_ref().filter(|_| self.status.leader.is_none())?;
+        let roster = self.roster();
+
+        let mut missing = Vec::new();
+        for member in members.members.iter().filter(|member| member.role == MemberRole::Voter) {
+            if roster.unreached.contains(&member.id) {
+                let address = member.address.as_ref().map(|address| format!(" at {address}"));
+                missing.push(format!("node {}{}", member.id, address.unwrap_or_default()));
+            }
+        }
+
+        let voters = members.voters();
+        let quorum = voters / 2 + 1;
+        if missing.is_empty() || voters - missing.len() >= quorum {
+            return None;
+        }
+
+        let unlisted =
+            roster.mismatches.iter().find(|mismatch| matches!(mismatch, ListMismatch::UnlistedVoter(_)));
+        Some(format!(
+            "{quorum} of {voters} voters must be up, and node {} gets no answer from {}: start them, or check that UDP passes{}",
+            self.status.id,
+            missing.join(", "),
+            unlisted.map(|mismatch| format!("; {mismatch}")).unwrap_or_default()
+        ))
     }
 
     /// Returns the reason why the node has no log yet, or `None` if it has a log or does not say.
@@ -219,6 +266,8 @@ mod tests {
         assert_eq!(of(|_| {}, Some(7)), Readiness::Ready);
         assert_eq!(of(|report| own(report).role = MemberRole::Learner, Some(7)), Readiness::Ready);
         assert_eq!(of(|_| {}, Some(9)), Readiness::CatchingUp { behind: 2 });
+        let uncommitted_role = of(|report| report.members.as_mut().unwrap().index = 8, Some(7));
+        assert_eq!(uncommitted_role, Readiness::CatchingUp { behind: 1 });
         assert_eq!(of(|_| {}, None), Readiness::NoLeader);
         assert_eq!(of(|report| report.status.leader = None, Some(7)), Readiness::NoLeader);
         assert_eq!(of(|report| own(report).role = MemberRole::Joining, Some(7)), stranger);

@@ -43,6 +43,7 @@ async fn error_messages_match_their_golden_file() {
         Error::NoAnswer { deadline },
         Error::NotConnected { deadline, why: why() },
         Error::NoLeader,
+        Error::NoQuorum { why: why() },
         Error::LeaderUnreached { leader: 1, address: server, why: why() },
         Error::RuntimeEnded,
         Error::NoSpace,

@@ -38,6 +38,8 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("see `raftmap::restore`", "see raftmap restore --help"),
     ("`raftmap::restore`", "raftmap restore"),
     ("`Clerk::allow_member` for", "raftmap member allow"),
+    ("`Clerk::remove_member` for", "raftmap member remove"),
+    ("`Node::wait_ready` on a member", "raftmap status"),
     ("`Clerk::cluster_id`", "`raftmap status`"),
     ("`Clerk::set_quota`", "raftmap quota"),
     ("`set_quota`", "`raftmap quota`"),

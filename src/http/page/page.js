@@ -128,6 +128,7 @@ function findings(report) {
   for (const node of report.nodes) found.push(...warnings(node, report).map((what) => `${nameOf(node.id)} ${what}.`));
   if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
   for (const { why } of report.wrong_addresses ?? []) found.push(`Wrong address: ${why}.`);
+  for (const { why } of report.list_mismatches ?? []) found.push(`Edited list: ${why}.`);
   if (report.waits_for) found.push(`A membership change is waiting for ${report.waits_for}.`);
   if (!report.ready) found.push(`Not ready: ${report.not_ready ?? "no reason given"}.`);
   return found;

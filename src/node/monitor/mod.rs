@@ -7,6 +7,7 @@
 mod changes;
 #[cfg(feature = "metrics")]
 mod prometheus_text;
+mod ready;
 pub mod timings;
 
 use std::sync::Arc;
@@ -27,8 +28,6 @@ use crate::wire::report::{NodeReport, Readiness};
 
 /// How long a readiness check waits for a quorum to confirm the leader, and for this node to catch up.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long this node may take to say why it is not ready, after a caller's deadline has already passed.
-const NOT_READY_REASON_QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The pause before a request is repeated because the node's inbox was full.
 const MONITOR_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -147,17 +146,6 @@ impl Monitor {
         self.shared.fault()
     }
 
-    /// Returns why this node serves no reads: it is not a member, or knows no leader. Returns `None` if neither is the
-    /// case, or if the node does not report in time.
-    pub(super) async fn not_ready_error(&self) -> Option<Error> {
-        let report = tokio::time::timeout(NOT_READY_REASON_QUERY_TIMEOUT, self.report()).await.ok()?.ok()?;
-        match report.readiness(None) {
-            verdict @ Readiness::NotAMember { .. } => Some(Error::NotReady { why: verdict.to_string() }),
-            _ if report.status.leader.is_none() => Some(Error::NoLeader),
-            _ => None,
-        }
-    }
-
     pub(crate) async fn status(&self) -> Result<NodeStatus> {
         match self.request(RequestBody::Status).await? {
             ResponseBody::Status(status) => Ok(*status),
@@ -172,10 +160,10 @@ impl Monitor {
     }
 
     /// Waits for `response`, or fails if the node stops first. If the node has failed, the error names the cause.
-    pub(super) async fn await_unless_stopped(
+    pub(super) async fn await_unless_stopped<T>(
         &self,
-        response: impl Future<Output = Result<ResponseBody>>,
-    ) -> Result<ResponseBody> {
+        response: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let mut stopped = self.stopped.clone();
         let response = tokio::select! {
             response = response => response,

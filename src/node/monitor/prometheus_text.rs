@@ -18,6 +18,7 @@ use crate::wire::client::{Metrics, NodeStatus};
 use crate::wire::footprint::TableStatus;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
+use crate::wire::roster::ListMismatch;
 
 /// Returns the text for one scrape. `shared` supplies the connected peers and the latencies, and `expects_peers` is
 /// whether the node's options name another node.
@@ -33,7 +34,7 @@ pub(super) fn encode_prometheus_text(
     let mut all = MetricFamilies::default();
     add_identity_metrics(&mut all, report, &metrics, &members, expects_peers);
     add_raft_metrics(&mut all, status, &metrics, &members);
-    add_peer_metrics(&mut all, &members, status.last.0, shared);
+    add_peer_metrics(&mut all, &members, status.last.0, &report.roster().unreached);
     add_address_metrics(&mut all, report, &members);
     add_map_metrics(&mut all, status, &metrics);
     add_disk_metrics(&mut all, status, &metrics);
@@ -105,7 +106,7 @@ fn add_raft_metrics(all: &mut MetricFamilies, status: &NodeStatus, metrics: &Met
     );
 }
 
-/// Adds, for each member, whether this node fails to find the member at its address.
+/// Adds, for each member, whether this node fails to find the member at its address, or in its list of members.
 fn add_address_metrics(all: &mut MetricFamilies, report: &NodeReport, members: &Members) {
     let mut wrong = BTreeMap::from_iter(members.members.iter().map(|member| (member.id, 0)));
     wrong.extend(report.wrong_addresses.iter().map(|address| (address.node, 1)));
@@ -114,6 +115,16 @@ fn add_address_metrics(all: &mut MetricFamilies, report: &NodeReport, members: &
         "1 if this node does not find the member at its address.",
         "member",
         wrong,
+    );
+
+    let mismatches = report.list_mismatches();
+    let is_unlisted = |id| u64::from(mismatches.contains(&ListMismatch::UnlistedVoter(id)));
+    let unlisted = members.members.iter().map(|member| (member.id, is_unlisted(member.id)));
+    all.add_labelled(
+        "unlisted_voter",
+        "1 if the member votes, and this node's list lacks it.",
+        "member",
+        unlisted,
     );
 }
 
@@ -325,9 +336,9 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
 
 /// Adds whether each peer is connected and, on the leader, how far the peer lags behind `last`, the last index of the
 /// log.
-fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shared: &SharedNodeState) {
+fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, unreached: &[u64]) {
     let peers = || members.members.iter().filter(|member| member.id != members.node);
-    let is_connected = |id| u64::from(shared.connected_peer(raftmap_storage::types::NodeId(id)).is_some());
+    let is_connected = |id| u64::from(!unreached.contains(&id));
     let connected = peers().map(|peer| (peer.id, is_connected(peer.id)));
     all.add_labelled("peer_connected", "1 if this node has a connection to the member.", "peer", connected);
 

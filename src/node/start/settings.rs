@@ -178,6 +178,7 @@ pub(super) fn membership_settings(
     MembershipSettings {
         local: LocalHandshake { hello, process, peers: options.members(), join: options.join.clone() },
         listen: options.private.is_none().then_some(config.listen),
+        listed: options.listed_members.iter().map(|(id, _)| NodeId(*id)).collect(),
         dir: config.dir.display().to_string(),
         wanted_role: options.wanted_role,
         bootstrap,

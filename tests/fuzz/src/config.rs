@@ -247,6 +247,7 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
     let settings = MembershipSettings {
         listen: None,
         local: LocalHandshake { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
+        listed: [].into(),
         dir: String::new(),
         wanted_role: JoinerWantedRole::Copy,
         bootstrap: BootstrapEntry {

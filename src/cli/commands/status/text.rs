@@ -74,6 +74,9 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.extend(cluster_summary_lines(rows));
     lines
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
+    for (mismatch, nodes) in raftmap::status::list_mismatches(rows) {
+        lines.push(format!("on nodes {:?}: {mismatch}", Vec::from_iter(nodes)));
+    }
     lines.extend(node_remark_lines(rows));
     lines.join("\n")
 }

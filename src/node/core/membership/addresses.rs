@@ -30,6 +30,7 @@ use super::Membership;
 use crate::node::core::effects::MembershipEffects;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 use crate::wire::addresses::{NodeAddresses, WrongAddress};
+use crate::wire::roster::AddressFamilies;
 
 /// The ticks between two checks of the addresses (1 s).
 const ADDRESS_CHECK_INTERVAL_TICKS: u64 = 100;
@@ -58,6 +59,11 @@ impl AddressProbeTracker {
     /// Returns whether this node has a network. A node without one checks no address.
     fn has_network(&self) -> bool {
         self.listen.is_some()
+    }
+
+    /// Returns the address families of this node's socket, if it has one.
+    pub(super) fn families(&self) -> Option<AddressFamilies> {
+        self.listen.map(AddressFamilies::of_socket)
     }
 
     /// Replaces the list of wrong addresses, and logs those that are new.
@@ -155,6 +161,15 @@ impl Membership {
     /// Returns the addresses that were wrong at the latest check. This node gives them to no client.
     pub fn wrong_addresses(&self) -> &[WrongAddress] {
         &self.addresses.wrong
+    }
+
+    /// Returns the ids of the connected peers that this node has found at the addresses that they advertise.
+    pub(super) fn peers_found_at_address(&self) -> Vec<u64> {
+        let peers = self.admission.peers.connected();
+        peers
+            .filter(|peer| self.confirmed_address(peer.incarnation()).is_some())
+            .map(|peer| peer.id.0)
+            .collect()
     }
 
     /// Reports this node's own addresses, and the wrong addresses that it has found.

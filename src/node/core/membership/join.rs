@@ -47,7 +47,7 @@ use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::raft::{Raft, RoleKind};
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskIdPrefix;
-use crate::wire::members::{AdminError, JoinRequest, JoinerWantedRole, MemberRole, Members};
+use crate::wire::members::{Address, AdminError, JoinRequest, JoinerWantedRole, MemberRole, Members};
 
 /// The ticks between two checks of this node's membership (1 s).
 const MEMBERSHIP_CHECK_INTERVAL_TICKS: u64 = 100;
@@ -58,6 +58,9 @@ const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
 
 /// The number of consecutive checks without a leader after which a node asks whether it is still a member.
 const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
+
+/// The number of consecutive checks without a leader after which a node that reaches no other names their addresses.
+const CHECKS_BEFORE_NAMING_ADDRESSES: u32 = 2;
 
 /// Ten checks (10 s), an interval with two uses:
 ///
@@ -285,14 +288,49 @@ impl Membership {
             self.join.waits_for = None;
         } else if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
             let id = self.node_id();
+            let unanswered = self.describe_unanswered_join_addresses().map(|text| format!(" ({text})"));
             let message = format!(
-                "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
-                 with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
+                "node {id} has no vote, and finds no leader to add it{}: start the other members, or bootstrap a new cluster \
+                 with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`",
+                unanswered.unwrap_or_default()
             );
             self.join.log_progress(self.now_tick, JoinLogTopic::Failure, message);
         }
 
         self.poll_leader(None, effects);
+    }
+
+    /// Describes an empty node that has looked for a leader for a moment, and gets no answer from any other node.
+    /// Returns `None` for any other node.
+    pub fn describe_isolated_joiner(&self, raft: &Raft) -> Option<String> {
+        let has_looked = self.join.leaderless_checks >= CHECKS_BEFORE_NAMING_ADDRESSES;
+        if raft.is_bootstrapped() || !has_looked || self.admission.peers.connected().next().is_some() {
+            return None;
+        }
+
+        Some(format!(
+            "node {} has no log, and waits for `init_cluster` (or `admin::init`) or for a leader, but {}: start those \
+             members, or check their addresses and that UDP passes",
+            self.node_id(),
+            self.describe_unanswered_join_addresses()?
+        ))
+    }
+
+    /// Names the join addresses at which no peer is connected, or returns `None` if there is no such address.
+    fn describe_unanswered_join_addresses(&self) -> Option<String> {
+        let own = &self.admission.local;
+        let is_answered = |address: &Address| {
+            self.admission.peers.connected().any(|peer| {
+                let advertised = peer.extension().map(|extension| &extension.process.address);
+                [advertised, peer.dialled_address.as_ref()].contains(&Some(address))
+                    || address.socket() == Some(peer.socket)
+            })
+        };
+
+        let others = own.join.iter().filter(|address| **address != own.process.address);
+        let unanswered: Vec<&str> =
+            others.filter(|address| !is_answered(address)).map(Address::as_str).collect();
+        (!unanswered.is_empty()).then(|| format!("it gets no answer from {}", unanswered.join(", ")))
     }
 
     /// Returns whether the current check should send the leader a join request.

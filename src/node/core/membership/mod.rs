@@ -57,6 +57,7 @@ mod refresh;
 mod repair;
 mod resources;
 pub(in crate::node) mod revocation;
+mod roster;
 mod settings;
 mod shared_admission;
 mod siblings;
@@ -83,6 +84,7 @@ pub use self::join::{LeaderResponse, RequestToLeader};
 use self::peers::Peer;
 pub use self::peers::PeerHandshake;
 pub use self::repair::{MemberRecord, check_may_quarantine};
+use self::roster::Roster;
 pub use self::settings::{MembershipSettings, QuarantinedFiles, RecoveredMembership};
 use self::shared_admission::SharedAdmission;
 pub use self::siblings::SiblingWait;
@@ -136,6 +138,8 @@ pub struct Membership {
     // Guards against an operator's mistakes.
     /// The probes that find out which node answers at each member's address.
     addresses: AddressProbeTracker,
+    /// The list of members that this node was started with.
+    roster: Roster,
     /// The committed entries that this node protects from truncation after a restart.
     commit_marks: CommitMarkTracker,
     /// What this node knows of other clusters that were restored from the same lost cluster.

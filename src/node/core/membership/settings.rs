@@ -7,7 +7,10 @@
 //! A node *bootstraps* by writing the first entry of a new cluster's log. A *restored* cluster was made from a backup.
 //! Names in capitals, such as `CLUSTER`, are small state files beside the log. A *tick* is 10 ms.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
+
+use raftmap_storage::types::NodeId;
 
 use super::admission::LocalHandshake;
 use super::files::{ClusterRecord, PeerStartRecords};
@@ -24,6 +27,8 @@ pub struct MembershipSettings {
     pub local: LocalHandshake,
     /// The address of this node's socket, or `None` if the node has no network.
     pub listen: Option<SocketAddr>,
+    /// The ids in the list of members that the node was started with. Empty if it has no such list.
+    pub listed: BTreeSet<NodeId>,
     /// The data directory's path, for messages.
     pub dir: String,
     /// The role that this node requests when it joins: voter or learner.

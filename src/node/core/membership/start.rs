@@ -15,6 +15,7 @@ use super::downgrade::VersionWatch;
 use super::join::JoinState;
 use super::peers::PeerTable;
 use super::refresh::LogHistory;
+use super::roster::Roster;
 use super::shared_admission::SharedAdmission;
 use super::siblings::Siblings;
 use super::{Membership, MembershipSettings, RecoveredMembership, bootstrap, id_entry};
@@ -70,6 +71,7 @@ impl Membership {
             join: JoinState::new(settings.wanted_role, is_empty && joins),
             has_advised_join: false,
             addresses: AddressProbeTracker::new(settings.listen),
+            roster: Roster::new(settings.listed),
             commit_marks: CommitMarkTracker::new(found.commit_mark),
             siblings,
             versions: VersionWatch::new(raft),

@@ -12,8 +12,10 @@ use raftmap_storage::types::NodeId;
 
 use super::{HandshakeRefusalCause, Membership};
 use crate::raft::Raft;
+use crate::raft::membership::configuration::Role;
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::wire::cluster::ClusterInfo;
+use crate::wire::roster::RosterReport;
 
 /// Why a leader serves no client yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +61,37 @@ impl Membership {
             return None;
         }
         Some(format!("init waits for {}", raft.describe_membership_change_wait()?))
+    }
+
+    /// Describes why the next member must not be stopped yet, although this node is in its cluster. Returns `None` if
+    /// nothing speaks against that.
+    pub fn reason_not_dependable(&self, raft: &Raft) -> Option<String> {
+        let configuration = raft.configuration();
+        let own = self.admission.incarnation();
+
+        let is_learner = configuration.member(own.id).is_some_and(|member| member.role == Role::Learner);
+        let is_meant_to_vote = self.join.configured_role != JoinerWantedRole::Copy;
+        if is_meant_to_vote && is_learner && raft.is_in_configuration() {
+            return Some(format!("node {} does not vote yet", own.id));
+        }
+
+        let is_up = |id| id == own.id || self.is_connected_peer(id);
+        let gone = self.roster.voter_that_costs_tolerance(configuration, is_up)?;
+        Some(format!("no further voter may fail: {gone}"))
+    }
+
+    /// Reports whom this node reaches, and where its list of members differs from the cluster.
+    pub fn roster_report(&self, raft: &Raft) -> RosterReport {
+        let configuration = raft.configuration();
+        let members = configuration.members_and_leaving_voters().map(|(id, _)| *id);
+        let unreached = members.filter(|id| *id != self.node_id() && !self.is_connected_peer(*id));
+
+        RosterReport {
+            mismatches: self.roster.mismatches(configuration),
+            unreached: unreached.map(|id| id.0).collect(),
+            found_at_address: if raft.is_bootstrapped() { Vec::new() } else { self.peers_found_at_address() },
+            families: self.addresses.families(),
+        }
     }
 
     /// Returns how often a peer had been started when this process last met it, or 0 if it has not been met.

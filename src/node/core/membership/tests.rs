@@ -207,6 +207,7 @@ impl NodeSetup {
         let settings = MembershipSettings {
             local: LocalHandshake { hello, process, peers: self.peers.clone(), join },
             listen: self.listen,
+            listed: [].into(),
             dir: "/data".into(),
             wanted_role: JoinerWantedRole::Vote { replacing: None },
             bootstrap: self.bootstrap(self.peers.keys().copied().collect()),

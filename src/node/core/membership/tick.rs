@@ -54,6 +54,9 @@ impl Membership {
         self.expire_dialled_clusters();
         self.store_cluster_record(effects);
         self.advise_join_once();
+        for mismatch in self.roster.check(&self.admission.log.newest) {
+            tracing::warn!("{mismatch}");
+        }
     }
 
     /// Returns whether the next tick may have work to do, so that the replica must not skip it.

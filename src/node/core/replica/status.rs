@@ -153,6 +153,9 @@ impl Replica {
         {
             return Some(failures);
         }
+        if let Some(isolation) = self.membership.describe_isolated_joiner(&self.raft) {
+            return Some(isolation);
+        }
 
         if self.raft.is_in_startup_check() {
             return Some(format!(
@@ -160,7 +163,10 @@ impl Replica {
                 self.raft.status().id
             ));
         }
-        None
+
+        // Without a leader, the missing quorum is the better reason.
+        self.raft.soft_state().leader?;
+        self.membership.reason_not_dependable(&self.raft)
     }
 
     /// Returns whether this node has no leader, and reaches too few voters to elect one.
@@ -231,6 +237,7 @@ impl Replica {
             .counters
             .extend(protocols.map(|(id, protocol)| (peer_protocol_gauge(id.0), protocol.0.into())));
         metrics.counters.extend(effects.loaded_authorities().counters());
+        metrics.counters.extend(self.membership.roster_report(&self.raft).counters());
         metrics
     }
 }
