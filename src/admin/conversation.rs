@@ -98,6 +98,15 @@ impl AdminConnection {
     ///
     /// Responses are not matched by id, so the connection must not be used again after a timeout.
     pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
+        self.request_within(self.timeout, body).await
+    }
+
+    /// Sends a request like [`request`](Self::request), with a `timeout` of its own.
+    pub(crate) async fn request_within(
+        &mut self,
+        timeout: Duration,
+        body: RequestBody,
+    ) -> Result<ResponseBody> {
         let unreachable = |why: String| Error::Unreachable { server: self.server, why };
 
         self.last_request_id += 1;
@@ -106,11 +115,11 @@ impl AdminConnection {
             return Err(unreachable("connection closed".into()));
         }
 
-        let response = match tokio::time::timeout(self.timeout, self.responses.recv()).await {
+        let response = match tokio::time::timeout(timeout, self.responses.recv()).await {
             Ok(Some(Ok(response))) => response,
             Ok(Some(Err(undecodable))) => return Err(Error::Protocol(undecodable.to_string())),
             Ok(None) => return Err(unreachable("connection closed".into())),
-            Err(_elapsed) => return Err(Error::NoAnswer { deadline: self.timeout }),
+            Err(_elapsed) => return Err(Error::NoAnswer { deadline: timeout }),
         };
 
         // A server responds with id 0 to a request that it cannot decode.

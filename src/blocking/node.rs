@@ -159,6 +159,8 @@ impl Node {
     forward! { Monitor;
         /// Returns whether the node has stopped, for any reason. Does not wait.
         direct fn has_stopped() -> bool;
+        /// Returns whether this process runs the member at the moment, and not another that shares it. Does not wait.
+        direct fn runs_member() -> bool;
         /// Returns whether this node can serve, and if not, why. Costs one linearizable read, and takes about a second
         /// if the node cannot serve.
         timed fn readiness() -> Result<Readiness>;

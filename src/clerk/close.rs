@@ -15,6 +15,7 @@
 //! `self.shared.apply_input` is the way to reach the client's state machine under its lock, so it is also used here
 //! merely to read that state.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -66,14 +67,18 @@ impl Clerk {
     }
 
     /// Adds the reason of the in-process node's failure to `error`, as [`NodeFailure::explain`] does. Returns `error`
-    /// unchanged if this client is closed, or if the error may concern another server.
+    /// unchanged if the application has closed this client, or if the error may concern another server.
     pub(super) fn explain_stop(&self, error: Error) -> Error {
         let Some(failure) = self.shared.node_failure.get() else { return error };
-        if !matches!(error, Error::Stopped | Error::NotReady { .. }) || self.shared.is_closed() {
+        if !matches!(error, Error::Stopped | Error::NotReady { .. }) {
             return error;
         }
 
-        let concerns_own_node = self.is_private || self.shared.has_no_server_left();
+        let concerns_own_node = if self.shared.is_closed() {
+            self.shared.has_ended_with_node.load(Ordering::Acquire)
+        } else {
+            self.is_private || self.shared.has_no_server_left()
+        };
         if concerns_own_node { failure.explain(error) } else { error }
     }
 
@@ -84,7 +89,7 @@ impl Clerk {
             return Err(Error::Forked);
         }
 
-        if self.shared.is_closed() { Err(Error::Stopped) } else { Ok(()) }
+        if self.shared.is_closed() { Err(self.explain_stop(Error::Stopped)) } else { Ok(()) }
     }
 
     /// Returns whether this process is a forked child of the process that created the client.
@@ -183,6 +188,16 @@ impl Clerk {
         // Wait for the response. The guest's limit for this step counts from here. If no request was made, `sender` has
         // been dropped above, which ends the wait at once.
         let _expires_otherwise = tokio::time::timeout(time_left(GUEST_SESSION_TIMEOUT), closed).await;
+    }
+
+    /// Closes the client after its node has failed, so that every call gives the node's reason. The writes that were sent
+    /// get `timeout` to end at other members.
+    pub(crate) async fn end_with_node(&self, timeout: Duration) {
+        if !self.shared.is_closed() {
+            self.shared.has_ended_with_node.store(true, Ordering::Release);
+        }
+        self.close_gracefully(timeout).await;
+        self.close();
     }
 
     /// Ends all calls of all handles at once. Later calls fail too.

@@ -65,6 +65,7 @@
 //! | `failures`       | ends the calls that get no result, and explains why                  |
 //! | `private`        | has the special rules for a private map, which has no network        |
 //! | `guest`          | has the rules for a *guest*, whose private map another process runs  |
+//! | `own_member`     | has the rules for a member that several processes share              |
 //! | `read_only`      | refuses the writes to a read-only map                                |
 //! | `close`          | ends calls when the client is closed                                 |
 
@@ -79,6 +80,7 @@ pub mod id_map;
 mod lent;
 mod links;
 mod members;
+mod own_member;
 mod private;
 mod read_only;
 mod read_snapshots;
@@ -657,6 +659,7 @@ impl ClientMachine {
     /// the timer that detects a silent server.
     fn send_call(&mut self, id: CallId) {
         let Some(body) = self.request_body_for(id) else { return };
+        self.reconnect_own_member_for(id);
         let server = self.choose_server(id);
         let request = self.next_request_id();
 

@@ -21,6 +21,7 @@
 //! - A *private map* is a single node without a network.
 //! - A *shared map* is a private map that several processes open. One of those processes, the *host*, runs the node.
 //!   The field `Clerk::shared` is unrelated: it is the state that the handles of one client have in common.
+//! - A *shared member* is a member of a cluster that several processes start, and that one of them runs.
 //! - The *in-process node* is a node that runs in the client's own process. When it starts, it connects itself to its
 //!   client through `attach_local_node` and the setters beside it.
 //! - The *lent map* is a read-only clone of its map that the in-process node publishes, so that reads need no request.
@@ -179,6 +180,8 @@ pub struct Clerk {
     is_private: bool,
     /// Whether the client serves a shared map.
     is_shared: bool,
+    /// Whether the client belongs to a member that several processes share.
+    shares_member: bool,
 }
 
 impl Clerk {
@@ -215,6 +218,7 @@ impl Clerk {
             bound_cluster: None,
             is_private: false,
             is_shared: false,
+            shares_member: false,
         }
     }
 

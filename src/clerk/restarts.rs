@@ -15,6 +15,9 @@
 //! A host that closes in order gives a count or a backup some time to finish, so these calls also end if every host is
 //! short-lived. If each attempt is lost nevertheless, only a deadline ends the call, as it does any other wait for a
 //! host.
+//!
+//! A shared member also passes from process to process. Its client cannot count those changes, because it may be
+//! connected to another member at the time. A call that has lost its member therefore begins again a few times.
 
 use super::Clerk;
 use super::deadline::DeadlineCountdown;
@@ -25,7 +28,11 @@ use crate::wire::client::RequestBody;
 /// call's requests, so a single attempt may take far longer.
 const ATTEMPTS_MIN: u32 = 16;
 
-/// Decides whether a call of several requests begins again after a failure. Only the call of a shared map ever does.
+/// How often the call of a shared member begins again.
+const MEMBER_RESTARTS_MAX: u32 = 3;
+
+/// Decides whether a call of several requests begins again after a failure. Only the call of a shared map or a shared
+/// member ever does.
 pub(crate) struct Restarts<'a> {
     clerk: &'a Clerk,
     /// The number of hosts that the client had had when the current attempt began. A higher count means that the host
@@ -50,6 +57,14 @@ impl<'a> Restarts<'a> {
     /// The error with which the call ends: `error` itself if the host is still the same, or the reason why no host
     /// answers.
     pub(crate) async fn after_failure(&mut self, error: Error) -> Result<()> {
+        if self.clerk.shares_member {
+            let has_lost_member =
+                matches!(error, Error::SnapshotExpired | Error::Stopped | Error::Unreachable { .. });
+            self.lost_attempts += 1;
+            let begins_again = has_lost_member && self.lost_attempts <= MEMBER_RESTARTS_MAX;
+            return if begins_again { self.clerk.check_usable() } else { Err(error) };
+        }
+
         // A request that has timed out has waited for the next host already.
         if !self.clerk.is_shared() || matches!(error, Error::NoAnswer { .. }) {
             return Err(error);

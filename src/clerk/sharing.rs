@@ -1,4 +1,5 @@
-//! The client of a shared map, and the calls by which `node/sharing` connects it to one host after another.
+//! The client of a shared map, and the calls by which `node/sharing` connects it to one host after another. Also the
+//! client of a shared member, for `node/shared_member`.
 //!
 //! A *shared map* is a map without a network that several processes open. One process, the *host*, runs the node. Each
 //! other process is a *guest*, and sends its requests to the host over a local socket. When the host exits, a guest
@@ -6,12 +7,16 @@
 
 use std::sync::Arc;
 
+use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 
-use super::connection::link::{Connector, LocalServer};
+use super::connection::driver::Connection;
+use super::connection::link::{Connector, LocalServer, ServerLink};
 use super::error::Result;
+use super::machine::{ServerAddress, ServerId};
 use super::{Clerk, ConnectionEventForwarder};
 use crate::wire::client::{RequestBody, ResponseBody};
+use crate::wire::members::Address;
 
 impl Clerk {
     /// Creates the client of a shared map. Its calls wait until it has a host.
@@ -22,15 +27,16 @@ impl Clerk {
         Self { is_shared: true, ..clerk }
     }
 
-    /// Sends all further requests over `link`, to a host in another process. The caller must pass that connection's
-    /// responses, and its end, to the returned forwarder.
-    pub(crate) fn attach_host(&self, link: Arc<dyn LocalServer>) -> ConnectionEventForwarder {
-        self.shared.attach_local_node(|_| link)
+    /// Creates the client of the shared member `id`. The first of `servers` is where this machine reaches that member.
+    pub(crate) fn for_shared_member(id: NodeId, servers: Vec<Address>, connector: Connector) -> Self {
+        let clerk = Self::new(servers.into_iter().map(ServerAddress::Remote).collect(), connector);
+        clerk.shared.apply_input(|state, _| state.machine.share_member(id));
+        Self { shares_member: true, ..clerk }
     }
 
-    /// Sends all further requests to the node that this process has started as the new host. `own_client` is that
-    /// node's own client, `runtime` is the node's runtime, and `connect` creates the link to the node.
-    pub(crate) fn become_host(
+    /// Makes a node that this process has started the client's first server. `own_client` is that node's own client,
+    /// `runtime` is the node's runtime, and `connect` creates the link to the node.
+    pub(crate) fn use_node(
         &self,
         own_client: &Self,
         runtime: &Handle,
@@ -39,6 +45,32 @@ impl Clerk {
         self.shared.use_node_of(&own_client.shared);
         self.flush_local_batches_on(runtime);
         self.shared.attach_local_node(connect);
+    }
+
+    /// Ends the use of a node that has stopped, if the client has not noticed the stop by itself.
+    pub(crate) fn leave_stopped_node(&self) {
+        self.shared.apply_input(|state, now| {
+            if let Some(Some(Connection { link: ServerLink::Local(_), generation })) = state.links.first() {
+                state.on_link_lost(now, ServerId(0), Some(*generation));
+            }
+        });
+    }
+
+    /// Sends all further requests over `link`, to a host in another process. The caller must pass that connection's
+    /// responses, and its end, to the returned forwarder.
+    pub(crate) fn attach_host(&self, link: Arc<dyn LocalServer>) -> ConnectionEventForwarder {
+        self.shared.attach_local_node(|_| link)
+    }
+
+    /// Sends all further requests to the node that this process has started as the new host. The arguments are
+    /// those of [`use_node`](Self::use_node).
+    pub(crate) fn become_host(
+        &self,
+        own_client: &Self,
+        runtime: &Handle,
+        connect: impl FnOnce(ConnectionEventForwarder) -> Arc<dyn LocalServer>,
+    ) {
+        self.use_node(own_client, runtime, connect);
         self.shared.apply_input(|state, now| state.machine.make_host(now));
     }
 

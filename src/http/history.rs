@@ -45,8 +45,10 @@ impl CounterSample {
         let leader = status.leader.map(|leader| leader.0);
         let term = status.term.0;
 
+        let state = monitor.node_state();
         let latencies = [LatencyKind::Write, LatencyKind::Read, LatencyKind::Sync].map(|kind| {
-            let histogram = monitor.shared.latencies(kind);
+            let Some(state) = &state else { return LatencyTotals { count: 0, seconds: 0.0 } };
+            let histogram = state.latencies(kind);
             let count = histogram.cumulative_buckets().last().map_or(0, |(_, count)| count);
             LatencyTotals { count, seconds: histogram.sum_seconds() }
         });

@@ -4,6 +4,7 @@
 //! private map (a single node without a network) ask for one at its open and its close. The replica does the work.
 
 use super::Node;
+use super::monitor::NodeAccess;
 use crate::clerk::error::{Error, Result};
 use crate::node::core::replica::{CompactCondition, ReplicaInput};
 use crate::wire::client::RequestBody;
@@ -74,9 +75,11 @@ impl Node {
 impl super::Monitor {
     /// Asks the replica to compact if `condition` holds, and waits until it has finished.
     async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
-        // A shared map is run by one of the processes that have it open, so its handle has no replica of its own. It
-        // sends that process an ordinary request, which carries no condition.
-        let Some(gateway) = &self.clients else { return self.request(RequestBody::Compact).await.map(drop) };
+        // A shared map or member is run by one of the processes that have it open, so its handle has no replica of its
+        // own. It sends that process an ordinary request, which carries no condition.
+        let NodeAccess::Own(gateway) = &self.access else {
+            return self.request(RequestBody::Compact).await.map(drop);
+        };
 
         let compacted = gateway.request_by_input(|requester| ReplicaInput::Compact { requester, condition });
         self.await_unless_stopped(compacted).await.map(drop)

@@ -13,9 +13,10 @@
 //! The [replica](core::replica) is the state machine that holds the Raft core and the map. One task owns it, and all
 //! its inputs arrive through one queue, the *inbox*. Every queue has a bound, and defines what happens when it is full.
 //!
-//! [`Node`] is the handle that a program holds. It stands for one of three things:
+//! [`Node`] is the handle that a program holds. It stands for one of four things:
 //!
 //! - A *member* of a cluster, from [`Node::start`].
+//! - A *shared member*: a member that several processes have started. One of them runs the node.
 //! - A *private map*, from [`Node::open`]: a single node without a network.
 //! - A *shared map*: a private map that several processes have open. One of them, the *host*, runs the node.
 
@@ -27,6 +28,7 @@ pub mod io;
 pub mod monitor;
 mod open_options;
 mod options;
+mod shared_member;
 pub mod sharing;
 mod shutdown;
 pub mod start;
@@ -99,7 +101,7 @@ pub struct Node {
     /// The state that the node's threads share, with the replica's inbox.
     shared: Arc<SharedNodeState>,
     /// The connections to the other members. `None` once the node stops, and for a private map.
-    peers: Mutex<Option<Arc<PeerTransport>>>,
+    peers: Arc<Mutex<Option<Arc<PeerTransport>>>>,
     /// Reloads the node's certificate. `None` for a private map.
     identity_reloader: Option<Arc<IdentityReloader>>,
     /// Turns `true` once the node's threads have ended.
@@ -108,8 +110,8 @@ pub struct Node {
     soft_state: watch::Receiver<SoftState>,
     /// Whether the node is from [`open`](Self::open). Its client then has no other member to turn to.
     is_private: bool,
-    /// `Some` for a shared map. This value is then only a handle, and the node that runs the map is another `Node`, in
-    /// whichever process is the host.
+    /// `Some` for a shared map or a shared member. This value is then only a handle, and the node that runs is another
+    /// `Node`, in whichever process holds the directory.
     sharing: Option<SharingHandle>,
     /// The options that the node runs with, including the port that it has bound.
     options: Box<NodeOptions>,
@@ -157,6 +159,10 @@ impl Node {
     /// Begins a start on the real file system. See [`StartFuture`] for why the future is boxed.
     #[inline(never)]
     fn start_boxed(options: NodeOptions) -> StartFuture {
+        if options.is_shared {
+            return shared_member::start(options);
+        }
+
         let first = directory::start_in_directory(options, Self::start_on);
         Box::pin(async move {
             let node = first.await?;
@@ -211,8 +217,8 @@ impl Node {
         let node = assemble::start_node(fs, options, Some(network), opened)?;
         lock(&node.shared.node_info).forgot = repaired_damage;
 
-        // A node that was started with a list of members picks up renewed certificates by itself.
-        if !node.options.listed_members.is_empty() {
+        // A node that is shared or was started with a list of members picks up renewed certificates by itself.
+        if node.options.is_shared || !node.options.listed_members.is_empty() {
             node.follow_identity_files();
         }
 
@@ -340,8 +346,12 @@ impl Node {
             return Ok(false);
         }
 
-        let peers = lock(&self.peers).as_ref().map(Arc::downgrade);
-        match (peers, &self.identity_reloader) {
+        // Of a shared member, only the process that runs it has a node whose identity could be reloaded.
+        let running = self.monitor.node_of_shared_member();
+        let node = running.as_deref().unwrap_or(self);
+
+        let peers = lock(&node.peers).as_ref().map(Arc::downgrade);
+        match (peers, &node.identity_reloader) {
             (Some(peers), Some(reloader)) => reloader.reload(peers).await,
             _ => Ok(false),
         }
@@ -355,6 +365,12 @@ impl Node {
         {
             self._runtime.handle().spawn(reloader.follow_files(peers));
         }
+    }
+
+    /// Returns whether this process runs the member at the moment. Only a [shared](NodeOptions::shared) member may be run
+    /// by another process. Returns `false` once the node has stopped, and for a private map.
+    pub fn runs_member(&self) -> bool {
+        self.monitor.runs_member()
     }
 
     /// Returns the id of the leader, or `None` if this node knows no leader.
@@ -536,9 +552,8 @@ impl Drop for Node {
         if self.is_forked() {
             // The sockets and threads belong to the parent process. Leak one reference to each, so that this child does
             // not end them.
-            let peers = self.peers.get_mut().map(Option::take).ok();
             return std::mem::forget((
-                peers,
+                self.peers.clone(),
                 self.sharing.take(),
                 self.monitor.clone(),
                 self.soft_state.clone(),

@@ -23,6 +23,7 @@ use crate::node::core::replica::LogGrowthPolicy;
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
+use crate::wire::client::ServerTiming;
 
 /// The default time in which a node reads all its tables once to find damage: a week.
 const DEFAULT_SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -69,6 +70,8 @@ pub struct NodeOptions {
     /// Whether the node passes leadership on whenever another voter can take it.
     pub(crate) no_lead: bool,
     pub(crate) scrub_period: Duration,
+    /// Whether several processes may start this member at once.
+    pub(crate) is_shared: bool,
     /// The options of a private map, which is a single node without a network. `None` for a member of a cluster.
     pub(crate) private: Option<OpenOptions>,
 }
@@ -136,6 +139,9 @@ pub enum OptionsError {
         /// The entry at fault, and what is wrong with it.
         why: String,
     },
+    /// A [shared](NodeOptions::shared) member was to listen on port 0.
+    #[error("the other processes would not find a shared member on port 0: give it a fixed port")]
+    SharedWithoutPort,
 }
 
 impl From<NodeConfig> for NodeOptions {
@@ -169,6 +175,7 @@ impl NodeOptions {
             memory: None,
             no_lead: false,
             scrub_period: DEFAULT_SCRUB_PERIOD,
+            is_shared: false,
             private: None,
         }
     }
@@ -202,6 +209,39 @@ impl NodeOptions {
     #[must_use]
     pub fn advertise(self, address: Address) -> Self {
         Self { advertise: Some(address), ..self }
+    }
+
+    /// Lets any number of processes on one machine start this member with the same options, as the workers of a web
+    /// server do, and keeps the member running.
+    ///
+    /// - One process runs the member. The others are its clients, and one of them takes over within two seconds of that
+    ///   process's end. Calls wait through that within their deadline, and a write is still applied exactly once.
+    /// - In every process, [weaker reads](crate::Clerk::with_reads) go to this machine's member, and
+    ///   [`wait_ready`](crate::Node::wait_ready), the status and the metrics describe it.
+    /// - A member that stops for a [restartable](crate::cluster::StopReason::is_restartable) reason is started again,
+    ///   after pauses that grow from 0.1 s to 30 s. After any other stop, every call fails with
+    ///   [`Error::NodeFailed`](crate::Error::NodeFailed) and the reason.
+    /// - Stopping or dropping the node also ends the clients from [`Node::clerk`](crate::Node::clerk).
+    ///
+    /// ```
+    /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?; let dir = dir.path();
+    /// use raftmap::{NodeOptions, blocking::Map};
+    ///
+    /// # raftmap::net::identity::new_cluster(&dir.join("secret"))?;
+    /// let members = raftmap::free_addresses(1)?;
+    /// let options = NodeOptions::for_member(dir.join("1"), 1, members, dir.join("secret"))?.shared();
+    /// let first = Map::start(options.clone())?;
+    /// let second = Map::start(options)?; // in another process
+    /// # let second = second.with_deadline(std::time::Duration::from_secs(60));
+    /// second.init_cluster(std::time::Duration::from_secs(60))?; // once
+    ///
+    /// first.close()?;
+    /// assert_eq!(second.add("hits", 1)?, 1);
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn shared(self) -> Self {
+        Self { is_shared: true, ..self }
     }
 
     /// Sets the address that the node listens on, in place of [`NodeConfig::listen`]. A member behind a NAT or in a
@@ -360,6 +400,10 @@ impl NodeOptions {
             return Err(OptionsError::Memory { bytes, least: self.memory_min() });
         }
 
+        if self.is_shared && self.config.listen.port() == 0 {
+            return Err(OptionsError::SharedWithoutPort);
+        }
+
         // The cluster must be able to dial a node that joins it.
         if !self.join.is_empty()
             && let Some(address) = self.advertised_address().socket()
@@ -373,6 +417,12 @@ impl NodeOptions {
     /// Returns the least memory that this kind of node may be given, in bytes.
     fn memory_min(&self) -> u64 {
         if self.private.is_some() { PRIVATE_MAP_MEMORY_MIN } else { MEMBER_MEMORY_MIN }
+    }
+
+    /// Returns the Raft timing that the node tells its clients, so that they know how soon a new leader can be elected.
+    pub(super) fn server_timing(&self) -> ServerTiming {
+        let timing = &self.config.timing;
+        ServerTiming::new(timing.heartbeat, timing.election_min)
     }
 
     /// Returns the unit of the long waits in Raft ticks, at least 1. See [`wait_unit`](Self::wait_unit).
@@ -449,6 +499,7 @@ mod tests {
         check_invalid(options().memory(0), "0 bytes is below the minimum of 16 MiB");
         check_invalid(options().memory(4_096), "4096 bytes");
         assert!(options().memory(16 << 20).validate().is_ok());
+        check_invalid(options().shared().listen(([127, 0, 0, 1], 0).into()), "fixed port");
         check_invalid(options().peers([(0, address("a:1")), (4, address("b:1"))]), "begin at 1");
         check_invalid(options().peers([(3, address("a:1"))]), "not among its own peers [3]");
         check_invalid(

@@ -5,17 +5,19 @@
 //! application's tokio runtime.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftmap_net::PeerTransport;
 use raftmap_storage::fs::Fs;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle as Task};
 
+use super::Node;
 use super::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
 use super::io::worker::{self, ThreadStartPolicy, WorkerJoinHandle};
 use crate::node::core::stop::StopReason;
 use crate::node::io::log_threads::LogWriterThreads;
-use crate::node::io::node_state::SharedNodeState;
+use crate::node::io::node_state::{SharedNodeState, lock};
 
 /// The handles of a running node's task and threads.
 pub(super) struct NodeThreads<F: Fs> {
@@ -95,6 +97,33 @@ fn join_threads<F: Fs>(
 
     // The log writer's error takes precedence, because it tells the operator what to do.
     writer_fault.or(replica_fault).or(maintenance_fault).or(job_fault)
+}
+
+/// Returns a task that closes the network of a member once it has stopped by itself. The application may keep its handle
+/// for long, and the other members would otherwise see a node that is connected but never answers.
+///
+/// The client of a member that is alone is closed too, so that its calls give the reason instead of seeking that member
+/// at its own join address.
+pub(super) fn fall_silent_after_fault(node: &Node) -> impl Future<Output = ()> + use<> {
+    let monitor = node.monitor();
+    let peers = Arc::downgrade(&node.peers);
+    let has_own_join_address = !node.options.join.is_empty() && !node.options.lists_other_nodes();
+
+    async move {
+        if monitor.stop_reason().await.is_none() {
+            return;
+        }
+        if has_own_join_address && monitor.views.borrow().members.len() <= 1 {
+            monitor.clerk.end_with_node(Duration::ZERO).await;
+        }
+
+        // The transport stays in its place, so that a later graceful stop still waits until the port is free.
+        tokio::time::sleep(SHUTDOWN_FLUSH_DELAY).await;
+        let transport = peers.upgrade().and_then(|peers| lock(&peers).clone());
+        if let Some(transport) = transport {
+            transport.shutdown().await;
+        }
+    }
 }
 
 /// Returns a task to spawn on the runtime that has started the node. If that runtime ends first, it drops the task,

@@ -239,7 +239,7 @@ pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) 
 /// rule for sharing, and advises only what is right for both.
 fn describe_lock_holder(pid: Option<u32>) -> String {
     const ADVICE: &str = "perhaps in another container; stop that process first: a map is open in several processes at once only if \
-                          every one of them uses `OpenOptions::shared`";
+                          every one of them uses `OpenOptions::shared`, or for a member `NodeOptions::shared`";
 
     match pid {
         Some(pid) if pid == std::process::id() => {

@@ -90,6 +90,8 @@ pub(in crate::clerk) struct ClientCore {
     runtime: Handle,
     /// Whether new calls are refused. Only set under the lock of `state`.
     is_closed: AtomicBool,
+    /// Whether the client was closed because its node has failed, so that its errors give the node's reason.
+    pub(in crate::clerk) has_ended_with_node: AtomicBool,
     /// Notified when `is_closed` is set.
     closing: Notify,
     /// Tells whether this process is a fork of the process that created the client.
@@ -157,6 +159,7 @@ impl ClientCore {
             timer: timer.clone(),
             runtime,
             is_closed: AtomicBool::new(false),
+            has_ended_with_node: AtomicBool::new(false),
             closing: Notify::new(),
             origin: ForkDetector::current_process(),
             forked_state: OnceLock::new(),
@@ -181,7 +184,13 @@ impl ClientCore {
         let events = ConnectionEventForwarder { core: Arc::downgrade(self), server, generation };
 
         let link = ServerLink::Local(local(events.clone()));
-        self.apply_input(|state, now| state.on_connected(now, server, Connection { link, generation }));
+        self.apply_input(|state, now| {
+            // So far, the client of a shared member has reached the member over the network.
+            if state.machine.address(server).is_some() {
+                state.machine.on_member_started_here(now);
+            }
+            state.on_connected(now, server, Connection { link, generation });
+        });
         events
     }
 
@@ -329,16 +338,19 @@ impl ClientCore {
             let link = connector.connect_by_name(&address, timeout, events).await;
 
             let Some(core) = weak.upgrade() else { return };
-            match link {
-                Ok((link, resolved_address)) => core.apply_input(|state, now| {
+            if let Err(error) = &link {
+                tracing::debug!(%address, error = error.why, "cannot connect");
+            }
+
+            core.apply_input(|state, now| match link {
+                // The server is a shared member, which this process has begun to run meanwhile.
+                _ if state.machine.address(server).is_none() => {}
+                Ok((link, resolved_address)) => {
                     state.machine.set_resolved_address(server, resolved_address);
                     state.on_connected(now, server, Connection { link, generation });
-                }),
-                Err(error) => {
-                    tracing::debug!(%address, error = error.why, "cannot connect");
-                    core.apply_input(|state, now| state.machine.on_connect_failed(now, server, error));
                 }
-            }
+                Err(error) => state.machine.on_connect_failed(now, server, error),
+            });
         });
     }
 
@@ -651,8 +663,8 @@ impl ConnectionEventForwarder {
     pub(crate) fn on_node_stopped(&self) {
         if let Some(core) = self.core.upgrade() {
             core.apply_input(|state, now| {
-                let was_connected = state.take_connection(self.server).is_some();
-                if was_connected {
+                if state.connection(self.server).is_some_and(|known| known.generation == self.generation) {
+                    state.take_connection(self.server);
                     state.machine.on_link_closed_cleanly(now, self.server);
                 }
             });

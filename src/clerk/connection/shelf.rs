@@ -154,8 +154,8 @@ pub(in crate::clerk) struct LentMapReader {
     /// An `Option<u64>`, stored as 0 for `None` and `n + 1` for `Some(n)`.
     ///
     /// It is `None` until the in-process node has reported its cluster id, and the shelf serves no read until then.
-    /// Afterwards it is the number of times that the client had moved to a restored or new cluster. That number is
-    /// final, because a client stays in its own node's cluster.
+    /// Afterwards it is the number of times that the client had moved to a restored or new cluster. That number
+    /// holds while the client has the node, because a client stays in its own node's cluster.
     cluster: AtomicU64,
     /// The highest log index that the state machine knows: a copy of [`ReadFreshnessFloor::seen`].
     seen: AtomicU64,
@@ -198,6 +198,10 @@ impl LentMapReader {
     pub(super) fn copy_read_floor_from(&self, machine: &ClientMachine) {
         // Until the client knows its own node's cluster, its indexes may belong to another log.
         if !machine.has_local_cluster_id() {
+            // The client of a shared member has its own node only for a time.
+            if self.cluster.load(Ordering::Relaxed) != 0 {
+                self.cluster.store(0, Ordering::Release);
+            }
             return;
         }
 

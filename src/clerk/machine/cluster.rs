@@ -117,6 +117,11 @@ impl ClientMachine {
         self.cluster.own_node.is_some_and(|own| own.cluster.id().is_some())
     }
 
+    /// Makes this an ordinary client again, because its in-process node has stopped and may run elsewhere.
+    pub(super) fn forget_own_node(&mut self) {
+        self.cluster.own_node = None;
+    }
+
     /// Makes a change of cluster end the call, even if the call has not been sent by then.
     pub fn bind_to_cluster(&mut self, call: CallId) {
         if let Some(call) = self.calls.get_mut(call) {

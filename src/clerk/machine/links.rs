@@ -179,6 +179,11 @@ impl ClientMachine {
         // Requests with lower ids went out before this loss. The client of a shared map uses that to recognize the
         // writes that only a former host could have answered.
         self.first_request_to_server = self.next_request;
+
+        // Another process may run a shared member next.
+        if self.servers.leave_own_member(server) {
+            self.forget_own_node();
+        }
         self.servers.mark_disconnected(self.now, server);
     }
 

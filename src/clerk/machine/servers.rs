@@ -19,10 +19,12 @@
 //! members. All times are durations since the client started.
 //!
 //! The submodules add the state of connections (`links`), what servers report about their cluster and release
-//! (`cluster`), the pauses between retries (`pace`), and the timer of the search for a new leader (`search`).
+//! (`cluster`), the pauses between retries (`pace`), the timer of the search for a new leader (`search`), and the
+//! member that the client's process shares with others (`own_member`).
 
 mod cluster;
 mod links;
+mod own_member;
 mod pace;
 mod search;
 
@@ -31,6 +33,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
+use self::own_member::OwnMember;
 use self::pace::RetryTiming;
 use crate::wire::client::{ReportedClusterId, ServerTiming};
 use crate::wire::members::Address;
@@ -319,13 +322,15 @@ pub struct ServerList {
     retry_timing: RetryTiming,
     /// The time at which to check whether the current server is silent, and to search for its successor if so.
     search_at: Option<Duration>,
+    /// What the first server stands for, if the client belongs to a shared member.
+    own_member: Option<OwnMember>,
 }
 
 impl ServerList {
     /// Creates the list from the client's initial servers. The first of them is tried first.
     pub fn new(addresses: Vec<ServerAddress>) -> Self {
         let list = addresses.into_iter().map(|address| KnownServer::new(address, true)).collect();
-        Self { list, current: 0, retry_timing: RetryTiming::default(), search_at: None }
+        Self { list, current: 0, retry_timing: RetryTiming::default(), search_at: None, own_member: None }
     }
 
     /// Returns the server that requests currently go to.
@@ -359,13 +364,11 @@ impl ServerList {
         self.list.iter().all(|server| server.link == LinkState::Gone)
     }
 
-    /// Returns the in-process node, if it is connected and not suspect.
+    /// Returns the in-process node or the shared member of this machine, if it is connected and not suspect.
     pub fn usable_local_node(&self, now: Duration) -> Option<ServerId> {
-        let position = self.list.iter().position(|server| {
-            let is_local = matches!(server.address, ServerAddress::Local { .. });
-            is_local && server.is_usable(now)
-        });
-        position.map(ServerId)
+        let first = self.list.first()?;
+        let is_local = matches!(first.address, ServerAddress::Local { .. }) || self.own_member.is_some();
+        (is_local && first.is_usable(now)).then_some(ServerId(0))
     }
 
     /// Returns the first server in the list that is connected and not suspect. An in-process node is first in the list.
@@ -521,7 +524,8 @@ impl ServerList {
 
         // Switch to the named leader, unless it is the refusing server itself or is being avoided.
         if let Some((id, address)) = leader {
-            let position = self.find_or_add(&address.into());
+            let position =
+                self.position_of_own_member(id, from).or_else(|| self.find_or_add(&address.into()));
             if let Some(at) = position
                 && at != from.0
                 && let Some(target) = self.list.get_mut(at)

@@ -1,6 +1,6 @@
 //! The view of its cluster that a node publishes, for programs that follow changes of leader and membership.
 
-use crate::wire::members::MemberStatus;
+use crate::wire::members::{MemberStatus, Members};
 
 /// The leader and the members, as one node knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,4 +11,12 @@ pub struct ClusterView {
     /// The members of the newest configuration in this node's log, ordered by id. Their replication progress is not
     /// filled in; [`Clerk::members`](crate::Clerk::members) returns it.
     pub members: Vec<MemberStatus>,
+}
+
+impl ClusterView {
+    /// Returns the view in a node's list of members.
+    pub(crate) fn of(Members { leader, members, .. }: Members) -> Self {
+        let members = members.into_iter().map(|member| MemberStatus { heard_ms: None, matched: 0, ..member });
+        Self { leader, members: members.collect() }
+    }
 }

@@ -63,6 +63,10 @@ pub enum StopReason {
     /// The map that the node has replayed from its log does not fit into its memory. Start the node with more memory.
     #[error("{0}")]
     Memory(String),
+    /// This process was to take over or restart a [shared](crate::NodeOptions::shared) member, and the start has failed
+    /// in a way that needs an operator.
+    #[error("the member cannot be started: {0}")]
+    CannotStart(String),
 }
 
 impl StopReason {
@@ -102,13 +106,13 @@ pub enum Fault {
 impl From<StopReason> for Fault {
     fn from(reason: StopReason) -> Self {
         use StopReason::{
-            Entry, Fenced, Forked, GaveWay, Memory, Network, Removed, StaleDirectory, Storage, Thread,
-            WrongCluster,
+            CannotStart, Entry, Fenced, Forked, GaveWay, Memory, Network, Removed, StaleDirectory, Storage,
+            Thread, WrongCluster,
         };
 
         match reason {
             Storage(why) | StaleDirectory(why) | Removed(why) | Fenced(why) | WrongCluster(why)
-            | GaveWay(why) | Memory(why) => Self::Log(why),
+            | GaveWay(why) | Memory(why) | CannotStart(why) => Self::Log(why),
             Entry { index, term, what } => Self::Entry { index, term, what },
             Thread(name) => Self::Thread(name),
             Network(why) => Self::Network(why),

@@ -121,7 +121,10 @@ impl ClientPermissions {
             | RequestBody::ReadAt { query, .. }
             | RequestBody::ReadAtLeader { query, .. }
             | RequestBody::StampedRead { query, .. } => self.check_keys(|checker| checker.check_query(query)),
-            RequestBody::Compact => Err(Refusal::NotAllowed),
+            // The processes that share a member have its certificate.
+            RequestBody::Compact => {
+                allow_only_if(matches!(self.role, CertificateRole::Node(_)) && self.is_operator(is_removed))
+            }
             // A digest, which is a hash of the whole map, would let a restricted client confirm a guess of the other
             // keys.
             RequestBody::Digest => {

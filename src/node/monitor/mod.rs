@@ -1,8 +1,8 @@
 //! Lets an application observe its node: the node's report, its readiness, its metrics, and changes of the cluster.
 //!
-//! A [`Monitor`] gets most answers by sending ordinary requests to the node in its own process. A *shared map* is the
-//! exception. Several processes have it open, and only one of them, the *host*, runs the node, so its monitor sends the
-//! requests to the host.
+//! A [`Monitor`] gets most answers by sending ordinary requests to the node in its own process. A *shared map* and
+//! a *shared member* are the exceptions. Several processes have them open, and only one runs the node, so their monitors
+//! send the requests to that process.
 
 mod changes;
 #[cfg(feature = "metrics")]
@@ -16,7 +16,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 pub use self::changes::ClusterChanges;
+use super::Node;
 use super::io::local::LocalGateway;
+use super::shared_member::MemberAccess;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::node::core::cluster_view::ClusterView;
@@ -46,9 +48,8 @@ const MONITOR_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct Monitor {
     /// The node's own client, which makes the read for a readiness check.
     pub(super) clerk: Clerk,
-    /// The direct path to the node. `None` for a shared map, whose requests go through `clerk` to the host.
-    pub(super) clients: Option<LocalGateway>,
-    pub(crate) shared: Arc<SharedNodeState>,
+    pub(super) access: NodeAccess,
+    pub(super) shared: Arc<SharedNodeState>,
     /// Becomes `true` when the node has stopped.
     pub(super) stopped: watch::Receiver<bool>,
     /// The leader and the members, as the replica has last published them.
@@ -64,6 +65,17 @@ pub struct Monitor {
     pub(super) expects_peers: bool,
 }
 
+/// How a monitor's requests reach the node.
+#[derive(Clone, Debug)]
+pub(super) enum NodeAccess {
+    /// Directly, because the node is in this process.
+    Own(LocalGateway),
+    /// Through the client, whose server is the host of a shared map.
+    Host,
+    /// In whichever process runs a shared member.
+    SharedMember(Arc<MemberAccess>),
+}
+
 impl Monitor {
     /// Creates the monitor of a shared map.
     pub(super) fn of_shared_map(
@@ -73,7 +85,16 @@ impl Monitor {
         views: watch::Receiver<ClusterView>,
         listen: Address,
     ) -> Self {
-        Self { clerk, clients: None, shared, stopped, views, endpoint: None, listen, expects_peers: false }
+        Self {
+            clerk,
+            access: NodeAccess::Host,
+            shared,
+            stopped,
+            views,
+            endpoint: None,
+            listen,
+            expects_peers: false,
+        }
     }
 
     /// Returns all that this node reports about itself.
@@ -101,14 +122,18 @@ impl Monitor {
     }
 
     /// Returns this node's metrics in the Prometheus text format 0.0.4, which an application can append to its own
-    /// metrics. Needs the feature `metrics`.
+    /// metrics. Needs the feature `metrics`. The histograms of a shared member come only from the process that runs it.
     ///
     /// # Errors
     /// As [`report`](Self::report).
     #[cfg(feature = "metrics")]
     pub async fn metrics_text(&self) -> Result<String> {
-        let text =
-            prometheus_text::encode_prometheus_text(&self.report().await?, &self.shared, self.expects_peers);
+        let report = self.report().await?;
+        let text = prometheus_text::encode_prometheus_text(
+            &report,
+            self.node_state().as_deref(),
+            self.expects_peers,
+        );
         text.map_err(|error| Error::Protocol(format!("the metrics cannot be encoded: {error}")))
     }
 
@@ -126,11 +151,39 @@ impl Monitor {
         self.clerk.is_forked() || *self.stopped.borrow() || self.stopped.has_changed().is_err()
     }
 
+    /// Returns whether this process runs the member at the moment. See [`Node::runs_member`].
+    pub fn runs_member(&self) -> bool {
+        match &self.access {
+            _ if self.has_stopped() => false,
+            NodeAccess::Own(_) => !self.clerk.is_private(),
+            NodeAccess::Host => false,
+            NodeAccess::SharedMember(access) => access.node_in_this_process().is_some(),
+        }
+    }
+
+    /// Returns the node behind a shared member, if this process runs it.
+    pub(super) fn node_of_shared_member(&self) -> Option<Arc<Node>> {
+        match &self.access {
+            NodeAccess::SharedMember(access) => access.node_in_this_process(),
+            NodeAccess::Own(_) | NodeAccess::Host => None,
+        }
+    }
+
+    /// Returns the state that has the node's latencies and connections, or `None` if another process runs the member.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn node_state(&self) -> Option<Arc<SharedNodeState>> {
+        match &self.access {
+            NodeAccess::SharedMember(access) => Some(access.node_in_this_process()?.shared.clone()),
+            NodeAccess::Own(_) | NodeAccess::Host => Some(self.shared.clone()),
+        }
+    }
+
     /// Returns each member's id, and whether this node has a connection to that member.
     #[cfg(feature = "http")]
     pub(crate) fn connections(&self) -> Vec<(u64, bool)> {
+        let Some(state) = self.node_state() else { return Vec::new() };
         let ids = Vec::from_iter(self.views.borrow().members.iter().map(|member| member.id));
-        let is_connected = |id| self.shared.connected_peer(raftmap_storage::types::NodeId(id)).is_some();
+        let is_connected = |id| state.connected_peer(raftmap_storage::types::NodeId(id)).is_some();
         ids.into_iter().map(|id| (id, is_connected(id))).collect()
     }
 
@@ -156,6 +209,14 @@ impl Monitor {
     /// Sends a request to the node, and waits for the response or for the node to stop.
     pub(super) async fn request(&self, body: RequestBody) -> Result<ResponseBody> {
         self.clerk.check_usable()?;
+        match &self.access {
+            NodeAccess::SharedMember(access) => self.await_unless_stopped(access.request(body)).await,
+            NodeAccess::Own(_) | NodeAccess::Host => self.request_of_own_node(body).await,
+        }
+    }
+
+    /// Sends a request like [`request`](Self::request), for any node but a shared member.
+    pub(super) async fn request_of_own_node(&self, body: RequestBody) -> Result<ResponseBody> {
         self.await_unless_stopped(self.request_retrying_busy(body)).await
     }
 
@@ -176,7 +237,7 @@ impl Monitor {
     /// Sends a request to the node. On a map without a network, the request is repeated while the inbox is full, like
     /// the map's other calls.
     async fn request_retrying_busy(&self, body: RequestBody) -> Result<ResponseBody> {
-        let Some(gateway) = &self.clients else { return self.clerk.ask_host(body).await };
+        let NodeAccess::Own(gateway) = &self.access else { return self.clerk.ask_host(body).await };
 
         loop {
             match gateway.request(body.clone()).await {

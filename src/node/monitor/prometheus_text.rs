@@ -20,11 +20,11 @@ use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
 use crate::wire::roster::ListMismatch;
 
-/// Returns the text for one scrape. `shared` supplies the connected peers and the latencies, and `expects_peers` is
-/// whether the node's options name another node.
+/// Returns the text for one scrape. `shared` supplies the latencies if the node is in this process, and
+/// `expects_peers` is whether the node's options name another node.
 pub(super) fn encode_prometheus_text(
     report: &NodeReport,
-    shared: &SharedNodeState,
+    shared: Option<&SharedNodeState>,
     expects_peers: bool,
 ) -> prometheus::Result<String> {
     let status = &report.status;
@@ -39,7 +39,9 @@ pub(super) fn encode_prometheus_text(
     add_map_metrics(&mut all, status, &metrics);
     add_disk_metrics(&mut all, status, &metrics);
     add_traffic_metrics(&mut all, &metrics);
-    add_latency_metrics(&mut all, shared);
+    if let Some(shared) = shared {
+        add_latency_metrics(&mut all, shared);
+    }
 
     TextEncoder::new().encode_to_string(&all.0)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::Monitor;
+use super::{Monitor, NodeAccess};
 use crate::clerk::error::{Error, Result};
 use crate::wire::report::Readiness;
 
@@ -82,7 +82,10 @@ impl Monitor {
     #[doc(hidden)]
     pub async fn why_not_serving(&self) -> Option<Error> {
         let Ok(report) = timeout(NOT_READY_REASON_TIMEOUT, self.report()).await else {
-            return None;
+            return match &self.access {
+                NodeAccess::SharedMember(access) => Some(access.silence_error()),
+                NodeAccess::Own(_) | NodeAccess::Host => None,
+            };
         };
 
         let report = report.ok()?;

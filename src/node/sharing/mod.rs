@@ -42,6 +42,7 @@ pub mod succession;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use raftmap_process::socket::run_on_socket_thread;
 use raftmap_storage::os::absolute_path_if_accessible;
@@ -67,11 +68,17 @@ pub const SESSION_OWNER: SessionOwner = SessionOwner(*b"shared: a writer");
 
 /// How a process leaves the map.
 #[derive(Clone, Copy, Debug)]
-enum Ending {
+pub(super) enum Ending {
     /// The process closes the map gracefully.
     Close,
     /// The process leaves at once, as if it were killed.
     Crash,
+}
+
+/// Waits until the application asks to leave the map. A sender that is dropped without asking counts as a crash.
+pub(super) async fn wait_for_ending(ending: &watch::Receiver<Option<Ending>>) -> Ending {
+    let asked = ending.clone().wait_for(Option::is_some).await.ok().and_then(|asked| *asked);
+    asked.unwrap_or(Ending::Crash)
 }
 
 /// Returns the options of the node that a host runs for the map in `dir`.
@@ -79,7 +86,8 @@ pub fn host_options(dir: &Path, options: OpenOptions, opening: Opening) -> NodeO
     private_map_node_options(dir.into(), OpenOptions { keeps_clients: !opening.cleans_up, ..options })
 }
 
-/// The handle through which the application's [`Node`] ends the task that runs its side of a shared map.
+/// The handle through which the application's [`Node`] ends the task that runs its side of a shared map or a
+/// shared member.
 #[derive(Clone, Debug)]
 pub(super) struct SharingHandle {
     /// The application's client.
@@ -88,16 +96,28 @@ pub(super) struct SharingHandle {
     runtime: Handle,
     /// Tells the task to leave the map. Holds `None` while the map is to stay open.
     ending: watch::Sender<Option<Ending>>,
+    /// How long a graceful close waits for the writes that were sent.
+    writes_timeout: Duration,
 }
 
 impl SharingHandle {
+    /// Returns the handle, and the channel on which the task learns that it is to leave.
+    pub(super) fn new(
+        clerk: Clerk,
+        runtime: Handle,
+        writes_timeout: Duration,
+    ) -> (Self, watch::Receiver<Option<Ending>>) {
+        let (ending, receiver) = watch::channel(None);
+        (Self { clerk, runtime, ending, writes_timeout }, receiver)
+    }
+
     /// Refuses new calls, and leaves the map once the writes that were already sent have ended. Returns without
     /// waiting.
     pub(super) fn close(&self) {
         self.clerk.refuse_new_calls();
         let handle = self.clone();
         self.runtime.spawn(async move {
-            handle.clerk.close_gracefully(DEFAULT_DEADLINE).await;
+            handle.clerk.close_gracefully(handle.writes_timeout).await;
             handle.end(Ending::Close);
         });
     }
@@ -139,7 +159,8 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
 
         // Start the task that finds a host, or becomes the host.
         let (open_result_sender, open_result) = oneshot::channel();
-        let (ending, ending_receiver) = watch::channel(None);
+        let (sharing, ending_receiver) =
+            SharingHandle::new(clerk.clone(), runtime.handle().clone(), DEFAULT_DEADLINE);
         let (stopped, has_stopped) = watch::channel(false);
         let (views, view_changes) = watch::channel(ClusterView::default());
         let shared = Arc::<SharedNodeState>::default();
@@ -173,10 +194,10 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
                 view_changes,
                 listen,
             ),
-            sharing: Some(SharingHandle { clerk: clerk.clone(), runtime: runtime.handle().clone(), ending }),
+            sharing: Some(sharing),
             clerk,
             shared,
-            peers: Mutex::new(None),
+            peers: Arc::new(Mutex::new(None)),
             identity_reloader: None,
             has_stopped,
             soft_state: watch::channel(leader).1,

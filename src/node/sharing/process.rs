@@ -183,11 +183,9 @@ impl SharingProcess {
         })
     }
 
-    /// Waits until the application asks to leave the map. A sender that is dropped without asking counts as a crash.
+    /// Waits until the application asks to leave the map.
     pub(super) async fn wait_for_ending(&self) -> Ending {
-        let mut ending = self.ending.clone();
-        let asked = ending.wait_for(Option::is_some).await.ok().and_then(|asked| *asked);
-        asked.unwrap_or(Ending::Crash)
+        super::wait_for_ending(&self.ending).await
     }
 
     /// Reports the result of the open to the application. Only the first call has an effect.

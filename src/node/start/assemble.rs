@@ -57,11 +57,13 @@ use crate::node::io::runtime::NodeRuntime;
 use crate::node::io::serve::ClientAcceptor;
 use crate::node::io::snapshot::receive::SnapshotReceiver;
 use crate::node::io::{leader_client, serve};
+use crate::node::monitor::NodeAccess;
 use crate::node::options::NodeOptions;
-use crate::node::shutdown::{NodeThreads, stop_node_with_runtime, supervise_threads};
+use crate::node::shutdown::{
+    NodeThreads, fall_silent_after_fault, stop_node_with_runtime, supervise_threads,
+};
 use crate::node::{Monitor, Node};
 use crate::raft::SoftState;
-use crate::wire::client::ServerTiming;
 
 /// How often a node without a token looks for a challenge, whose author waits five seconds for the answer.
 const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -199,7 +201,11 @@ fn assemble_node<F: Fs>(
         .map_err(|source| StartError::Io { path: options.config.dir.clone(), source })?;
     tokio::spawn(stop_node_with_runtime(shared.clone(), has_stopped.clone()));
 
-    Ok(gather_handles(options, connectivity, views, has_stopped, shared))
+    let node = gather_handles(options, connectivity, views, has_stopped, shared);
+    if node.options.private.is_none() {
+        node._runtime.handle().spawn(fall_silent_after_fault(&node));
+    }
+    Ok(node)
 }
 
 /// Takes steps 1 and 2: starts the node's own client, its runtime and its network.
@@ -338,7 +344,7 @@ fn gather_handles(
 
     let monitor = Monitor {
         clerk: clerk.clone(),
-        clients: Some(gateway),
+        access: NodeAccess::Own(gateway),
         shared: shared.clone(),
         stopped: has_stopped.clone(),
         views,
@@ -352,7 +358,7 @@ fn gather_handles(
         clerk,
         monitor,
         shared: shared.clone(),
-        peers: Mutex::new(network.peers),
+        peers: Arc::new(Mutex::new(network.peers)),
         identity_reloader: network.identity_reloader,
         has_stopped,
         soft_state,
@@ -397,14 +403,8 @@ fn connect_own_client<F: Fs>(
     // its errors why the node has stopped.
     clerk.set_lent_map_cell(shared.shelf.clone());
     clerk.set_node_failure(shared.failure.clone());
-    clerk.set_local_node_timing(NodeId(config.id), server_timing(options));
+    clerk.set_local_node_timing(NodeId(config.id), options.server_timing());
     Ok(OwnClient { clerk, gateway, endpoint })
-}
-
-/// Returns the Raft timing that the node tells its clients, so that they know how soon a new leader can be elected.
-fn server_timing(options: &NodeOptions) -> ServerTiming {
-    let timing = &options.config.timing;
-    ServerTiming::new(timing.heartbeat, timing.election_min)
 }
 
 /// Spawns the task that runs `replica` on `runtime`. The task ends with an error if the replica stops by itself.
@@ -466,7 +466,7 @@ fn start_network<F: Fs>(
     let client_acceptor = ClientAcceptor {
         shared: shared.clone(),
         node: NodeId(config.id),
-        timing: server_timing(options),
+        timing: options.server_timing(),
         soft_state: soft_state.clone(),
         prober: prober.clone(),
     };

@@ -26,6 +26,7 @@ use tokio::runtime::Handle;
 
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
+use crate::clerk::connection::names;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::StartError;
 use crate::node::core::membership::{MemberRecord, QuarantinedFiles, check_may_quarantine};
@@ -83,11 +84,15 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         address: Some(&address),
         cluster_id: earlier_quarantine.and_then(|files| files.cluster_id),
     };
-    let listed = MemberRecord {
-        disk: member.and_then(|member| member.disk),
-        address: member.and_then(|member| member.address.as_ref()),
-        cluster_id,
-    };
+    let mut listed_address = member.and_then(|member| member.address.as_ref());
+    // A leader that doubts a member's name reports the member's socket instead.
+    if let Some(socket) = listed_address.and_then(Address::socket)
+        && names::resolve(&address).await.is_ok_and(|own| own.contains(&socket))
+    {
+        listed_address = Some(&address);
+    }
+    let listed =
+        MemberRecord { disk: member.and_then(|member| member.disk), address: listed_address, cluster_id };
     if let Err(why) = check_may_quarantine(found, listed) {
         tracing::warn!(node, %dir, %damage, "{why}");
         return None;

@@ -25,6 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::base::BaseDir;
+use super::file_lock::{LockMode, is_blocked};
 use super::holders::Stays;
 use super::interruption::Interruption;
 use super::lock::{self, LockRequest};
@@ -68,6 +69,8 @@ enum Locking {
     /// Reuse the locks that this process has already taken as the host of a shared map, which is the process that
     /// writes the files for all that have the map open.
     Host(Weak<HostLock>),
+    /// Reuse the locks that [`PinnedDirFs::lock_ahead`] has taken.
+    TakenAhead(Weak<OsLock>),
     /// Take no lock, but fail if a process writes to the directory. The value notes the state of the files, in order to
     /// detect such a writer.
     None(Arc<UnlockedReading>),
@@ -140,6 +143,36 @@ impl PinnedDirFs {
             (Locking::None(reading), Ok(base)) => reading.was_overtaken(base, Path::new(".")),
             _ => false,
         }
+    }
+
+    /// Takes a writer's locks on the existing directory, unless another process or handle holds them. Returns the locks,
+    /// and a file system whose claims reuse them for as long as they are kept. Several nodes can thus run on the
+    /// directory one after the other, and no other process comes between them.
+    ///
+    /// A call that finds the directory in use is cheap, and disturbs no holder.
+    ///
+    /// # Errors
+    /// [`LockError::Held`] if the directory is in use.
+    #[doc(hidden)]
+    pub fn lock_ahead(&self) -> Result<(Arc<OsLock>, Self), LockError> {
+        let base = self.base().map_err(LockError::Io)?;
+        let here = Path::new(".");
+        if is_blocked(base, here, LockMode::Shared) {
+            return Err(LockError::Held { pid: None });
+        }
+
+        let mut request = LockRequest::new(DirectoryLockMode::Write, self.lock_timeout).unless_held();
+        request.stays = self.stays_callback();
+        let lock = Arc::new(lock::lock_directory(base, &self.path, here, request)?);
+
+        let locking = Locking::TakenAhead(Arc::downgrade(&lock));
+        Ok((lock, Self { locking, tenure: Arc::default(), ..self.clone() }))
+    }
+
+    /// Returns whether the host of a shared map has the directory.
+    #[doc(hidden)]
+    pub fn has_host(&self) -> bool {
+        self.base().is_ok_and(|base| super::occupant::is_host_file_locked(base, Path::new(".")))
     }
 
     /// Makes the file system reuse the locks of a shared map's host, and fail after `interruption` is triggered.
@@ -362,6 +395,9 @@ impl Fs for PinnedDirFs {
                 Some(lock) => Ok(OsLock::of_host(lock)),
                 None => Err(LockError::Held { pid: None }),
             },
+            Locking::TakenAhead(lock) => {
+                lock.upgrade().map(OsLock::sharing).ok_or(LockError::Held { pid: None })
+            }
             Locking::None(reading) => {
                 // Wait until no process writes, and note the state of the files.
                 reading.begin(base, path, &request)?;

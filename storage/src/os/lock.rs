@@ -104,23 +104,31 @@ pub struct OsLock {
     _listed: Option<LockHolderRegistration>,
     /// The locks of a shared map's host, which take the place of the other fields.
     host: Option<Arc<HostLock>>,
+    /// The locks that the process has taken ahead of its node, which also take the place of the other fields.
+    taken_ahead: Option<Arc<OsLock>>,
 }
 
 impl OsLock {
     /// No locks at all, as a reader holds them that must not delay any writer.
     pub(super) const NONE: Self =
-        Self { tenure: None, _file: None, _directory: None, _listed: None, host: None };
+        Self { tenure: None, _file: None, _directory: None, _listed: None, host: None, taken_ahead: None };
 
     /// Returns a value that keeps the locks of a shared map's host held.
     pub(super) fn of_host(lock: Arc<HostLock>) -> Self {
         Self { host: Some(lock), ..Self::NONE }
     }
 
+    /// Returns a value that keeps `lock` held.
+    pub(super) fn sharing(lock: Arc<Self>) -> Self {
+        Self { taken_ahead: Some(lock), ..Self::NONE }
+    }
+
     /// Returns the tenure of a writer, or `None` for a reader.
     pub(super) fn tenure(&self) -> Option<&Tenure> {
-        match &self.host {
-            Some(host) => Some(host.tenure.tenure()),
-            None => self.tenure.as_ref().map(TenureGuard::tenure),
+        match (&self.host, &self.taken_ahead) {
+            (Some(host), _) => Some(host.tenure.tenure()),
+            (None, Some(lock)) => lock.tenure(),
+            (None, None) => self.tenure.as_ref().map(TenureGuard::tenure),
         }
     }
 }
@@ -132,6 +140,9 @@ pub(super) struct LockRequest {
     /// Whether to knock while waiting. A `raftmap` command that hosts the map only for its own work gives way to a
     /// program that knocks.
     knocks: bool,
+    /// Whether the wait for a process that holds the locks may take `timeout`. Otherwise only the wait for a writer whom
+    /// the locks do not reach may.
+    awaits_holder: bool,
     /// Whether the locks are shared with other readers, or exclusive.
     mode: LockMode,
     /// The time from which `timeout` counts.
@@ -159,6 +170,7 @@ impl LockRequest {
         Self {
             writes,
             knocks: writes,
+            awaits_holder: true,
             mode: LockMode::Exclusive,
             began: Instant::now(),
             timeout,
@@ -180,6 +192,16 @@ impl LockRequest {
     /// Returns whether the caller has given up.
     pub(super) fn is_cancelled(&self) -> bool {
         self.stays.as_ref().is_some_and(|is_still_wanted| !is_still_wanted())
+    }
+
+    /// Converts the request into one that leaves the directory to a process that holds its locks.
+    pub(super) fn unless_held(self) -> Self {
+        Self { knocks: false, awaits_holder: false, ..self }
+    }
+
+    /// Returns how long the request may wait for a process that holds the locks.
+    fn holder_timeout(&self) -> Duration {
+        if self.awaits_holder { self.timeout } else { LOCK_WAIT_MIN }
     }
 
     /// Converts the request into that of a read-only open, which shares the locks with other readers and writes
@@ -242,7 +264,7 @@ pub(super) fn lock_directory(
         _file: file.map(|file| file.lock),
         _directory: directory,
         _listed: Some(LockHolderRegistration::new(&metadata, request.stays)),
-        host: None,
+        ..OsLock::NONE
     })
 }
 
@@ -389,7 +411,7 @@ impl LockAcquirer<'_> {
             }
 
             // Explain the delay once, unless the caller has asked not to wait.
-            if is_held_elsewhere && !has_logged && self.request.timeout > LOCK_WAIT_MIN {
+            if is_held_elsewhere && !has_logged && self.request.holder_timeout() > LOCK_WAIT_MIN {
                 has_logged = true;
                 let pid = self.other_writer_pid();
                 tracing::info!(dir = %self.shown.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
@@ -426,17 +448,17 @@ impl LockAcquirer<'_> {
     /// Returns how much longer to wait, which is zero if the caller has cancelled. `local_holder` is the state of any
     /// holder in this process.
     fn time_left(&self, local_holder: LocalLockState) -> Duration {
-        let LockRequest { began, timeout, .. } = self.request;
+        let timeout = self.request.holder_timeout();
         if self.request.is_cancelled() {
             return Duration::ZERO;
         }
 
         // A holder in this process that keeps running will not release the locks, so a long wait is pointless.
         let timeout = match local_holder {
-            LocalLockState::Stays => IN_PROCESS_HOLDER_STOP_GRACE.min(*timeout),
-            LocalLockState::MayRelease | LocalLockState::NotHeld => *timeout,
+            LocalLockState::Stays => IN_PROCESS_HOLDER_STOP_GRACE.min(timeout),
+            LocalLockState::MayRelease | LocalLockState::NotHeld => timeout,
         };
-        timeout.saturating_sub(began.elapsed())
+        timeout.saturating_sub(self.request.began.elapsed())
     }
 
     /// Returns the id of the other process that writes to the directory, if it is known.

@@ -142,9 +142,7 @@ impl Replica {
 
     /// Returns the leader and the members, without their replication progress.
     pub fn cluster_view(&self) -> ClusterView {
-        let Members { leader, members, .. } = self.member_list(None, self.raft.configuration());
-        let members = members.into_iter().map(|member| MemberStatus { heard_ms: None, matched: 0, ..member });
-        ClusterView { leader, members: members.collect() }
+        ClusterView::of(self.member_list(None, self.raft.configuration()))
     }
 
     /// Returns the members of the newest configuration. Only a leader knows their progress.

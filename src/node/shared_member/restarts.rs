@@ -1,0 +1,116 @@
+//! Decides whether a shared member that has stopped is started again, and after which pause.
+//!
+//! A restart mends some stops, such as that of a stale data directory, which the next start rebuilds from the other
+//! members. That start may fail in turn while those have no leader. The pauses grow, so that a cause that lasts does not
+//! fill the log or keep a disk busy.
+
+use std::time::Duration;
+
+use raftmap_storage::OpenError;
+
+use crate::node::{NodeOptions, Repair, StartError, StopReason};
+
+/// The pause before the first restart.
+const RESTART_PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The limit up to which each further restart doubles the pause.
+const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long a node must have run for its stop to count as a first one again.
+const HEALTHY_RUN: Duration = Duration::from_secs(60);
+
+/// The growing pauses between the starts of one member.
+#[derive(Debug)]
+pub(super) struct RestartPauses {
+    next: Duration,
+}
+
+impl RestartPauses {
+    pub(super) fn new() -> Self {
+        Self { next: RESTART_PAUSE_MIN }
+    }
+
+    /// Returns the pause after a node that has run for `ran_for` has stopped for `reason`, or `None` if the stop is final.
+    pub(super) fn after_stop(&mut self, reason: &StopReason, ran_for: Duration) -> Option<Duration> {
+        if ran_for >= HEALTHY_RUN {
+            self.next = RESTART_PAUSE_MIN;
+        }
+        reason.is_restartable().then(|| self.take_pause())
+    }
+
+    /// Returns the pause after a start with `options` has failed with `error`, or `None` if no later start can succeed
+    /// without an operator.
+    pub(super) fn after_failed_start(
+        &mut self,
+        error: &StartError,
+        options: &NodeOptions,
+    ) -> Option<Duration> {
+        let may_pass = match error {
+            // The other members rebuild a damaged directory once they have a leader.
+            StartError::Storage(OpenError::Damaged(_)) => {
+                options.repair == Repair::Auto && options.lists_other_nodes()
+            }
+            // The port may still be in use, the certificates in the middle of a rotation, or the descriptors used up.
+            StartError::Network(_)
+            | StartError::Identity(_)
+            | StartError::Io { .. }
+            | StartError::NotReady(_) => true,
+            StartError::Storage(_)
+            | StartError::Config(_)
+            | StartError::Options(_)
+            | StartError::WrongCertificate { .. }
+            | StartError::OtherCluster { .. }
+            | StartError::OutOfReach { .. }
+            | StartError::NoRuntime
+            | StartError::Fenced { .. }
+            | StartError::Store(_)
+            | StartError::Snapshot(_)
+            | StartError::Bootstrap(_)
+            | StartError::OtherTerms { .. }
+            | StartError::NotAlone { .. }
+            | StartError::Core(_)
+            | StartError::Panicked(_)
+            | StartError::ForeignFile { .. }
+            | StartError::NoMap { .. }
+            | StartError::Memory(_)
+            | StartError::NoHost { .. }
+            | StartError::NotShared { .. } => false,
+        };
+        may_pass.then(|| self.take_pause())
+    }
+
+    fn take_pause(&mut self) -> Duration {
+        let pause = self.next;
+        self.next = (pause * 2).min(RESTART_PAUSE_MAX);
+        pause
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pauses_double_up_to_a_limit_and_begin_again_after_a_healthy_run() {
+        let mut pauses = RestartPauses::new();
+        let stale = StopReason::StaleDirectory("stale".into());
+        let mut after = |ran_for| pauses.after_stop(&stale, ran_for).unwrap().as_millis();
+
+        let series = [(); 11].map(|()| after(Duration::from_secs(1)));
+        assert_eq!(series, [100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 30_000, 30_000]);
+        assert_eq!(after(HEALTHY_RUN), 100);
+    }
+
+    #[test]
+    fn what_needs_an_operator_is_not_started_again() {
+        let mut pauses = RestartPauses::new();
+        for reason in [StopReason::Storage("it".into()), StopReason::Removed("it".into())] {
+            assert_eq!(pauses.after_stop(&reason, HEALTHY_RUN), None);
+        }
+
+        let options = NodeOptions::for_member("data", 1, [(1, "a:1"), (2, "b:1")], "secret").unwrap();
+        let fenced = StartError::Fenced { path: "FENCED".into(), why: "it".into() };
+        assert_eq!(pauses.after_failed_start(&fenced, &options), None);
+        let exhausted =
+            StartError::Io { path: "data".into(), source: std::io::Error::other("no descriptor") };
+        assert_eq!(pauses.after_failed_start(&exhausted, &options), Some(RESTART_PAUSE_MIN));
+    }
+}
