@@ -234,7 +234,7 @@ impl TestCluster {
         loop {
             let mut moved = false;
             for at in 0..self.nodes.len() {
-                moved |= self.complete_sync(at) | self.deliver_message(at);
+                moved |= self.complete_sync(at) | self.deliver_message(at) | self.deliver_mark_note(at);
             }
             if !moved {
                 return;
@@ -252,6 +252,21 @@ impl TestCluster {
             at,
             ReplicaInput::Durable(LogSyncReport { through, free_bytes, ..LogSyncReport::default() }),
         );
+        true
+    }
+
+    /// Passes on a question about a commit mark, or its answer, without which a reconnected node follows no leader.
+    fn deliver_mark_note(&mut self, at: usize) -> bool {
+        let notes = &mut self.nodes[at].1.notes;
+        let is_about_mark =
+            |(_, note): &(_, _)| matches!(note, PeerNote::CompareMark(_) | PeerNote::MarkCompared { .. });
+        let Some(position) = notes.iter().position(is_about_mark) else { return false };
+
+        let (to, note) = notes.remove(position);
+        let target = usize::try_from(to.0).expect("small") - 1;
+        if !self.partitioned.contains(&at) && !self.partitioned.contains(&target) {
+            self.step(target, ReplicaInput::Connection(PeerEvent::Note(member_at(at).id, note)));
+        }
         true
     }
 

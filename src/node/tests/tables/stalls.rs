@@ -150,7 +150,9 @@ fn a_leader_without_space_to_apply_its_log_hands_over_to_a_member_that_can_serve
 
     assert_eq!(cluster.replica(other).soft_state().leader, Some(member_at(other).id));
     cluster.leader = other;
-    assert_eq!(cluster.read(CACHED_KEY), OLD_VALUE);
+    let read = cluster.send_get(CACHED_KEY);
+    cluster.run_ticks_with_reports(10);
+    assert_eq!(value_of(cluster.take_response(read).expect("the new leader serves")), OLD_VALUE);
 }
 
 #[test]
