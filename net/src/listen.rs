@@ -85,6 +85,12 @@ pub fn all_interfaces(port: u16) -> SocketAddr {
     if has_ipv6 { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
 }
 
+/// Returns the address at which a machine reaches its own socket that is bound to `listen`.
+pub fn from_own_machine(listen: SocketAddr) -> SocketAddr {
+    // A socket on all IPv6 interfaces also serves IPv4.
+    if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen }
+}
+
 /// Returns `address` with an IPv4 address in place of its mapping into IPv6, as a socket of both families reports it.
 pub fn unmapped(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {

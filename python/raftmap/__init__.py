@@ -20,7 +20,7 @@ from typing import Literal
 
 from . import _native
 from ._aio import AsyncMap
-from ._client import Client, with_signals_blocked
+from ._client import Client, listen_addresses, with_signals_blocked
 from ._errors import (
     BadValue,
     ChangesMissed,
@@ -34,6 +34,7 @@ from ._errors import (
 )
 from ._lock import Lock, Locking
 from ._map import Map
+from ._member import MemberStatus, Readiness, Status
 from ._places import Directory, Member, Servers
 from ._scope import Backup
 from ._transaction import AsyncTransaction, Transaction
@@ -43,8 +44,8 @@ from ._watch import AsyncWatch, Change, Watch
 # `open` is left out, so that `from raftmap import *` does not hide the builtin.
 __all__ = [
     "AsyncMap", "AsyncTransaction", "AsyncWatch", "Backup", "BadValue", "Change", "ChangesMissed", "Codec",
-    "Error", "Lock", "LockLost", "Locking", "Map", "NotDone", "ReadOnly", "Timeout", "TooLarge",
-    "Transaction", "UnknownOutcome", "Watch", "connect", "init", "new_secret", "start",
+    "Error", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone", "ReadOnly", "Readiness", "Status",
+    "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch", "connect", "init", "new_secret", "start",
 ]  # fmt: skip
 __version__: str = _native.VERSION
 
@@ -79,17 +80,22 @@ def start(
     id: int,
     members: Mapping[int, str],
     identity: _Path,
+    listen: str | None = None,
     values: ValuesName | Codec[V] = "json",
     memory: int = _MEMORY,
     timeout: float | None = 5,
     read_only: bool = False,
     reads: _Reads = "newest",
 ) -> Map[V]:
-    """Runs member `id` of a cluster in this process, with its data in `path`. Returns before the cluster serves.
+    """Starts member `id` of a cluster, with its data in `path`. Returns before the cluster serves.
 
-    `members` has each member's "host:port", and `identity` is the directory from `new_secret`.
+    Any number of processes on a machine may make the same call. One runs the member, and another takes over
+    when that one ends. The member stays until `close` or the exit, even if the result is not kept.
+
+    `members` has each member's "host:port", and `identity` is the directory from `new_secret`. Behind a NAT,
+    `listen` is the machine's own "IP:PORT", or ":PORT" for every interface.
     """
-    place = Member(_absolute(path), id, dict(members), _absolute(identity), memory)
+    place = Member(_absolute(path), id, dict(members), _absolute(identity), memory, listen)
     return _connected(Map(Client(place, timeout, reads, read_only), values))
 
 
@@ -124,7 +130,7 @@ def init(members: Mapping[int, str], *, identity: _Path, timeout: float = 60) ->
     Call it once, and not at every start: if all disks were ever missing, it would begin an empty cluster.
     """
     connector = with_signals_blocked(lambda: _native.Connector(None))
-    return connector.init(dict(members), _absolute(identity), timeout).wait()
+    return connector.init(dict(members), listen_addresses(members), _absolute(identity), timeout).wait()
 
 
 def _absolute(path: _Path) -> str:

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ._lock import Lock, Locking
+from ._member import Readiness, Status, to_reason, to_status
 from ._memoize import F, memoize
 from ._scope import KEYS_PER_PAGE, MISSING, Backup, Scope, list_of_keys, remaining_ttl
 from ._transaction import AsyncTransaction, Transaction, transact_async
@@ -125,6 +126,27 @@ class AsyncMap(Scope[V]):
 
     async def wait_ready(self, timeout: float = 60) -> None:
         await finish(self._client.connection().native.wait_ready(timeout))
+
+    async def readiness(self) -> Readiness:
+        return Readiness(to_reason(await finish(self._observer().why_not_ready())))
+
+    async def status(self) -> Status:
+        return to_status(await finish(self._observer().status()))
+
+    async def stop_reason(self, timeout: float | None = 0) -> str | None:
+        return to_reason(await finish(self._observer().stop_reason(timeout)))
+
+    async def metrics(self) -> dict[str, int]:
+        return await finish(self._observer().metrics())
+
+    async def metrics_text(self) -> str:
+        return await finish(self._observer().metrics_text())
+
+    async def remove_member(self, id: int) -> None:
+        await finish(self._writer().remove_member(id))
+
+    async def allow_member(self, id: int) -> None:
+        await finish(self._writer().allow_member(id))
 
     async def close(self) -> None:
         await asyncio.to_thread(self._client.close)

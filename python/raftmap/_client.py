@@ -1,8 +1,9 @@
 """Connections, and what becomes of them at a close, at a fork and at the exit.
 
 Each call of `open`, `start` or `connect` makes a `Client`. The clients of one map in one process share a
-`Connection`, which closes with the last of them. A forked child has none of its parent's threads, so it
-forgets all connections, and each client connects again at its first use.
+`Connection`, which closes with the last of them. A member is the exception: other machines depend on it, so
+the garbage collector never closes it. A forked child has none of its parent's threads, so it forgets all
+connections, and each client connects again at its first use.
 """
 
 import atexit
@@ -13,11 +14,12 @@ import signal
 import threading
 import time
 import weakref
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import TypeVar
 
 from . import _errors, _native
-from ._places import Directory, Place, for_other_process
+from ._places import Directory, Member, Place, for_forked_child, for_pickle
 
 T = TypeVar("T")
 
@@ -31,11 +33,24 @@ _EXIT_SECONDS = 1.0
 _FAULTS = {signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGTRAP}
 _PROGRAMS_SIGNALS = signal.valid_signals() - _FAULTS
 
-# Guards `_connections`, `_clients` and each connection's `clients`. Nothing waits while it is held. The
+# Guards the three collections below, and each connection's `clients`. Nothing waits while it is held. The
 # garbage collector may close a client at any point, so the lock is reentrant.
 _registry_lock = threading.RLock()
 _connections: "weakref.WeakValueDictionary[Hashable, Connection]" = weakref.WeakValueDictionary()
 _clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
+# The connections of members, each with its place, until the program closes them.
+_members: "dict[Connection, Member]" = {}
+
+
+def listen_addresses(members: Mapping[int, str]) -> dict[int, str]:
+    """Returns where those of `members` listen that this process has started with an address of their own."""
+    with _registry_lock:
+        places = list(_members.values())
+    return {
+        place.id: place.listen
+        for place in places
+        if place.listen and members.get(place.id) == place.members[place.id]
+    }
 
 
 def with_signals_blocked(start_threads: Callable[[], T]) -> T:
@@ -74,6 +89,8 @@ class Connection:
             raise
 
     def close(self, patience: float) -> None:
+        with _registry_lock:
+            _members.pop(self, None)
         try:
             self.native.close(patience).wait()
         finally:
@@ -96,6 +113,7 @@ class Client:
         self.reads = reads
         self.read_only = read_only
         self.is_closed = False
+        self._is_inherited = False
         with _registry_lock:
             _clients.add(self)
 
@@ -105,7 +123,7 @@ class Client:
         self._connecting = threading.RLock()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Client, (for_other_process(self.place), self.timeout, self.reads, self.read_only)
+        return Client, (for_pickle(self.place), self.timeout, self.reads, self.read_only)
 
     def connection(self) -> Connection:
         """Returns the connection, which the first call in each process finds or makes."""
@@ -116,6 +134,8 @@ class Client:
             if self.is_closed:
                 raise _errors.from_rust("NotDone", "the map is closed: open it again", False)
             if self._connection is None:
+                if self._is_inherited:
+                    self.place = for_forked_child(self.place)
                 self._connection = self._join_connection()
             return self._connection
 
@@ -130,7 +150,8 @@ class Client:
         key = self.place.sharing_key()
         with _registry_lock:
             connection = _connections.get(key)
-            if connection:
+            # Another `start` is the way to try a member again that has stopped for good.
+            if connection and not (connection in _members and connection.native.has_stopped()):
                 # Join first, because the garbage collector may close the connection's last client at any point.
                 connection.clients.add(self)
                 if not connection.is_closing:
@@ -143,6 +164,9 @@ class Client:
             connection.clients.add(self)
             if key is not None:
                 _connections[key] = connection
+            if isinstance(self.place, Member):
+                _forget_stopped_members()
+                _members[connection] = self.place
         return connection
 
     def release(self, patience: float) -> None:
@@ -152,7 +176,7 @@ class Client:
         if handle:
             handle.close(patience).wait()
 
-    def close(self, patience: float = math.inf) -> None:
+    def close(self, patience: float = math.inf, keeps_member: bool = False) -> None:
         try:
             self.release(min(patience, _RELEASE_SECONDS))
         finally:
@@ -160,30 +184,43 @@ class Client:
                 connection, self._connection = self._connection, None
                 if connection:
                     connection.clients.discard(self)
-                    connection.is_closing = not connection.clients
+                    is_kept = keeps_member and connection in _members
+                    connection.is_closing = not connection.clients and not is_kept
             if connection and connection.is_closing:
                 connection.close(patience)
 
     def close_unasked(self, patience: float) -> None:
         """Closes the client for a program that has not done so, and so cannot catch an error."""
-        try:
-            self.close(patience)
-        except _errors.Error as error:
-            log.warning("%s", error)
+        with _logging_errors():
+            self.close(patience, keeps_member=True)
 
     def __del__(self) -> None:
         if self._connection:
             self.close_unasked(_EXIT_SECONDS)
 
     def forget_parent(self) -> None:
-        self.place = for_other_process(self.place)
+        self._is_inherited = True
         self._disconnect()
+
+
+@contextmanager
+def _logging_errors() -> Iterator[None]:
+    try:
+        yield
+    except _errors.Error as error:
+        log.warning("%s", error)
+
+
+def _forget_stopped_members() -> None:
+    for connection in [connection for connection in _members if connection.native.has_stopped()]:
+        del _members[connection]
 
 
 def _forget_parent() -> None:
     global _registry_lock
     _registry_lock = threading.RLock()
     _connections.clear()
+    _members.clear()
     for client in list(_clients):
         client.forget_parent()
 
@@ -199,6 +236,9 @@ def _close_all() -> None:
         client.release(max(0.0, end - time.monotonic()))
     for client in clients:
         client.close_unasked(max(0.0, end - time.monotonic()))
+    for connection in list(_members):
+        with _logging_errors():
+            connection.close(max(0.0, end - time.monotonic()))
 
 
 class _AfterExitHandlers:

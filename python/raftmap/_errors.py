@@ -50,6 +50,14 @@ _PYTHON_NAMES = {
     "open it without `OpenOptions::read_only` to change it, in": "change it in",
     "resolve its Pending to learn the outcome": "read the data before you repeat the write",
     "`OpenOptions::shared`": "`raftmap.open`",
+    "`NodeOptions::shared`": "`raftmap.start`",
+    "on 0.0.0.0 with `NodeOptions::listen`, and keep that address as the one that others call": (
+        'with `listen="0.0.0.0:PORT"`, and keep that address in `members`'
+    ),
+    "`Clerk::remove_member`": "`Map.remove_member`",
+    "`Clerk::allow_member`": "`Map.allow_member`",
+    ", and with `NodeOptions::join`": "",
+    "`Node::wait_ready`": "`Map.wait_ready`",
     "`Lease::release_all` was called": "the map was closed",
     "`init_cluster` (or `admin::init`)": "`raftmap.init`",
     "read the ends of a long range with `first` or `last`": "give `items` a `limit`",

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from ._aio import AsyncMap
 from ._lock import Lock, Locking
+from ._member import Readiness, Status, to_reason, to_status
 from ._memoize import F, memoize
 from ._native import Getter
 from ._scope import KEYS_PER_PAGE, MISSING, Backup, Scope, list_of_keys, remaining_ttl
@@ -152,8 +153,42 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         return Backup(*self._reader().backup(os.path.abspath(file)).wait())
 
     def wait_ready(self, timeout: float = 60) -> None:
-        """Waits until the cluster serves, as after `start`. The exception says what is missing."""
+        """Waits until the cluster serves, and after `start` until this machine's member votes and has caught up.
+
+        The next machine may then be stopped or replaced. The exception says what is missing.
+        """
         self._client.connection().native.wait_ready(timeout).wait()
+
+    def readiness(self) -> Readiness:
+        """Checks once what `wait_ready` waits for. This takes a second or more if the member is not ready."""
+        return Readiness(to_reason(self._observer().why_not_ready().wait()))
+
+    def status(self) -> Status:
+        """Returns the leader, the members and the warnings of this machine's member, also without a majority."""
+        return to_status(self._observer().status().wait())
+
+    def stop_reason(self, timeout: float | None = 0) -> str | None:
+        """Returns why the member has stopped for good, or `None` if it has not done so within `timeout`.
+
+        A member whose stop a restart mends is restarted, and has no such reason.
+        """
+        return to_reason(self._observer().stop_reason(timeout).wait())
+
+    def metrics(self) -> dict[str, int]:
+        """Returns the member's counters since its start. The names of gauges end in `_now`."""
+        return self._observer().metrics().wait()
+
+    def metrics_text(self) -> str:
+        """Returns the member's metrics for Prometheus. Only the process that runs it has the histograms."""
+        return self._observer().metrics_text().wait()
+
+    def remove_member(self, id: int) -> None:
+        """Takes member `id` out of the cluster, unless the others would be no majority. The call may be repeated."""
+        self._writer().remove_member(id).wait()
+
+    def allow_member(self, id: int) -> None:
+        """Lets a removed `id` join again, with a new directory."""
+        self._writer().allow_member(id).wait()
 
     def close(self) -> None:
         """Releases this handle's locks and ends its watches. The process's last handle closes the map."""

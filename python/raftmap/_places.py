@@ -20,12 +20,8 @@ class Directory:
         return connector.open(self.path, self.memory, self.may_create, self.timeout).wait()
 
     def sharing_key(self) -> Hashable | None:
-        """Returns what the handles that share a connection have in common. A path may get another directory."""
-        try:
-            status = os.stat(self.path)
-        except OSError:
-            return None
-        return status.st_dev, status.st_ino
+        """Returns what the handles that share a connection have in common."""
+        return _directory_at(self.path)
 
 
 @dataclass(frozen=True)
@@ -44,24 +40,49 @@ class Servers:
 
 @dataclass(frozen=True)
 class Member:
-    """A cluster of which this process runs one member."""
+    """A cluster of which this machine runs one member, in one of the processes that have started it."""
 
     path: str
     id: int
     members: dict[int, str]
     identity: str
     memory: int
+    listen: str | None
 
     def connect(self, connector: _native.Connector) -> _native.Connection:
-        return connector.start(self.path, self.id, self.members, self.identity, self.memory).wait()
+        return connector.start(
+            self.path, self.id, self.members, self.identity, self.memory, self.listen
+        ).wait()
 
     def sharing_key(self) -> Hashable | None:
-        return None
+        directory = _directory_at(self.path)
+        options = self.id, frozenset(self.members.items()), self.identity, self.memory, self.listen
+        return directory and (directory, options)
+
+    def as_servers(self) -> Servers:
+        """Returns the cluster for a mere client. Weaker reads go to the first server that it reaches."""
+        ids = sorted(self.members, key=lambda id: id != self.id)
+        return Servers(tuple(self.members[id] for id in ids), self.identity)
 
 
 Place = Directory | Servers | Member
 
 
-def for_other_process(place: Place) -> Place:
-    """Returns how another process reaches the same map. Only one process runs a member, so others are clients."""
-    return Servers(tuple(place.members.values()), place.identity) if isinstance(place, Member) else place
+def _directory_at(path: str) -> tuple[int, int] | None:
+    """Identifies the directory that `path` leads to now. A path may get another directory."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
+
+
+def for_pickle(place: Place) -> Place:
+    """Returns how any process reaches the same map. It may be on another machine, so it starts no member."""
+    return place.as_servers() if isinstance(place, Member) else place
+
+
+def for_forked_child(place: Place) -> Place:
+    """Returns how a forked child reaches its parent's map. A child that has changed its user is a mere client."""
+    is_barred = isinstance(place, Member) and not os.access(place.path, os.R_OK | os.W_OK | os.X_OK)
+    return for_pickle(place) if is_barred else place

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from . import _native
 from ._client import Client, Connection
-from ._errors import BadValue, ReadOnly
+from ._errors import BadValue, NotDone, ReadOnly
 from ._values import JSON, Codec, V, ValuesName, encoding_for
 
 if TYPE_CHECKING:
@@ -60,6 +60,12 @@ class Scope(Generic[V]):
         self._refuse_if_read_only()
         self._refuse_within_transaction()
         return self._reader()
+
+    def _observer(self) -> _native.Observer:
+        observer = self._client.connection().native.observer()
+        if observer is None:
+            raise NotDone("this map is a mere client, and has no member: ask a map from `raftmap.start`")
+        return observer
 
     def _refuse_if_read_only(self) -> None:
         if self._client.read_only:

@@ -11,6 +11,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use raftmap::blocking::Map;
+use raftmap::net::listen::{ListenAddress, from_own_machine};
 use raftmap::settings::Reads;
 use raftmap::{Address, ConnectOptions, NodeOptions, OpenOptions};
 
@@ -19,6 +20,7 @@ use crate::call::{Call, Length};
 use crate::exit::without_gil;
 use crate::failure::Failure;
 use crate::handle::Handle;
+use crate::member::Observer;
 use crate::runtime::{Runtime, on_thread, with_sockets};
 
 /// How long a write to a cluster goes on after its deadline, to learn whether it was applied.
@@ -64,10 +66,16 @@ impl Connector {
         members: BTreeMap<u64, String>,
         secret: PathBuf,
         memory: u64,
-    ) -> Call {
-        let start =
-            move || Ok(Map::start(NodeOptions::for_member(dir, id, members, secret)?.memory(memory))?);
-        self.connect_with(CLUSTER_RESOLVE_TIME, start)
+        listen: Option<String>,
+    ) -> PyResult<Call> {
+        let listen = listen.as_deref().map(parse_listen_address).transpose()?;
+        Ok(self.connect_with(CLUSTER_RESOLVE_TIME, move || {
+            let mut options = NodeOptions::for_member(dir, id, members, secret)?.memory(memory).shared();
+            if let Some(listen) = listen {
+                options = options.listen(listen.into_socket());
+            }
+            Ok(Map::start(options)?)
+        }))
     }
 
     fn connect(&self, servers: Vec<String>, identity: Option<PathBuf>) -> PyResult<Call> {
@@ -76,13 +84,26 @@ impl Connector {
         Ok(self.connect_with(CLUSTER_RESOLVE_TIME, connect))
     }
 
-    /// Bootstraps a cluster. The call returns whether the cluster is new.
-    fn init(&self, members: BTreeMap<u64, String>, identity: PathBuf, timeout: Seconds) -> PyResult<Call> {
+    /// Bootstraps a cluster. The call returns whether the cluster is new. `listens` has the listen addresses of the
+    /// members that this process has started, by id.
+    fn init(
+        &self,
+        members: BTreeMap<u64, String>,
+        listens: BTreeMap<u64, String>,
+        identity: PathBuf,
+        timeout: Seconds,
+    ) -> PyResult<Call> {
         let parse = |(id, address): (u64, String)| Ok((id, parse_address(&address)?));
         let members = members.into_iter().map(parse).collect::<PyResult<Vec<_>>>()?;
 
+        let locate =
+            |(id, listen): (u64, String)| Ok((id, from_own_machine(parse_listen_address(&listen)?.socket)));
+        let own = listens.into_iter().map(locate).collect::<PyResult<_>>()?;
+
         let options = ConnectOptions { identity: Some(identity) };
-        let init = async move { Ok(raftmap::admin::init(&members, &options, timeout.0).await?.created) };
+        let init = async move {
+            Ok(raftmap::admin::init_beside(&members, own, &options, timeout.0, |_| {}).await?.created)
+        };
         Ok(Call::new(&self.0, Length::Long, with_sockets(init)))
     }
 }
@@ -103,6 +124,10 @@ impl Connector {
 
 fn parse_address(text: &str) -> PyResult<Address> {
     text.parse().map_err(|error| PyValueError::new_err(format!("{text:?} is not a 'host:port': {error}")))
+}
+
+fn parse_listen_address(text: &str) -> PyResult<ListenAddress> {
+    text.parse().map_err(|why| PyValueError::new_err(format!("listen: {why}")))
 }
 
 /// The options of a handle, which are checked before its map is opened.
@@ -144,7 +169,18 @@ pub(crate) struct Connection {
 impl Connection {
     fn handle(&self, options: &Options) -> Handle {
         let clerk = self.map.clerk().with_deadline(options.deadline).resolving(self.resolve_time);
-        Handle::new(clerk.with_reads(options.reads), options.reads, self.runtime.clone())
+        let monitor = self.map.node().map(|node| node.monitor());
+        Handle::new(clerk.with_reads(options.reads), options.reads, monitor, self.runtime.clone())
+    }
+
+    /// Returns `None` for a mere client, which has no node.
+    fn observer(&self) -> Option<Observer> {
+        let monitor = self.map.node()?.monitor();
+        Some(Observer { monitor, clerk: self.map.clerk().clone(), runtime: self.runtime.clone() })
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.map.node().is_some_and(|node| node.has_stopped())
     }
 
     fn wait_ready(&self, timeout: Seconds) -> Call {

@@ -16,12 +16,20 @@ pub(crate) struct Failure {
     is_retryable: bool,
     /// The call's deadline, if the call found no connection.
     unconnected_within: Option<Duration>,
+    /// Whether servers have answered the call, but none as the leader.
+    lacks_leader: bool,
 }
 
 impl Failure {
     /// Creates a failure that a retry does not mend.
     pub(crate) fn new(class: &'static str, message: impl Into<String>) -> Self {
-        Self { class, message: message.into(), is_retryable: false, unconnected_within: None }
+        Self {
+            class,
+            message: message.into(),
+            is_retryable: false,
+            unconnected_within: None,
+            lacks_leader: false,
+        }
     }
 
     /// Creates a `Timeout`.
@@ -55,7 +63,8 @@ where
         let message = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
         let unconnected_within =
             if let Error::NotConnected { deadline, .. } = error { Some(deadline) } else { None };
-        Self { class, message, is_retryable: error.is_retryable(), unconnected_within }
+        let lacks_leader = matches!(error, Error::NoLeader);
+        Self { class, message, is_retryable: error.is_retryable(), unconnected_within, lacks_leader }
     }
 }
 
@@ -67,6 +76,10 @@ impl Failure {
             Some(deadline) if time < deadline / 2 => Self::new("NotDone", self.message),
             _ => self,
         }
+    }
+
+    pub(crate) fn lacks_leader(&self) -> bool {
+        self.lacks_leader
     }
 
     /// Creates the exception.

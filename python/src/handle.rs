@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use pyo3::prelude::*;
+use raftmap::cluster::Monitor;
 use raftmap::results::{Bytes, Scan};
 use raftmap::settings::Reads;
 use raftmap::{Clerk, Condition, Error, Keys, Pair, Transacted, Transaction, Versioned};
@@ -22,7 +23,7 @@ use crate::call::{Call, Length, block_on};
 use crate::failure::Failure;
 use crate::lock::{Leases, Lock};
 use crate::runtime::{Runtime, with_sockets};
-use crate::{transaction, watch};
+use crate::{member, transaction, watch};
 
 /// The most keys that one read can name, and so also the length of a page of keys.
 const KEYS_PER_READ: usize = 1_024;
@@ -39,15 +40,28 @@ pub(crate) struct Handle {
 pub(crate) struct Shared {
     pub(crate) clerk: Clerk,
     reads: Reads,
+    /// Observes the connection's node. `None` for a mere client.
+    monitor: Option<Monitor>,
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) leases: Leases,
     /// Has no permits, so a wait for one lasts until [`Handle::close`] closes the semaphore.
     pub(crate) open: Semaphore,
 }
 
+impl Shared {
+    /// Returns `result`, with a better message if the connection's member knows why the call has failed.
+    async fn explained<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
+        match result {
+            Ok(value) => Ok(value),
+            Err(failure) => Err(Box::pin(member::explain(failure, self.monitor.as_ref())).await),
+        }
+    }
+}
+
 impl Handle {
-    pub(crate) fn new(clerk: Clerk, reads: Reads, runtime: Arc<Runtime>) -> Self {
-        let shared = Shared { clerk, reads, runtime, leases: Leases::default(), open: Semaphore::new(0) };
+    pub(crate) fn new(clerk: Clerk, reads: Reads, monitor: Option<Monitor>, runtime: Arc<Runtime>) -> Self {
+        let shared =
+            Shared { clerk, reads, monitor, runtime, leases: Leases::default(), open: Semaphore::new(0) };
         Self { shared: Arc::new(shared), prefix: Bytes::new() }
     }
 
@@ -57,7 +71,9 @@ impl Handle {
         T: for<'py> IntoPyObject<'py> + Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
-        Call::new(&self.shared.runtime, length, work(self.clone()))
+        let work = work(self.clone());
+        let shared = self.shared.clone();
+        Call::new(&self.shared.runtime, length, async move { shared.explained(work.await).await })
     }
 
     /// Returns `key` as the map stores it.
@@ -117,7 +133,8 @@ impl Handle {
                 .map(value_of)
                 .map_err(|error| Failure::from(error).after(Duration::ZERO).into_exception(py));
         }
-        block_on(py, &self.shared.runtime, Length::Short, pin!(async { Ok(value_of(get.await?)) }))
+        let get = async { self.shared.explained(get.await.map(value_of).map_err(Failure::from)).await };
+        block_on(py, &self.shared.runtime, Length::Short, pin!(get))
     }
 
     fn get_many(&self, keys: Vec<Key>) -> Call {
@@ -232,6 +249,18 @@ impl Handle {
                 let backup = clerk.backup(file).await?;
                 Ok((backup.index, backup.pairs, backup.bytes))
             })
+        })
+    }
+
+    fn remove_member(&self, id: u64) -> Call {
+        self.call(Length::Short, async move |handle| {
+            Ok(handle.shared.clerk.remove_member(id).await.map(drop)?)
+        })
+    }
+
+    fn allow_member(&self, id: u64) -> Call {
+        self.call(Length::Short, async move |handle| {
+            Ok(handle.shared.clerk.allow_member(id).await.map(drop)?)
         })
     }
 

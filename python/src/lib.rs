@@ -16,6 +16,7 @@ mod getter;
 mod handle;
 mod lock;
 mod logs;
+mod member;
 mod runtime;
 mod transaction;
 mod watch;
@@ -38,6 +39,8 @@ mod _native {
     use crate::lock::Lock;
     #[pymodule_export]
     use crate::logs::LogReader;
+    #[pymodule_export]
+    use crate::member::Observer;
     #[pymodule_export]
     use crate::transaction::Attempt;
     #[pymodule_export]

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io, mem, process};
 
 use tokio::runtime::{Builder, EnterGuard, Handle};
+use tokio::task::JoinError;
 
 use crate::failure::Failure;
 use crate::locked;
@@ -116,9 +117,19 @@ impl Drop for Runtime {
 pub(crate) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    // A thread inherits its creator's signal mask, so a task on the runtime's own thread creates it.
-    let ended = tokio::spawn(async { tokio::task::spawn_blocking(work).await }).await;
-    ended.and_then(|ended| ended).map_err(|error| Failure::new("Error", format!("report this bug: {error}")))
+    on_runtime(async { tokio::task::spawn_blocking(work).await }).await?.map_err(bug)
+}
+
+/// Runs `work` on the current runtime's own thread, so that a thread that it starts inherits that one's signal mask. The
+/// work goes on if the future is dropped.
+pub(crate) async fn on_runtime<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, Failure> {
+    tokio::spawn(work).await.map_err(bug)
+}
+
+fn bug(error: JoinError) -> Failure {
+    Failure::new("Error", format!("report this bug: {error}"))
 }
 
 /// Runs a future that opens sockets of its own, on a temporary runtime with an I/O driver. Dropping the returned future

@@ -8,7 +8,7 @@
 //! bootstraps by itself, and asks the cluster at those addresses to add it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_process::error::{apply, debug_with_message};
@@ -460,9 +460,7 @@ impl NodeOptions {
 
     /// Returns the address at which processes of the node's own machine reach it.
     pub(crate) fn address_on_own_machine(&self) -> SocketAddr {
-        let listen = self.config.listen;
-        // A socket on all IPv6 interfaces also serves IPv4.
-        if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen }
+        raftmap_net::listen::from_own_machine(self.config.listen)
     }
 
     /// Returns the address at which other members and clients reach this node. See [`advertise`](Self::advertise).

@@ -188,7 +188,7 @@ impl Monitor {
     }
 
     /// Waits until the node has stopped, and returns why. See [`Node::stop_reason`](crate::Node::stop_reason).
-    pub(crate) async fn stop_reason(&self) -> Option<StopReason> {
+    pub async fn stop_reason(&self) -> Option<StopReason> {
         if self.clerk.is_forked() {
             return Some(StopReason::Forked);
         }
