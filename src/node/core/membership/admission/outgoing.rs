@@ -90,7 +90,7 @@ impl PeerAdmission {
         // If another process is connected under that node id, the receiver may be its copy and needs to know.
         let mut connected = None;
         if let Some(existing) = self.connected_peer(peer)
-            && existing.socket != socket
+            && existing.socket != raftmap_net::listen::unmapped(socket)
             && let Some(extension) = existing.extension()
         {
             connected = Some((extension.process.clone(), existing.hello().disk));

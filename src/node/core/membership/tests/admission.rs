@@ -169,6 +169,18 @@ fn a_copied_node_never_redirects_clients_to_the_original_cluster() {
     );
 }
 
+/// A socket on `[::]` reports its IPv4 peers in this form.
+#[test]
+fn a_member_that_restarts_at_its_address_is_no_copy_to_a_socket_of_both_families() {
+    let node = node_connected_to(voter(2), &voter(1));
+    let reports_other_process = |socket: &str| {
+        let handshake = node.admission().handshake_for(NodeId(1), socket.parse().unwrap());
+        handshake.extension.unwrap().receiver.connected.is_some()
+    };
+    assert!(!reports_other_process("[::ffff:127.0.0.1]:7001"));
+    assert!(reports_other_process("[::ffff:127.0.0.2]:7001"));
+}
+
 /// Or an original that is cut off from one voter and its copy could both have a quorum.
 #[test]
 fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
