@@ -198,6 +198,7 @@ mod tests {
     use super::*;
     use crate::wire::cluster::BootstrapState::{AwaitsInit, HasLog, Initializing};
     use crate::wire::members::Incarnation;
+    use crate::wire::roster::AddressFamilies;
 
     /// Nodes 2 and 3 are listed, and have node 1 or 4 at `other:1` among their join addresses. Node 3 advertises
     /// `advertised`.
@@ -266,6 +267,21 @@ mod tests {
             "waits: node 3 advertises other:1, but nobody answers",
         );
         assert_contains(describe_check("other:1", true, None), "bootstraps");
+    }
+
+    #[test]
+    fn init_refuses_members_that_listen_in_different_address_families() {
+        let check = |listens: [&str; 3]| {
+            let roster = |listen: &str| RosterReport {
+                families: Some(AddressFamilies::of_socket(listen.parse().unwrap())),
+                ..RosterReport::default()
+            };
+            check_families(&(1..).zip(listens.map(roster)).collect()).map_err(|error| error.to_string())
+        };
+
+        assert_eq!(check(["10.0.0.1:1", "[::]:1", "0.0.0.0:1"]), Ok(()));
+        let refusal = check(["10.0.0.1:1", "[::]:1", "[fd00::3]:1"]).unwrap_err();
+        assert_contains(refusal, "node 1 listens only on IPv4, and node 3 only on IPv6");
     }
 
     #[test]

@@ -6,6 +6,7 @@ mod cancellations;
 mod cluster;
 mod locks;
 mod members;
+mod own_member;
 mod private;
 mod read_snapshots;
 mod reads;

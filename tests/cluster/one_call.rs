@@ -6,14 +6,14 @@ use std::time::Duration;
 use raftmap::admin::InitError;
 use raftmap::blocking::Map;
 use raftmap::errors::{OptionsError, StartError};
-use raftmap::{Error, Node};
+use raftmap::{Error, Node, NodeOptions};
 use support::{DEADLINE, free_address};
 use tempfile::TempDir;
 
 /// What every machine of a cluster is given. The members are listed by name.
-struct Deployment {
-    dir: TempDir,
-    members: Vec<(u64, String)>,
+pub(super) struct Deployment {
+    pub(super) dir: TempDir,
+    pub(super) members: Vec<(u64, String)>,
 }
 
 impl Deployment {
@@ -22,21 +22,25 @@ impl Deployment {
         Self { dir: tempfile::tempdir().unwrap(), members }
     }
 
-    fn with_secret(size: u64) -> Self {
+    pub(super) fn with_secret(size: u64) -> Self {
         let deployment = Self::new(size);
         raftmap::net::identity::new_cluster(&deployment.secret()).unwrap();
         deployment
     }
 
-    fn secret(&self) -> PathBuf {
+    pub(super) fn secret(&self) -> PathBuf {
         self.dir.path().join("secret")
     }
 
-    fn data(&self, id: u64) -> PathBuf {
+    pub(super) fn data(&self, id: u64) -> PathBuf {
         self.dir.path().join(id.to_string())
     }
 
-    fn start(&self, id: u64) -> Result<Map, StartError> {
+    pub(super) fn options(&self, id: u64) -> NodeOptions {
+        NodeOptions::for_member(self.data(id), id, self.members.clone(), self.secret()).unwrap()
+    }
+
+    pub(super) fn start(&self, id: u64) -> Result<Map, StartError> {
         let map = Map::start_member(self.data(id), id, self.members.clone(), self.secret())?;
         Ok(map.with_deadline(DEADLINE))
     }

@@ -1,0 +1,69 @@
+"""What a program sees of its member. The tests with several processes are in slow/test_workers.py."""
+
+import gc
+import shutil
+
+import pytest
+from conftest import PATIENCE, free_ports, started_members, wait_until
+
+import raftmap
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    """The list of a cluster of two, its secret, and the handles of its members."""
+    with started_members(tmp_path_factory.mktemp("pair"), 2, timeout=PATIENCE) as (members, secret, running):
+        raftmap.init(members, identity=secret)
+        yield members, secret, running
+
+
+def test_a_member_reports_its_status_readiness_and_metrics(pair, face):
+    members, _, (_, second) = pair
+    second.wait_ready()
+    m = face(second)
+
+    wait_until(m.readiness)
+    status = m.status()
+    assert (status.id, status.runs_here, status.warnings, status.unlisted_voters) == (2, True, (), ())
+    assert status.members == tuple(raftmap.MemberStatus(id, "voter", members[id]) for id in members)
+    assert m.metrics()["node_boot"] == 1
+    assert "raftmap_voters 2\n" in m.metrics_text()
+    assert m.stop_reason() is None
+
+
+def test_a_mere_client_has_no_member_to_ask(pair):
+    members, secret, _ = pair
+    with (
+        raftmap.connect(members, identity=secret) as m,
+        pytest.raises(raftmap.NotDone, match="raftmap.start"),
+    ):
+        m.status()
+
+
+def test_a_member_runs_on_without_its_handle_and_gives_the_reason_for_its_stop(tmp_path):
+    members = {1: f"127.0.0.1:{free_ports(1)[0]}"}
+    place = {"id": 1, "members": members, "identity": tmp_path / "secret", "timeout": PATIENCE}
+    raftmap.new_secret(tmp_path / "secret")
+    raftmap.start(tmp_path / "data", **place)
+    gc.collect()
+    assert raftmap.init(members, identity=tmp_path / "secret", timeout=PATIENCE)
+
+    m = raftmap.start(tmp_path / "data", **place)
+    assert m.status().runs_here
+    shutil.rmtree(tmp_path / "data")
+    with pytest.raises(raftmap.Error):
+        while True:
+            m.incr("hits")
+
+    assert "deleted" in m.stop_reason(PATIENCE)
+    assert not m.readiness() and "deleted" in str(m.readiness())
+    with pytest.raises(raftmap.NotDone, match="deleted"):
+        m.get("hits")
+    with pytest.raises(raftmap.NotDone, match="deleted"):
+        m.close()
+
+
+def test_a_wrong_listen_address_is_refused_before_anything_is_made(tmp_path):
+    with pytest.raises(ValueError, match="IP:PORT"):
+        raftmap.start(tmp_path / "data", id=1, members={1: "a:1"}, identity=tmp_path, listen="7001")
+    assert not list(tmp_path.iterdir())

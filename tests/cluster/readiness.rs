@@ -1,0 +1,84 @@
+//! Ready means that the next member may be stopped or replaced. A member that is not ready says what it knows.
+
+use std::time::Duration;
+
+use raftmap::Error;
+use raftmap::blocking::Map;
+use raftmap::cluster::ListMismatch;
+use support::{DEADLINE, eventually_blocking, free_address};
+
+use crate::one_call::Deployment;
+
+/// Starts a member that is replaced after a second of silence, instead of ten.
+fn start(deployment: &Deployment, id: u64) -> Map {
+    let options = deployment.options(id).wait_unit(Duration::from_millis(50));
+    Map::start(options).unwrap().with_deadline(DEADLINE)
+}
+
+fn begin_three(deployment: &Deployment) -> [Map; 3] {
+    let maps = [1, 2, 3].map(|id| start(deployment, id));
+    maps[0].init_cluster(DEADLINE).unwrap();
+    maps
+}
+
+/// Waits until a short `wait_ready` fails with a message that has all of `words`, and returns that error.
+fn refusal_with(map: &Map, words: &[&str]) -> Error {
+    eventually_blocking(&format!("a message with {words:?}"), || {
+        let error = map.wait_ready(Duration::from_millis(100)).err();
+        error.filter(|error| words.iter().all(|word| error.to_string().contains(word)))
+    })
+}
+
+#[test]
+fn a_member_with_a_new_disk_is_ready_only_once_the_next_may_go() {
+    let deployment = Deployment::with_secret(3);
+    let [first, second, third] = begin_three(&deployment);
+    first.put("color", "green").unwrap();
+
+    let replace = |id, old: Map| {
+        old.crash();
+        std::fs::remove_dir_all(deployment.data(id)).unwrap();
+        let new = start(&deployment, id);
+        new.wait_ready(DEADLINE).unwrap();
+        new
+    };
+    let _third = replace(3, third);
+    let first = replace(1, first);
+    drop(second);
+    assert_eq!(first.get("color").unwrap().unwrap().value, "green");
+}
+
+#[test]
+fn a_voter_that_the_lists_lack_is_named_and_keeps_its_successor_from_being_ready() {
+    let mut deployment = Deployment::with_secret(3);
+    let [first, _second, third] = begin_three(&deployment);
+    third.close().unwrap();
+    deployment.members[2] = (4, free_address().to_string());
+
+    let fourth = start(&deployment, 4);
+    refusal_with(&fourth, &["no further voter may fail", "`Clerk::remove_member` for 3"]);
+    let mismatches = |map: &Map| map.node().unwrap().report().unwrap().list_mismatches();
+    assert_eq!(mismatches(&fourth), [ListMismatch::UnlistedVoter(3)]);
+    assert_eq!(first.members().unwrap().voters(), 4, "nothing is removed by itself");
+
+    fourth.remove_member(3).unwrap();
+    fourth.wait_ready(DEADLINE).unwrap();
+    assert_eq!(mismatches(&fourth), []);
+    first.wait_ready(DEADLINE).unwrap();
+    assert_eq!(mismatches(&first), [ListMismatch::UnlistedVoter(4), ListMismatch::NotAMember(3)]);
+}
+
+#[test]
+fn a_member_that_is_alone_names_the_addresses_that_do_not_answer() {
+    let deployment = Deployment::with_secret(2);
+    let [own, other] = [0, 1].map(|at| deployment.members[at].1.as_str());
+    let first = start(&deployment, 1);
+    let empty = refusal_with(&first, &["no log", other]);
+    assert!(!empty.to_string().contains(own), "{empty}");
+
+    let second = start(&deployment, 2);
+    first.init_cluster(DEADLINE).unwrap();
+    second.crash();
+    let error = refusal_with(&first, &["2 of 2 voters must be up", &format!("node 2 at {other}")]);
+    assert!(matches!(error, Error::NoQuorum { .. }), "{error:?}");
+}
