@@ -29,7 +29,7 @@ mod token;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -56,7 +56,8 @@ pub struct Tenure(Arc<TenureState>);
 
 #[derive(Debug)]
 struct TenureState {
-    record: OwnerRecord,
+    /// Belongs to the [`TenureGuard`], so that a handle that outlives the tenure keeps no descriptor open.
+    record: Weak<OwnerRecord>,
     origin: Origin,
     /// Set if the tenure has begun as [`Standing::AwaitsSpace`].
     found: OnceLock<FoundWithoutToken>,
@@ -94,7 +95,7 @@ enum Standing {
 }
 
 impl Tenure {
-    fn new(record: OwnerRecord, standing: Standing) -> Self {
+    fn new(record: Weak<OwnerRecord>, standing: Standing) -> Self {
         Self(Arc::new(TenureState {
             record,
             origin: Origin::current(),
@@ -156,28 +157,13 @@ impl Tenure {
     /// Renews the token, and returns the new standing. If a `domain` is given, the token names it from now on.
     fn renew_in(&self, domain: Option<LockDomain>) -> io::Result<Standing> {
         self.0.origin.check_is_current()?;
-        let record = &self.0.record;
         let mut standing = self.standing();
         let began = uptime_millis();
 
         let current = *standing;
-        let exchange = |names: &[String], token: Token| {
-            let renewals = token.renewals.map(|count| count + 1);
-            let next = Token { renewals, domain: domain.or(token.domain), ..token };
-            match record.exchange(names, &next) {
-                Ok(true) => Ok(Standing::Holds(next)),
-                Ok(false) => Ok(Standing::Lost),
-                // A rename that lacks space has found its source, so the token is still there.
-                Err(error) if is_no_space(&error) => Ok(current),
-                Err(error) => Err(error),
-            }
-        };
-        *standing = match current {
-            Standing::LocksOnly if record.exists() && !record.answer_challenge()? => Standing::Lost,
-            Standing::AwaitsSpace(token) => self.take_late(|names| exchange(names, token))?,
-            Standing::Holds(token) => exchange(&[token.name()], token)?,
-            Standing::LocksOnly | Standing::Lost | Standing::Ended => current,
-        };
+        if let Some(record) = self.0.record.upgrade() {
+            *standing = self.next_standing(&record, current, domain)?;
+        }
 
         if *standing == Standing::Lost {
             self.0.certain_until.store(0, Ordering::Release);
@@ -193,10 +179,39 @@ impl Tenure {
         Ok(*standing)
     }
 
+    /// Makes the renewal in `record`, and returns the standing that follows `current`.
+    fn next_standing(
+        &self,
+        record: &OwnerRecord,
+        current: Standing,
+        domain: Option<LockDomain>,
+    ) -> io::Result<Standing> {
+        let exchange = |names: &[String], token: Token| {
+            let renewals = token.renewals.map(|count| count + 1);
+            let next = Token { renewals, domain: domain.or(token.domain), ..token };
+            match record.exchange(names, &next) {
+                Ok(true) => Ok(Standing::Holds(next)),
+                Ok(false) => Ok(Standing::Lost),
+                // A rename that lacks space has found its source, so the token is still there.
+                Err(error) if is_no_space(&error) => Ok(current),
+                Err(error) => Err(error),
+            }
+        };
+        match current {
+            Standing::LocksOnly if record.exists() && !record.answer_challenge()? => Ok(Standing::Lost),
+            Standing::AwaitsSpace(token) => self.take_late(record, |names| exchange(names, token)),
+            Standing::Holds(token) => exchange(&[token.name()], token),
+            Standing::LocksOnly | Standing::Lost | Standing::Ended => Ok(current),
+        }
+    }
+
     /// Tries again to `take` the token, for which the disk had no space. The tenure is lost if another process has
     /// written meanwhile, because this process would continue the log from where it has read it.
-    fn take_late(&self, take: impl FnOnce(&[String]) -> io::Result<Standing>) -> io::Result<Standing> {
-        let record = &self.0.record;
+    fn take_late(
+        &self,
+        record: &OwnerRecord,
+        take: impl FnOnce(&[String]) -> io::Result<Standing>,
+    ) -> io::Result<Standing> {
         let Some(found) = self.0.found.get() else { return Ok(Standing::Lost) };
         if record.tokens()? != found.tokens {
             return Ok(Standing::Lost);
@@ -211,9 +226,9 @@ impl Tenure {
     /// Ends a tenure that awaits space if the log has changed. The other writer cannot know of this process, which would
     /// go on serving old data.
     fn notice_other_writer(&self) {
-        let Some(found) = self.0.found.get() else { return };
+        let (Some(found), Some(record)) = (self.0.found.get(), self.0.record.upgrade()) else { return };
         let awaits_space = |standing: &Standing| matches!(standing, Standing::AwaitsSpace(_));
-        if !awaits_space(&self.standing()) || found.has_same_log(&self.0.record) {
+        if !awaits_space(&self.standing()) || found.has_same_log(&record) {
             return;
         }
 
@@ -243,6 +258,7 @@ impl Tenure {
 #[derive(Debug)]
 pub(super) struct TenureGuard {
     tenure: Tenure,
+    record: Arc<OwnerRecord>,
     renewer: Option<JoinHandle<()>>,
     /// Whether the drop releases the token. If not, the token stays as a kill would leave it.
     releases: bool,
@@ -269,8 +285,10 @@ impl TenureGuard {
     }
 
     fn new(record: OwnerRecord, standing: Standing) -> Self {
+        let record = Arc::new(record);
         Self {
-            tenure: Tenure::new(record, standing),
+            tenure: Tenure::new(Arc::downgrade(&record), standing),
+            record,
             renewer: None,
             releases: false,
             follows_silent_writer: false,
@@ -325,7 +343,7 @@ impl TenureGuard {
         let renewed = self.tenure.clone();
         self.renewer = Some(raftmap_process::threads::spawn("raftmap-owner", move || renewed.keep_fresh())?);
 
-        let OwnerRecord { base, dir, .. } = &self.tenure.0.record;
+        let OwnerRecord { base, dir, .. } = &*self.record;
         if predecessor != Predecessor::EndedHere {
             handover::forget_cached_files(base, dir)?;
         }
@@ -374,7 +392,7 @@ impl Drop for TenureGuard {
         if let Standing::Holds(token) = *standing
             && self.releases
         {
-            let _goes_stale = state.record.exchange(&[token.name()], &Token { renewals: None, ..token });
+            let _goes_stale = self.record.exchange(&[token.name()], &Token { renewals: None, ..token });
         }
         if *standing != Standing::Lost {
             *standing = Standing::Ended;
