@@ -51,15 +51,21 @@ fn a_member_with_a_new_disk_is_ready_only_once_the_next_may_go() {
 #[test]
 fn a_voter_that_the_lists_lack_is_named_and_keeps_its_successor_from_being_ready() {
     let mut deployment = Deployment::with_secret(3);
-    let [first, _second, third] = begin_three(&deployment);
+    let [first, second, third] = begin_three(&deployment);
     third.close().unwrap();
     deployment.members[2] = (4, free_address().to_string());
 
     let fourth = start(&deployment, 4);
-    refusal_with(&fourth, &["no further voter may fail", "`Clerk::remove_member` for 3"]);
+    refusal_with(&fourth, &["`Clerk::remove_member` for 3"]);
     let mismatches = |map: &Map| map.node().unwrap().report().unwrap().list_mismatches();
     assert_eq!(mismatches(&fourth), [ListMismatch::UnlistedVoter(3)]);
-    assert_eq!(first.members().unwrap().voters(), 4, "nothing is removed by itself");
+    assert!(first.members().unwrap().get(3).is_some(), "nothing is removed by itself");
+
+    // A member that serves keeps passing its probes.
+    second.close().unwrap();
+    let second = start(&deployment, 2);
+    second.wait_ready(DEADLINE).unwrap();
+    assert_eq!(mismatches(&second), [ListMismatch::UnlistedVoter(3)]);
 
     fourth.remove_member(3).unwrap();
     fourth.wait_ready(DEADLINE).unwrap();

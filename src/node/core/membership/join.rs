@@ -119,7 +119,7 @@ pub(super) struct JoinState {
     /// Whether a join is under way: the leader has sent this node the member list, and the node has no vote yet.
     is_joining: bool,
     /// Whether this node has had the role that it asked for.
-    has_reached_role: bool,
+    pub(super) has_reached_role: bool,
     /// The latest log line: its topic, text and tick.
     last_logged: Option<(JoinLogTopic, String, u64)>,
     /// What currently blocks the join, for `status`.
@@ -475,6 +475,8 @@ impl Membership {
             AdminError::NotLeader { .. } => return,
             // A refusal for members that are too old, which names no member, gives the operator nothing to do.
             AdminError::Older { ids } if ids.is_empty() => return,
+            // The response is late, or concerns a new address. A ready node must not turn unready for it.
+            AdminError::UnderWay { .. } if self.own_role(raft) == OwnMemberRole::Voter => return,
             AdminError::UnderWay { waits_for } => {
                 let message = format!("node {id} is not let in yet: waiting for {waits_for}");
                 return self.join.log_progress(now, JoinLogTopic::Waiting, message);

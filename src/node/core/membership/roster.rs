@@ -3,7 +3,10 @@
 //! The list only tells a node where to join. An operator who replaces node 3 by editing the lists from 1, 2, 3 to
 //! 1, 2, 4 therefore gets four voters, of which one is dead: all listed members run, and the next failure stops the
 //! cluster. Removing node 3 automatically would be worse, because a stale list on one machine would then throw a healthy
-//! voter out. So the node only names the difference, and is not ready while it costs the fault tolerance.
+//! voter out. So the node only names the difference.
+//!
+//! A node that is just joining is also not ready while the difference costs the fault tolerance, which halts a rollout at
+//! the new machine. The other members stay ready: they would otherwise all fail their probes at once, while they serve.
 
 use std::collections::BTreeSet;
 
@@ -28,11 +31,13 @@ pub(super) struct Roster {
     found: Vec<ListMismatch>,
     /// The number of consecutive checks that have found exactly these differences.
     checks: u32,
+    /// Whether the node has started without a log, and has not been ready since.
+    pub(super) is_joining: bool,
 }
 
 impl Roster {
-    pub(super) fn new(listed: BTreeSet<NodeId>) -> Self {
-        Self { listed, found: Vec::new(), checks: 0 }
+    pub(super) fn new(listed: BTreeSet<NodeId>, is_joining: bool) -> Self {
+        Self { listed, found: Vec::new(), checks: 0, is_joining }
     }
 
     /// Returns where `configuration` differs from the list. A learner need not be listed.
@@ -58,14 +63,14 @@ impl Roster {
         if self.checks == CHECKS_BEFORE_WARNING { &self.found } else { &[] }
     }
 
-    /// Returns an unlisted voter that is down, if no further voter may fail, and one could without such voters. `is_up`
-    /// tells whether a voter runs.
+    /// Returns an unlisted voter that is down, if this node is joining, no further voter may fail, and one could without
+    /// such voters. `is_up` tells whether a voter runs.
     pub(super) fn voter_that_costs_tolerance(
         &self,
         configuration: &Configuration,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Option<ListMismatch> {
-        if self.listed.is_empty() {
+        if !self.is_joining {
             return None;
         }
 
@@ -79,8 +84,20 @@ impl Roster {
         gone.first().map(|id| ListMismatch::UnlistedVoter(id.0))
     }
 
+    /// Returns an unlisted voter that is down. `is_up` tells whether a voter runs.
+    pub(super) fn silent_unlisted_voter(
+        &self,
+        configuration: &Configuration,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Option<ListMismatch> {
+        let gone = self.unlisted_voters(configuration).find(|id| !is_up(*id))?;
+        Some(ListMismatch::UnlistedVoter(gone.0))
+    }
+
+    /// Returns the voters that the list lacks. A node without a list has none.
     fn unlisted_voters(&self, configuration: &Configuration) -> impl Iterator<Item = NodeId> {
-        configuration.voters().map(|voter| voter.id).filter(|id| !self.listed.contains(id))
+        let is_unlisted = |id: &NodeId| !self.listed.is_empty() && !self.listed.contains(id);
+        configuration.voters().map(|voter| voter.id).filter(is_unlisted)
     }
 }
 
@@ -99,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_difference_is_logged_once_after_it_has_lasted() {
-        let mut roster = Roster::new(ids(&[1, 2, 4]));
+        let mut roster = Roster::new(ids(&[1, 2, 4]), false);
         let logged = |roster: &mut Roster, voters: &[u64]| {
             Vec::from_iter(
                 (0..2 * CHECKS_BEFORE_WARNING).flat_map(|_| roster.check(&cluster(voters)).to_vec()),
@@ -110,13 +127,13 @@ mod tests {
         assert_eq!(logged(&mut roster, &[1, 2, 3]), [UnlistedVoter(3), NotAMember(4)]);
         assert_eq!(logged(&mut roster, &[1, 2, 3, 4]), [UnlistedVoter(3)]);
         assert_eq!(logged(&mut roster, &[1, 2, 4]), []);
-        assert_eq!(logged(&mut Roster::new(ids(&[])), &[1, 2, 3]), []);
+        assert_eq!(logged(&mut Roster::new(ids(&[]), false), &[1, 2, 3]), []);
     }
 
     #[test]
     fn only_a_silent_unlisted_voter_whose_removal_would_help_costs_the_tolerance() {
         let check = |listed: &[u64], voters: &[u64], up: &[u64], expected: Option<u64>| {
-            let found = Roster::new(ids(listed))
+            let found = Roster::new(ids(listed), true)
                 .voter_that_costs_tolerance(&cluster(voters), |id| up.contains(&id.0));
             assert_eq!(found, expected.map(UnlistedVoter), "{listed:?} {voters:?} {up:?}");
         };

@@ -71,7 +71,7 @@ impl Membership {
             join: JoinState::new(settings.wanted_role, is_empty && joins),
             has_advised_join: false,
             addresses: AddressProbeTracker::new(settings.listen),
-            roster: Roster::new(settings.listed),
+            roster: Roster::new(settings.listed, is_empty && joins),
             commit_marks: CommitMarkTracker::new(found.commit_mark),
             siblings,
             versions: VersionWatch::new(raft),

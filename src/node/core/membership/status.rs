@@ -12,7 +12,6 @@ use raftmap_storage::types::NodeId;
 
 use super::{HandshakeRefusalCause, Membership};
 use crate::raft::Raft;
-use crate::raft::membership::configuration::Role;
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::wire::cluster::ClusterInfo;
 use crate::wire::roster::RosterReport;
@@ -68,14 +67,16 @@ impl Membership {
     pub fn reason_not_dependable(&self, raft: &Raft) -> Option<String> {
         let configuration = raft.configuration();
         let own = self.admission.incarnation();
+        let is_up = |id| id == own.id || self.is_connected_peer(id);
 
-        let is_learner = configuration.member(own.id).is_some_and(|member| member.role == Role::Learner);
         let is_meant_to_vote = self.join.configured_role != JoinerWantedRole::Copy;
-        if is_meant_to_vote && is_learner && raft.is_in_configuration() {
-            return Some(format!("node {} does not vote yet", own.id));
+        if is_meant_to_vote && raft.is_in_configuration() && !configuration.has_vote(own) {
+            // A leader promotes no fourth voter while one of three is down.
+            let gone = self.roster.silent_unlisted_voter(configuration, is_up);
+            let obstacle = gone.map(|gone| format!(": {gone}")).unwrap_or_default();
+            return Some(format!("node {} does not vote yet{obstacle}", own.id));
         }
 
-        let is_up = |id| id == own.id || self.is_connected_peer(id);
         let gone = self.roster.voter_that_costs_tolerance(configuration, is_up)?;
         Some(format!("no further voter may fail: {gone}"))
     }

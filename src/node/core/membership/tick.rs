@@ -43,6 +43,10 @@ impl Membership {
         // Decide whether a node restored from a backup may serve, and ask the leader to add this node if necessary.
         self.resolve_restored_sibling_conflicts(raft, effects);
         self.check_own_membership(raft, effects);
+        if self.roster.is_joining && self.join.has_reached_role && self.reason_not_dependable(raft).is_none()
+        {
+            self.roster.is_joining = false;
+        }
 
         // Note a recent committed entry on disk, so that no leader can truncate that entry after a restart.
         self.maybe_store_commit_mark(raft, effects);
