@@ -21,8 +21,6 @@ use crate::runtime::{ParentOnly, SLOW_CALL};
 const LEASES_KEPT: usize = 16;
 /// How often a call that waits for a lock checks that the host still answers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause before a lease is requested again during an outage.
-const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// One lease for each TTL. A lock, and a call that waits for one, holds a reference to its lease.
 #[derive(Default)]
@@ -36,7 +34,7 @@ impl Leases {
             return Ok(lease);
         }
 
-        let lease = Arc::new(create_lease(clerk, ttl, timeout).await?);
+        let lease = Arc::new(clerk.lease_within(ttl, timeout).await?);
         let mut leases = locked(&self.0);
         if leases.len() >= LEASES_KEPT {
             leases.retain(|_, lease| Arc::strong_count(lease) > 1);
@@ -50,25 +48,6 @@ impl Leases {
         for lease in leases.values() {
             let _expire_otherwise = lease.release_all().await;
         }
-    }
-}
-
-/// Creates a lease, and tries again through an outage until `timeout` has passed.
-async fn create_lease(clerk: &Clerk, ttl: Duration, timeout: Duration) -> Result<Lease, Error> {
-    let began = Instant::now();
-    loop {
-        let error = match clerk.lease(ttl).await {
-            Err(error) if clerk.is_outage(&error) => error,
-            created => return created,
-        };
-
-        // A client that has never met its cluster may have wrong addresses, which a wait without a limit would hide.
-        let may_be_mistaken = timeout == Duration::MAX && clerk.cluster_id().is_none();
-        if may_be_mistaken || began.elapsed() >= timeout {
-            return Err(error);
-        }
-        drop(error);
-        tokio::time::sleep(LEASE_RETRY_PAUSE).await;
     }
 }
 

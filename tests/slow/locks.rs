@@ -152,3 +152,16 @@ fn a_wait_for_the_lock_is_reported_and_has_a_timeout() {
     wait_queue(&node, 1);
     run_lock(&node, &["job", "--wait", "200ms", "--", "true"]).expect_code(1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wait_that_begins_in_an_outage_outlasts_the_timeout_of_a_call() {
+    let mut cluster = support::Cluster::start(&[]).await;
+    cluster.kill_all();
+
+    let mut lock = raftmap_command(&["lock", "job", "--timeout", "300ms", "--wait", "10m"]);
+    let waiter = RunningProcess::start(lock.args(cluster.connection_args()).args(["--", "true"]));
+    let mut ended = std::pin::pin!(tokio::task::spawn_blocking(|| waiter.wait_output()));
+    support::assert_stays_pending(std::time::Duration::from_secs(2), &mut ended).await;
+    cluster.spawn_all().await;
+    ended.await.unwrap().expect_code(0);
+}

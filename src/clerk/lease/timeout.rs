@@ -7,9 +7,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
+use super::keeper::Lease;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
+
+/// The pause before a lease is requested again during an outage.
+const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a waiting call has found so far, which decides when and how its timeout ends it.
 #[derive(Debug, Default)]
@@ -41,6 +46,26 @@ impl WaitProgress {
 }
 
 impl Clerk {
+    /// Creates a [lease](Self::lease) for a wait of up to `timeout`, and tries again through an outage for that long.
+    #[doc(hidden)]
+    pub async fn lease_within(&self, ttl: Duration, timeout: Duration) -> Result<Lease> {
+        let began = Instant::now();
+        loop {
+            let error = match self.lease(ttl).await {
+                Err(error) if self.is_outage(&error) => error,
+                created => return created,
+            };
+
+            // A client that has never met its cluster may have wrong addresses, which a wait without a limit would hide.
+            let may_be_mistaken = timeout == Duration::MAX && self.cluster_id().is_none();
+            if may_be_mistaken || began.elapsed() >= timeout {
+                return Err(error);
+            }
+            drop(error);
+            tokio::time::sleep(LEASE_RETRY_PAUSE).await;
+        }
+    }
+
     /// Runs `call` until it ends, or until `timeout` has passed and the call has made its first check. Returns `None`
     /// if the call was given up, and the error of an outage that lasts at that moment.
     ///

@@ -142,15 +142,20 @@ impl LockArgs {
         };
 
         let clerk = self.cluster.open(MapUse::Lock).await?;
+        let began = std::time::Instant::now();
+        let limit = if self.at_once { Duration::ZERO } else { self.wait.unwrap_or(Duration::MAX) };
         let lease = tokio::select! {
-            lease = clerk.lease(self.ttl) => lease?,
+            lease = clerk.lease_within(self.ttl, limit) => lease?,
             signal = forwarded.next_stop() => return Err(stopped(signal)),
         };
+
+        // An outage counts towards the wait, but the first call does not.
+        let left = limit.saturating_sub(began.elapsed().saturating_sub(self.cluster.timeout));
 
         // Return the lock as soon as it is acquired. The other two branches give up waiting.
         let given_up = tokio::select! {
             lock = self.wait_for_lock(&lease) => return Ok(lock?),
-            () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
+            () = tokio::time::sleep(left), if self.wait.is_some() => Ok(None),
             signal = forwarded.next_stop() => Err(stopped(signal)),
         };
 
