@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from . import _errors, _native
-from ._places import Directory, Member, Place, for_forked_child, for_pickle
+from ._places import Directory, Member, Place, for_pickle
 
 T = TypeVar("T")
 
@@ -113,7 +113,6 @@ class Client:
         self.reads = reads
         self.read_only = read_only
         self.is_closed = False
-        self._is_inherited = False
         with _registry_lock:
             _clients.add(self)
 
@@ -134,8 +133,6 @@ class Client:
             if self.is_closed:
                 raise _errors.from_rust("NotDone", "the map is closed: open it again", False)
             if self._connection is None:
-                if self._is_inherited:
-                    self.place = for_forked_child(self.place)
                 self._connection = self._join_connection()
             return self._connection
 
@@ -151,7 +148,7 @@ class Client:
         with _registry_lock:
             connection = _connections.get(key)
             # Another `start` is the way to try a member again that has stopped for good.
-            if connection and not (connection in _members and connection.native.has_stopped()):
+            if connection and not (isinstance(self.place, Member) and connection.native.has_stopped()):
                 # Join first, because the garbage collector may close the connection's last client at any point.
                 connection.clients.add(self)
                 if not connection.is_closing:
@@ -199,7 +196,6 @@ class Client:
             self.close_unasked(_EXIT_SECONDS)
 
     def forget_parent(self) -> None:
-        self._is_inherited = True
         self._disconnect()
 
 

@@ -80,9 +80,3 @@ def _directory_at(path: str) -> tuple[int, int] | None:
 def for_pickle(place: Place) -> Place:
     """Returns how any process reaches the same map. It may be on another machine, so it starts no member."""
     return place.as_servers() if isinstance(place, Member) else place
-
-
-def for_forked_child(place: Place) -> Place:
-    """Returns how a forked child reaches its parent's map. A child that has changed its user is a mere client."""
-    is_barred = isinstance(place, Member) and not os.access(place.path, os.R_OK | os.W_OK | os.X_OK)
-    return for_pickle(place) if is_barred else place

@@ -219,8 +219,8 @@ impl NodeOptions {
     /// - In every process, [weaker reads](crate::Clerk::with_reads) go to this machine's member, and
     ///   [`wait_ready`](crate::Node::wait_ready), the status and the metrics describe it.
     /// - A member that stops for a [restartable](crate::cluster::StopReason::is_restartable) reason is started again,
-    ///   after pauses that grow from 0.1 s to 30 s. After any other stop, every call fails with
-    ///   [`Error::NodeFailed`](crate::Error::NodeFailed) and the reason.
+    ///   after pauses that grow from 0.1 s to 30 s. After any other stop, each other process tries it once. If
+    ///   none can run it, every call fails with [`Error::NodeFailed`](crate::Error::NodeFailed) and the reason.
     /// - Stopping or dropping the node also ends the clients from [`Node::clerk`](crate::Node::clerk).
     ///
     /// ```

@@ -263,7 +263,8 @@ fn advice_after_log_failure(source: &io::Error) -> &'static str {
 
 /// Returns whether the process or the system is out of file descriptors. Only `open` fails this way, so the failed call
 /// had no effect.
-pub(crate) fn is_out_of_file_descriptors(error: &io::Error) -> bool {
+#[doc(hidden)]
+pub fn is_out_of_file_descriptors(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     matches!(error.raw_os_error(), Some(ENFILE | EMFILE))

@@ -81,7 +81,7 @@ mod wal;
 #[doc(hidden)]
 pub use aside::quarantine_log as set_aside;
 pub use aside::{DAMAGED, clear_aside, quarantine_log};
-pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError};
+pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError, is_out_of_file_descriptors};
 pub use foreign::{find_conflicting_foreign_file, has_log};
 pub use kind::PathKind;
 #[doc(hidden)]

@@ -113,6 +113,11 @@ impl MemberAccess {
         Err(self.silence_error())
     }
 
+    /// Returns whether another process runs the member, and answers at once.
+    pub(super) async fn answers(&self) -> bool {
+        self.request_over_network(&self.addresses[0], RequestBody::Status).await.is_ok()
+    }
+
     /// Makes one attempt, on the idle connection or else on a new one to `address`.
     async fn request_over_network(&self, address: &Address, body: RequestBody) -> Result<ResponseBody> {
         let idle = lock(&self.idle_connection).take();

@@ -2,16 +2,17 @@
 //!
 //! ```text
 //! keep_member
-//! ├─ wait_for_lock     as a client, while another process runs the member
-//! └─ loop              with the lock, which is kept across restarts so that the pauses hold for all processes
-//!    ├─ start_node
-//!    ├─ run_node       until the application closes the member, or the node stops by itself
-//!    └─ pause          if a restart may help; otherwise the stop is final for this process
+//! ├─ wait_for_lock       as a client, while another process runs the member
+//! ├─ run_with_restarts   with the lock, which is kept across restarts so that the pauses hold for all processes
+//! │  ├─ start_node
+//! │  ├─ run_node         until the application closes the member, or the node stops by itself
+//! │  └─ pause            if a restart may help
+//! └─ leave_to_others     otherwise as a client again, if another process can run the member
 //! ```
 //!
 //! The application's `start` returns once the node runs, or the lock has been found taken. Until then, every failure is
-//! returned to the application. After a final stop the lock is released, so each other process tries the member once,
-//! and learns the reason for itself.
+//! returned to the application. After a stop that no restart mends the lock is released, so each other process tries
+//! the member once. If one succeeds, all go on. If none does, each ends with the reason that it has met itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::access::OwnPart;
-use super::restarts::RestartPauses;
+use super::restarts::{self, HEALTHY_RUN, RestartPauses};
 use super::{LAST_WRITES_TIMEOUT, MemberAccess};
 use crate::clerk::Clerk;
 use crate::node::core::stop::chain;
@@ -39,7 +40,9 @@ use crate::wire::client::{RequestBody, ResponseBody};
 
 /// How often a process that does not run the member tries the lock. This bounds the time for which no process runs it.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often such a process asks the member for the leader and the members.
+/// For how many polls in a row the lock must be free to show that no other process wants to run the member.
+const POLLS_UNTIL_ABANDONED: u32 = 5;
+/// How often a process that does not run the member asks the member for the leader and the members.
 const VIEW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the keeper tells the application's handle.
@@ -104,37 +107,78 @@ impl Keeper {
     /// Takes part in the member until it is closed or has stopped for good, and reports the start's result to `started`.
     pub(super) async fn run(self, started: oneshot::Sender<Result<(), StartError>>) {
         let mut report = Some(started);
-        let fault = match self.keep_member(&mut report).await {
-            Ok(fault) => fault,
-            Err(error) => match report.take() {
-                Some(report) => return drop(report.send(Err(error))),
-                None => Some(self.final_reason_for(&error)),
-            },
+        let fault = loop {
+            let fault = match self.keep_member(&mut report).await {
+                Ok(fault) => fault,
+                Err(error) => match report.take() {
+                    Some(report) => return drop(report.send(Err(error))),
+                    None => Some(self.final_reason_for(&error)),
+                },
+            };
+
+            self.access.set_own_part(OwnPart::Client);
+            if !fault.as_ref().is_some_and(restarts::may_spare_other_processes) {
+                break fault;
+            }
+            tokio::select! {
+                goes_on = self.leave_to_others() => if !goes_on { break fault },
+                // The stop is no failure of the close if another process has made up for it.
+                _ = wait_for_ending(&self.ending) => break fault.filter(|_| !self.dir.has_writer()),
+                never = self.poll_views() => match never {},
+            }
         };
 
-        self.access.set_own_part(OwnPart::Client);
         if let Some(fault) = fault {
             self.published.shared.set_fault(fault);
             self.clerk.end_with_node(LAST_WRITES_TIMEOUT).await;
         }
         self.clerk.close();
+
+        // A closed member leaves no descriptor in the process.
+        drop(self.dir);
         self.published.has_stopped.send_replace(true);
     }
 
     /// Logs that the member cannot be started, and returns that as the reason for its stop.
     fn final_reason_for(&self, error: &StartError) -> StopReason {
         let reason = StopReason::CannotStart(chain(error));
-        tracing::error!(node = self.options.config.id, fault = %reason, "the member stays down");
+        tracing::error!(node = self.options.config.id, fault = %reason, "this process cannot run the member");
         reason
     }
 
-    /// Runs the module's steps. Returns the reason for a final stop, or `None` if the application has closed the member.
+    /// Waits while other processes run the member. Returns `true` once they have done so for long enough that this
+    /// process may try again, and `false` once none of them does.
+    async fn leave_to_others(&self) -> bool {
+        let began = Instant::now();
+        let mut polls_without_runner = 0;
+        while polls_without_runner < POLLS_UNTIL_ABANDONED {
+            sleep(LOCK_POLL_INTERVAL).await;
+            match self.on_directory(|dir, _| Ok(dir.has_writer())).await {
+                Ok(true) if began.elapsed() >= HEALTHY_RUN => return true,
+                Ok(true) => polls_without_runner = 0,
+                Ok(false) | Err(_) => polls_without_runner += 1,
+            }
+        }
+        false
+    }
+
+    /// Waits for the lock, and runs the member. Returns the reason for a stop that no restart mends, or `None` if the
+    /// application has closed the member.
     async fn keep_member(&self, report: &mut StartReport) -> Result<Option<StopReason>, StartError> {
         let Some((_lock, dir)) = self.wait_for_lock(report).await? else { return Ok(None) };
+        self.run_with_restarts(&dir, report).await
+    }
+
+    /// Runs the member on the locked `dir`. The result is that of [`keep_member`](Self::keep_member).
+    async fn run_with_restarts(
+        &self,
+        dir: &PinnedDirFs,
+        report: &mut StartReport,
+    ) -> Result<Option<StopReason>, StartError> {
         let mut pauses = RestartPauses::new();
 
         loop {
-            let (pause, why) = match self.start_node(&dir).await {
+            let (pause, why) = match self.start_node(dir).await {
                 Ok(node) => {
                     let began = Instant::now();
                     let Some(reason) = self.run_node(node, report).await else { return Ok(None) };
@@ -163,29 +207,54 @@ impl Keeper {
         &self,
         report: &mut StartReport,
     ) -> Result<Option<(Arc<OsLock>, PinnedDirFs)>, StartError> {
-        self.on_directory(create_directory).await?;
-        if let Some(locked) = self.on_directory(try_lock).await? {
-            return Ok(Some(locked));
+        let mut may_take_over = true;
+        if report.is_some() {
+            match self.lock_at_start().await {
+                Ok(Some(locked)) => return Ok(Some(locked)),
+                Ok(None) => {}
+                // A server's master may run the member as root, and its workers as another user.
+                Err(error) if restarts::lacks_permission(&error) && self.access.answers().await => {
+                    tracing::warn!(
+                        why = chain(&error),
+                        "this process is only a client, and cannot take the member over"
+                    );
+                    may_take_over = false;
+                }
+                Err(error) => return Err(error),
+            }
+            finish_start(report);
         }
-
-        let cluster = self.cluster;
-        self.on_directory(move |dir, options| check_held_by_same_member(dir, options, cluster)).await?;
-        finish_start(report);
 
         let take_over = async {
             loop {
                 sleep(LOCK_POLL_INTERVAL).await;
-                if let Some(locked) = self.on_directory(try_lock).await? {
-                    tracing::info!(node = self.options.config.id, "this process takes the member over");
-                    return Ok(Some(locked));
+                match self.on_directory(try_lock).await {
+                    Ok(None) => {}
+                    Err(error) if restarts::lacks_descriptors(&error) => {}
+                    Ok(Some(locked)) => {
+                        tracing::info!(node = self.options.config.id, "this process takes the member over");
+                        return Ok(Some(locked));
+                    }
+                    Err(error) => return Err(error),
                 }
             }
         };
         tokio::select! {
-            locked = take_over => locked,
+            locked = take_over, if may_take_over => locked,
             _ = wait_for_ending(&self.ending) => Ok(None),
             never = self.poll_views() => match never {},
         }
+    }
+
+    /// Creates the directory and takes its lock. Returns `None` if another process runs the same member on it.
+    async fn lock_at_start(&self) -> Result<Option<(Arc<OsLock>, PinnedDirFs)>, StartError> {
+        self.on_directory(create_directory).await?;
+        let locked = self.on_directory(try_lock).await?;
+        if locked.is_none() {
+            let cluster = self.cluster;
+            self.on_directory(move |dir, options| check_held_by_same_member(dir, options, cluster)).await?;
+        }
+        Ok(locked)
     }
 
     /// Runs `work` on a thread that may wait for the disk.

@@ -4,9 +4,10 @@
 //! members. That start may fail in turn while those have no leader. The pauses grow, so that a cause that lasts does not
 //! fill the log or keep a disk busy.
 
+use std::io;
 use std::time::Duration;
 
-use raftmap_storage::OpenError;
+use raftmap_storage::{OpenError, is_out_of_file_descriptors};
 
 use crate::node::{NodeOptions, Repair, StartError, StopReason};
 
@@ -15,7 +16,7 @@ const RESTART_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The limit up to which each further restart doubles the pause.
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a node must have run for its stop to count as a first one again.
-const HEALTHY_RUN: Duration = Duration::from_secs(60);
+pub(super) const HEALTHY_RUN: Duration = Duration::from_secs(60);
 
 /// The growing pauses between the starts of one member.
 #[derive(Debug)]
@@ -48,7 +49,8 @@ impl RestartPauses {
             StartError::Storage(OpenError::Damaged(_)) => {
                 options.repair == Repair::Auto && options.lists_other_nodes()
             }
-            // The port may still be in use, the certificates in the middle of a rotation, or the descriptors used up.
+            _ if lacks_descriptors(error) => true,
+            // The port may still be in use, or the certificates in the middle of a rotation.
             StartError::Network(_)
             | StartError::Identity(_)
             | StartError::Io { .. }
@@ -84,6 +86,29 @@ impl RestartPauses {
     }
 }
 
+/// Returns whether a final stop may be due to this process, as to its limits or its user, or to a fault that has passed.
+/// Another process may then be able to run the member.
+pub(super) fn may_spare_other_processes(reason: &StopReason) -> bool {
+    matches!(reason, StopReason::Storage(_) | StopReason::Memory(_) | StopReason::CannotStart(_))
+}
+
+/// Returns whether `error` is due to a lack of file descriptors, which passes when the application closes some.
+pub(super) fn lacks_descriptors(error: &StartError) -> bool {
+    directory_error(error).is_some_and(is_out_of_file_descriptors)
+}
+
+/// Returns whether `error` shows that this process's user may not use the data directory.
+pub(super) fn lacks_permission(error: &StartError) -> bool {
+    directory_error(error).is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+}
+
+fn directory_error(error: &StartError) -> Option<&io::Error> {
+    match error {
+        StartError::Storage(OpenError::Io { source, .. }) | StartError::Io { source, .. } => Some(source),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,8 +134,13 @@ mod tests {
         let options = NodeOptions::for_member("data", 1, [(1, "a:1"), (2, "b:1")], "secret").unwrap();
         let fenced = StartError::Fenced { path: "FENCED".into(), why: "it".into() };
         assert_eq!(pauses.after_failed_start(&fenced, &options), None);
-        let exhausted =
-            StartError::Io { path: "data".into(), source: std::io::Error::other("no descriptor") };
-        assert_eq!(pauses.after_failed_start(&exhausted, &options), Some(RESTART_PAUSE_MIN));
+
+        let failed_with = |code| {
+            let source = io::Error::from_raw_os_error(code);
+            StartError::Storage(OpenError::Io { op: "open", path: "data".into(), source })
+        };
+        let (eio, emfile) = (5, 24);
+        assert_eq!(pauses.after_failed_start(&failed_with(eio), &options), None);
+        assert_eq!(pauses.after_failed_start(&failed_with(emfile), &options), Some(RESTART_PAUSE_MIN));
     }
 }

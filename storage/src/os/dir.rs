@@ -156,17 +156,22 @@ impl PinnedDirFs {
     #[doc(hidden)]
     pub fn lock_ahead(&self) -> Result<(Arc<OsLock>, Self), LockError> {
         let base = self.base().map_err(LockError::Io)?;
-        let here = Path::new(".");
-        if is_blocked(base, here, LockMode::Shared) {
+        if self.has_writer() {
             return Err(LockError::Held { pid: None });
         }
 
         let mut request = LockRequest::new(DirectoryLockMode::Write, self.lock_timeout).unless_held();
         request.stays = self.stays_callback();
-        let lock = Arc::new(lock::lock_directory(base, &self.path, here, request)?);
+        let lock = Arc::new(lock::lock_directory(base, &self.path, Path::new("."), request)?);
 
         let locking = Locking::TakenAhead(Arc::downgrade(&lock));
         Ok((lock, Self { locking, tenure: Arc::default(), ..self.clone() }))
+    }
+
+    /// Returns whether a process or a handle holds a writer's locks on the directory.
+    #[doc(hidden)]
+    pub fn has_writer(&self) -> bool {
+        self.base().is_ok_and(|base| is_blocked(base, Path::new("."), LockMode::Shared))
     }
 
     /// Returns whether the host of a shared map has the directory.
