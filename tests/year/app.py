@@ -9,16 +9,8 @@ import raftmap
 MEMBERS = {int(id): address for id, address in json.loads(os.environ["MEMBERS"]).items()}
 m = raftmap.start("data", id=int(os.environ["MEMBER_ID"]), members=MEMBERS, identity="secret")
 
-
-def count(request):
-    # The judge looks here for the request that a killed worker had taken.
-    with open(f"taken-{os.getpid()}", "a") as taken:
-        print(request, file=taken)
-    return m.incr("hits")
-
-
 ROUTES = {
-    "count": count,
+    "count": lambda _: m.incr("hits"),
     "total": lambda _: m["hits"],
     "ready": lambda seconds: m.wait_ready(float(seconds)),
     "readiness": lambda _: str(m.readiness()),

@@ -3,9 +3,10 @@
 import threading
 import time
 from collections import Counter
+from contextlib import contextmanager
 from itertools import count
 
-from machines import PATIENCE, RequestFailed
+from machines import PATIENCE, ConnectionBroke, RequestFailed
 
 CLIENTS = 6
 
@@ -20,6 +21,7 @@ class Load:
         self._longest = 0.0
         self.sums = []
         self.failures = {}
+        self._of_killed_workers = set()
         self._clients = [threading.Thread(target=self._count, daemon=True) for _ in range(CLIENTS)]
         for client in self._clients:
             client.start()
@@ -38,9 +40,10 @@ class Load:
 
             began = time.monotonic()
             try:
-                self.sums.append(server.get("count", request))
+                self.sums.append(server.get("count"))
             except RequestFailed as failure:
-                self.failures[request] = failure
+                with self._changed:
+                    self.failures[request] = failure
 
             with self._changed:
                 self._longest = max(self._longest, time.monotonic() - began)
@@ -64,6 +67,19 @@ class Load:
             goal = len(self.sums) + requests
             self._wait(lambda: len(self.sums) >= goal, f"{requests} requests")
 
+    @contextmanager
+    def killing_a_worker_of(self, server):
+        """Excuses one request that loses its connection to `server` in this block. A worker takes one at a time."""
+        with self._changed:
+            earlier = set(self.failures)
+        yield
+        with self._changed:
+            begun = {request for request, at in self._in_flight.items() if at is server}
+            self._wait(lambda: not begun & self._in_flight.keys(), "the requests in flight")
+            failed = self.failures.keys() - earlier
+            broken = [request for request in failed if isinstance(self.failures[request], ConnectionBroke)]
+            self._of_killed_workers.update(broken[:1])
+
     def take_longest(self):
         """Returns the seconds of the slowest request since the last call, including those now in flight."""
         with self._changed:
@@ -79,9 +95,9 @@ class Load:
         for client in self._clients:
             client.join()
 
-    def judge(self, total, of_killed_workers):
-        """Fails unless only the requests `of_killed_workers` have failed, and each other one has counted once."""
-        unexplained = [failure for request, failure in self.failures.items() if request not in of_killed_workers]
+    def judge(self, total):
+        """Fails unless only the requests of killed workers have failed, and each other one has counted once."""
+        unexplained = [self.failures[request] for request in self.failures.keys() - self._of_killed_workers]
         assert not unexplained, f"{len(unexplained)} requests have failed, such as: {unexplained[0]}"
 
         twice = [value for value, times in Counter(self.sums).items() if times > 1]

@@ -20,6 +20,10 @@ class RequestFailed(Exception):
     pass
 
 
+class ConnectionBroke(RequestFailed):
+    """The request has got no response, not even an error."""
+
+
 def shell(line, *before):
     subprocess.run([*before, "sh", "-ec", line], check=True)
 
@@ -71,11 +75,6 @@ class Machine:
     def member_pid(self):
         return int((self.directory / "data" / "LOCK").read_text())
 
-    def last_request_of(self, pid):
-        with suppress(FileNotFoundError, IndexError):
-            return int((self.directory / f"taken-{pid}").read_text().split()[-1])
-        return None
-
     def unplug(self):
         shell(f"ip link delete port{self.id}")
 
@@ -106,7 +105,7 @@ class Server:
                 response = link.getresponse()
                 body = response.read().decode()
         except (OSError, http.client.HTTPException) as error:
-            raise RequestFailed(f"{route} on db-{self.machine.id}: {error!r}") from error
+            raise ConnectionBroke(f"{route} on db-{self.machine.id}: {error!r}") from error
 
         if response.status != 200:
             raise RequestFailed(f"{route} on db-{self.machine.id}: {response.status} {body}")

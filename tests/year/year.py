@@ -1,7 +1,7 @@
 """A team's year with an embedded member, as docs/embedding.md tells it. `run` starts this in namespaces of its own.
 
 Three machines with four web workers each count under load, and go through every step. Nothing sleeps: a step goes
-on when a member is ready, a process has ended, or more requests have been served. The figures are only printed.
+on when a member is ready, a process has ended, or more requests have been served. Only takeovers are timed.
 """
 
 import os
@@ -20,6 +20,8 @@ import raftmap
 
 # The requests that are served between two actions, so that each action meets calls in flight.
 REQUESTS_BETWEEN = 60
+# The time within which another worker must run the member.
+TAKEOVER_SECONDS_MAX = 2
 
 
 class Team:
@@ -29,7 +31,6 @@ class Team:
         self.secret = directory / "secret"
         self.ids = [1, 2, 3]
         self.load = Load()
-        self.of_killed_workers = set()
         self.longest_takeover = 0.0
 
         make_network(directory, [1, 2, 3, 4])
@@ -85,14 +86,14 @@ class Team:
                 assert (server.machine.member_pid() != runner) == kills_member
 
     def kill(self, server, pid):
-        began = time.monotonic()
-        os.kill(pid, signal.SIGKILL)
-        wait_for_exit(pid)
-        self.of_killed_workers.add(server.machine.last_request_of(pid))
+        with self.load.killing_a_worker_of(server):
+            began = time.monotonic()
+            os.kill(pid, signal.SIGKILL)
+            wait_for_exit(pid)
 
-        # Only a running member reports its metrics.
-        server.get("metrics")
-        self.longest_takeover = max(self.longest_takeover, time.monotonic() - began)
+            # Only a running member reports its metrics.
+            server.get("metrics")
+            self.longest_takeover = max(self.longest_takeover, time.monotonic() - began)
         server.wait_ready()
 
     def replace_each_disk(self):
@@ -166,9 +167,10 @@ def live_a_year(team):
 
     team.load.stop()
     total = team.servers[1].get("total")
-    team.load.judge(total, team.of_killed_workers)
+    team.load.judge(total)
     print(f"counted to {total}; {len(team.load.failures)} requests of killed workers have failed")
     print(f"a member answered again at most {team.longest_takeover:.2f} s after a kill")
+    assert team.longest_takeover < TAKEOVER_SECONDS_MAX
 
 
 def main():
