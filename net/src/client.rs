@@ -12,7 +12,6 @@
 //! Payloads are opaque here. Matching replies to requests, and retrying, are left to the caller.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -234,18 +233,6 @@ impl ClientEndpoint {
     #[doc(hidden)]
     pub fn identity(&self) -> Identity {
         lock(&self.0.configs).identity.clone()
-    }
-
-    /// [Renews](Self::renew) the identity from the files in `dir`, if they have changed. Reads files, so it may block.
-    ///
-    /// # Errors
-    /// The files are incomplete or do not belong together, as while they are being replaced. Nothing changes then.
-    #[doc(hidden)]
-    pub fn reload_identity(&self, dir: &Path) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        if let Some(identity) = self.identity().renewed_for_client(dir)? {
-            self.renew(&identity)?;
-        }
-        Ok(())
     }
 
     /// Closes all connections, also those still in their handshake, so that none keeps a certificate from before a

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftmap::OpenOptions;
 use raftmap::blocking::Map;
-use support::{CommandOutput, DEADLINE, raftmap_command};
+use support::{CommandOutput, DEADLINE, free_address, raftmap_command};
 use tempfile::TempDir;
 
 /// Two mounts of one new folder.
@@ -92,7 +92,7 @@ fn a_mount_that_keeps_its_locks_has_one_writer_at_a_time() {
 #[test]
 fn an_idle_node_on_the_local_disk_keeps_a_writer_on_another_mount_out() {
     let volume = Volume::mount_twice(&[]);
-    let config = raftmap::NodeConfig::new(1, &volume.folder, raftmap::free_addresses(1).unwrap()[&1]);
+    let config = raftmap::NodeConfig::new(1, &volume.folder, free_address());
     let local = Map::start(config).unwrap().with_deadline(DEADLINE);
     local.put("key", "value").unwrap();
 

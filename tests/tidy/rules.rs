@@ -121,7 +121,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/local.rs", &["crate::local", "crate::config", "crate::node"]),
-    ("src/member.rs", &["crate::member", "crate::admin", PUBLIC_API]),
+    ("src/member.rs", &["crate::member", "crate::admin", PUBLIC_API, "raftmap_net::listen"]),
     ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net", "raftmap_storage::types"]),
     ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::compat", "crate::wire", "raftmap_net"]),
     (
@@ -171,6 +171,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::node::core::effects::LatencyKind",
             "crate::printable",
             "crate::status",
+            "raftmap_net::listen",
         ],
     ),
     ("src/printable.rs", &["crate::printable"]),
@@ -307,6 +308,7 @@ const IMPURE_PATHS: &[&str] = &[
 /// The external items that pure code may use.
 const PURE_ALLOWED: &[&str] = &[
     "std::hint::black_box",
+    "std::any::Any",
     "std::array",
     "std::borrow",
     "std::cmp",
@@ -323,6 +325,8 @@ const PURE_ALLOWED: &[&str] = &[
     "std::net::SocketAddr",
     "std::num",
     "std::ops",
+    "std::panic::RefUnwindSafe",
+    "std::panic::UnwindSafe",
     "std::slice",
     "std::str",
     "std::sync::Arc",

@@ -49,7 +49,11 @@ impl Identity {
 
     /// Loads the replacement for this identity, a client's or a node's, from `dir`. Returns `None` if the files hold
     /// the same identity, or that of another name, which would not own this one's sessions.
-    pub(crate) fn renewed_for_client(&self, dir: &Path) -> Result<Option<Self>, IdentityError> {
+    ///
+    /// # Errors
+    /// The files are incomplete or do not belong together, as while they are being replaced.
+    #[doc(hidden)]
+    pub fn renewed_for_client(&self, dir: &Path) -> Result<Option<Self>, IdentityError> {
         if let CertificateRole::Node(_) = self.role() {
             return self.renewed(dir);
         }

@@ -286,7 +286,13 @@ impl Connector {
 
 /// Gives `endpoint` the identity in `dir`. Files that cannot be used are ignored, and read again at the next refusal.
 async fn reload_identity(endpoint: ClientEndpoint, dir: PathBuf) {
-    if let Ok(Err(error)) = spawn_blocking(move || endpoint.reload_identity(&dir)).await {
+    let reload = move || -> std::result::Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        if let Some(identity) = endpoint.identity().renewed_for_client(&dir)? {
+            endpoint.renew(&identity)?;
+        }
+        Ok(())
+    };
+    if let Ok(Err(error)) = spawn_blocking(reload).await {
         tracing::debug!(%error, "cannot read the client's identity again");
     }
 }

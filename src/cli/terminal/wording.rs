@@ -24,6 +24,8 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
         "`NodeOptions::listen`, and keep that address as the one that others call",
         "--listen, and give that address to --advertise",
     ),
+    ("`NodeOptions::listen`", "--listen"),
+    ("`NodeOptions::shared`", "the library's `NodeOptions::shared`"),
     ("`NodeOptions::max_protocol`", "--max-protocol"),
     ("`NodeOptions::no_lead`", "--no-lead"),
     ("`NodeOptions::replacing`", "--replace"),

@@ -45,6 +45,17 @@ pub(in crate::node) fn as_damage(error: &StartError) -> Option<&Damage> {
     if let StartError::Storage(OpenError::Damaged(damage)) = error { Some(damage) } else { None }
 }
 
+/// Returns `advertised` if `listed` is one of the sockets that it resolves to, and otherwise `listed`. A leader that
+/// doubts a member's name lists the member's socket instead.
+async fn as_advertised<'a>(listed: Option<&'a Address>, advertised: &'a Address) -> Option<&'a Address> {
+    match listed.and_then(Address::socket) {
+        Some(socket) if names::resolve(advertised).await.is_ok_and(|own| own.contains(&socket)) => {
+            Some(advertised)
+        }
+        Some(_) | None => listed,
+    }
+}
+
 /// Decides whether the other members should rebuild this node, whose open has failed with `error`. Returns the
 /// addresses through which the node is to join, or `None` if its files must stay as they are.
 pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
@@ -84,13 +95,7 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         address: Some(&address),
         cluster_id: earlier_quarantine.and_then(|files| files.cluster_id),
     };
-    let mut listed_address = member.and_then(|member| member.address.as_ref());
-    // A leader that doubts a member's name reports the member's socket instead.
-    if let Some(socket) = listed_address.and_then(Address::socket)
-        && names::resolve(&address).await.is_ok_and(|own| own.contains(&socket))
-    {
-        listed_address = Some(&address);
-    }
+    let listed_address = as_advertised(member.and_then(|member| member.address.as_ref()), &address).await;
     let listed =
         MemberRecord { disk: member.and_then(|member| member.disk), address: listed_address, cluster_id };
     if let Err(why) = check_may_quarantine(found, listed) {
@@ -196,4 +201,17 @@ fn quarantined_cluster_id<F: Fs>(fs: &F, damaged: &Path) -> Option<ClusterUuid> 
 
     // Release 0.2.0 wrote no file `CLUSTER`, so fall back on the cluster id in the log.
     salvage_configurations(fs, damaged).iter().find_map(Configuration::cluster_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socket_of_the_advertised_name_is_no_other_address() {
+        let [name, own, other] =
+            ["localhost:7003", "127.0.0.1:7003", "127.0.0.1:7004"].map(|text| text.parse().unwrap());
+        assert_eq!(as_advertised(Some(&own), &name).await, Some(&name));
+        assert_eq!(as_advertised(Some(&other), &name).await, Some(&other));
+    }
 }

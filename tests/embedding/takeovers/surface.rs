@@ -29,8 +29,8 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
         "it tells or waits for what this process knows, and sends nothing",
         &[
             "Clerk seen saw cluster_id",
-            "Node leader options reload_identity stop_reason stop_reason_timeout stopped",
-            "Monitor changes has_stopped",
+            "Node leader options reload_identity stop_reason stop_reason_timeout stopped runs_member",
+            "Monitor changes has_stopped runs_member stop_reason",
             "ClusterChanges next",
             "Snapshot index",
             "TypedSnapshot index",

@@ -101,9 +101,9 @@ fn a_snapshot_transfer_waits_for_the_table_report_of_a_newly_connected_member() 
     cluster.cluster.run_ticks(300);
     cluster.cluster.partitioned.clear();
     cluster.cluster.connect_to_all(follower);
-    let delayed = std::mem::take(&mut cluster.cluster.nodes[follower].1.notes);
+
+    // These ticks deliver no reports.
     cluster.cluster.run_ticks(20);
-    cluster.cluster.nodes[follower].1.notes = delayed;
     cluster.run_ticks_with_reports(200);
     let transfer = cluster.take_transfer();
     assert!(
