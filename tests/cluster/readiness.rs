@@ -75,6 +75,26 @@ fn a_voter_that_the_lists_lack_is_named_and_keeps_its_successor_from_being_ready
 }
 
 #[test]
+fn a_rollout_of_wrong_listen_addresses_halts_before_it_loses_the_quorum() {
+    let deployment = Deployment::with_secret(3);
+    let [first, second, third] = begin_three(&deployment);
+    let restart_elsewhere = |id, old: Map| {
+        old.close().unwrap();
+        Map::start(deployment.options(id).listen(free_address())).unwrap()
+    };
+
+    // Each of the two can dial node 1, but not the other.
+    let third = restart_elsewhere(3, third);
+    third.wait_ready(DEADLINE).unwrap();
+    let second = restart_elsewhere(2, second);
+    eventually_blocking("node 2 names the missing link", || {
+        let _only_if_it_does_not_lead = first.transfer_leadership(Some(1));
+        let waited = second.wait_ready(Duration::from_secs(1));
+        waited.is_err_and(|error| error.to_string().contains("node 2 has no connection to node 3"))
+    });
+}
+
+#[test]
 fn a_member_that_is_alone_names_the_addresses_that_do_not_answer() {
     let deployment = Deployment::with_secret(2);
     let [own, other] = [0, 1].map(|at| deployment.members[at].1.as_str());

@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{Monitor, NodeAccess};
 use crate::clerk::error::{Error, Result};
-use crate::wire::report::Readiness;
+use crate::wire::members::{MemberRole, MemberStatus};
+use crate::wire::report::{NodeReport, Readiness};
 
 /// How often a wait checks whether the node has applied the commit index.
 const APPLIED_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -19,6 +20,8 @@ const READY_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long this node may take to say why it is not ready, after a caller's deadline has already passed. A leader takes
 /// 200 ms to list the members while one is down.
 const NOT_READY_REASON_TIMEOUT: Duration = Duration::from_millis(500);
+/// The milliseconds of silence after which a voter counts as down. The leader hears a running one several times a second.
+const RUNNING_VOTER_SILENCE_MS_MAX: u64 = 1_000;
 
 impl Monitor {
     /// Implements [`Node::wait_ready`](crate::Node::wait_ready).
@@ -61,13 +64,39 @@ impl Monitor {
         if self.clerk.is_private() {
             return Ok(());
         }
-        match self.report().await?.readiness(Some(committed)) {
-            Readiness::Ready => Ok(()),
+        let report = self.report().await?;
+        match report.readiness(Some(committed)) {
+            Readiness::Ready => self.check_links(&report, deadline).await,
             Readiness::NoLeader => Err(Error::NoLeader),
             verdict @ (Readiness::NotAMember { .. } | Readiness::CatchingUp { .. }) => {
                 Err(Error::NotReady { why: verdict.to_string() })
             }
         }
+    }
+
+    /// Fails if this node has no connection to a voter that runs. The two could not go on without the leader.
+    ///
+    /// Probes leave this out: a broken link would take both of its ends out of service, although they serve.
+    async fn check_links(&self, report: &NodeReport, deadline: Duration) -> Result<()> {
+        let unreached = report.roster().unreached;
+        if unreached.is_empty() {
+            return Ok(());
+        }
+
+        let Ok(of_leader) = self.clerk.with_deadline(deadline).members().await else { return Ok(()) };
+        let running = of_leader.members.iter().find(|member| {
+            let runs = member.heard_ms.is_some_and(|silence| silence < RUNNING_VOTER_SILENCE_MS_MAX);
+            runs && member.role == MemberRole::Voter && unreached.contains(&member.id)
+        });
+        let Some(MemberStatus { id, address, .. }) = running else { return Ok(()) };
+
+        let at = address.as_ref().map(|address| format!(" at {address}")).unwrap_or_default();
+        let own = report.status.id;
+        let why = format!(
+            "node {own} has no connection to node {id}{at}, which the leader hears: check that the address of each leads \
+             to where it listens, and that UDP passes between them"
+        );
+        Err(Error::NotReady { why })
     }
 
     /// Returns whether a wait goes on after `error`.

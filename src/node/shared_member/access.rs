@@ -83,8 +83,8 @@ impl MemberAccess {
             OwnPart::Restarts(why) => format!("node {id} is down, and will be started again: {why}"),
             OwnPart::Runs(_) => format!("node {id} does not answer in time"),
             OwnPart::Client => format!(
-                "node {id} does not answer at {address}: the process that holds its data directory is still loading it, is \
-                 paused, or logs why the node is down"
+                "node {id} does not answer at {address}: the process that holds its data directory (see `LOCK` there) is \
+                 still loading it, is paused, was started with other addresses, or logs why the node is down"
             ),
         };
         Error::NotReady { why }
