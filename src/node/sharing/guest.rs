@@ -87,7 +87,7 @@ impl HostConnection {
         let stream = FrameStream::new(AsyncSocket::new(socket)?);
 
         // The proof is an open file, so it must not be sent to a user who could not have opened that file.
-        if stream.socket.with(peer_user)? != proof.owner {
+        if ![proof.owner, 0].contains(&stream.socket.with(peer_user)?) {
             return Err(JoinError::Io(io::Error::other(
                 "the process that listens is not of the files' owner",
             )));

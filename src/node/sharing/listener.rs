@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raftmap_process::socket::AsyncSocket;
 use raftmap_process::{ParentOnly, peer_user};
-use raftmap_storage::os::SharedDir;
+use raftmap_storage::os::{Access, SharedDir};
 use rustix::process::geteuid;
 
 /// The pause between two attempts to make the socket's file.
@@ -66,7 +66,8 @@ impl Listener {
         let socket = accept_on(listener).await?;
 
         // An abstract socket has no mode. Admit whom the file's mode would admit: its owner, and root.
-        if ![geteuid().as_raw(), 0].contains(&peer_user(&socket)?) {
+        let owner = self.dir.prove_access(Access::Read).map_or(geteuid().as_raw(), |proof| proof.owner);
+        if ![owner, 0].contains(&peer_user(&socket)?) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         Ok(socket)

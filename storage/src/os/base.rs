@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use raftmap_process::ParentOnly;
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, fstatvfs, linkat, mkdirat, openat, renameat, statat, statvfs,
-    unlinkat,
+    AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, fchown, fstatvfs, linkat, mkdirat, openat,
+    renameat, statat, statvfs, unlinkat,
 };
 use rustix::io::{Errno, retry_on_intr};
 
@@ -68,6 +68,23 @@ impl BaseDir {
         }
     }
 
+    /// Returns the user and the group to whom root gives what it creates here, if this is another user's data directory.
+    pub(super) fn represented_user(&self) -> Option<(Uid, Gid)> {
+        owner::represented_user(self.0.as_ref()?.as_fd())
+    }
+
+    /// Returns whether this process is root, and this is another user's data directory.
+    pub(super) fn is_foreign_to_root(&self) -> bool {
+        self.0.as_ref().is_some_and(|dir| owner::is_root_in_foreign_directory(dir.as_fd()))
+    }
+
+    /// Gives the socket or directory that this process has just created at `path` to the user that it represents.
+    pub(super) fn give_to_represented_user(&self, path: &Path) {
+        if let Some((uid, gid)) = self.represented_user() {
+            let _may_be_refused = chownat(self.fd(), path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW);
+        }
+    }
+
     /// Opens a file or directory. `mode` gives the permissions of a file that the call creates.
     ///
     /// This package opens its files through this method, which ensures that no child process keeps the descriptor, and
@@ -78,9 +95,18 @@ impl BaseDir {
         flags: OFlags,
         mode: Mode,
     ) -> io::Result<ParentOnly<fs::File>> {
-        let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
+        let mut flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
+        let user = if flags.contains(OFlags::CREATE | OFlags::EXCL) { self.represented_user() } else { None };
+        // The directory's owner could otherwise make root write to any file.
+        if flags.intersects(OFlags::RDWR | OFlags::WRONLY) && self.is_foreign_to_root() {
+            flags |= OFlags::NOFOLLOW;
+        }
+
         let opened = ParentOnly::open(|| {
             let descriptor = retry_on_intr(|| openat(self.fd(), path, flags, mode))?;
+            if let Some((uid, gid)) = user {
+                let _may_be_refused = fchown(&descriptor, Some(uid), Some(gid));
+            }
             Ok(fs::File::from(descriptor))
         });
         opened.map_err(|error| owner::explain_permission_error(self.fd(), path, error))
@@ -109,7 +135,8 @@ impl BaseDir {
 
             // Another process may create the directory at the same time.
             match mkdirat(self.fd(), dir, Mode::from_raw_mode(0o777)) {
-                Ok(()) | Err(Errno::EXIST) => {}
+                Ok(()) => self.give_to_represented_user(dir),
+                Err(Errno::EXIST) => {}
                 Err(error) => return Err(owner::explain_permission_error(self.fd(), dir, error.into())),
             }
         }

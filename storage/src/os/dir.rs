@@ -249,7 +249,12 @@ impl PinnedDirFs {
         match (self.opened.get(), &self.overlay) {
             // A read-only directory is never created.
             (_, Some(_)) => {}
-            (None, None) => BaseDir::CURRENT.create_dir_all(&self.path)?,
+            (None, None) => {
+                // Where the file system refuses that, root creates them as its own.
+                let _may_be_refused =
+                    super::ChownTargetUser::of(&self.path).map(|user| user.create_directories());
+                BaseDir::CURRENT.create_dir_all(&self.path)?;
+            }
             // The directory is already open. Creating it again after a move would leave an empty one at its old path.
             (Some(_), None) => match BaseDir::CURRENT.sync_parent(&self.path) {
                 // The parent has been moved. Whoever moved it is responsible for making the new name durable.

@@ -4,6 +4,7 @@
 //! mistake, and prevents it:
 //!
 //! - [`explain_permission_error`] adds the file's owner and mode to a bare "permission denied".
+//! - [`represented_user`] names the user to whom root gives each file that it creates in that user's data directory.
 //! - [`ChownTargetUser`] hands a data directory over to a user, if root has created it inside that user's directory.
 
 use std::fs;
@@ -13,16 +14,22 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 
 use raftmap_process::without_forks;
-use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, statat};
+use rustix::fs::{
+    Access, AtFlags, CWD, Gid, Mode, OFlags, RenameFlags, Uid, accessat, fstat, mkdirat, renameat_with,
+    statat,
+};
 use rustix::process::geteuid;
 
-use super::base::BaseDir;
+use super::base::{BaseDir, unused_temp_path};
 use crate::error::AdvisedIoError;
 use crate::fs::LOCK;
+use crate::node_file::NODE_FILE_NAME;
 
 const ROOT_UID: u32 = 0;
 /// The mode bit that marks a directory which all users share, such as `/tmp`.
 const STICKY_BIT: u32 = 0o1000;
+/// How root opens what it is going to give away: through no symbolic link, and without waiting at a named pipe.
+const CHOWN_OPEN_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::NONBLOCK);
 
 /// Adds an explanation and advice to `error` if it is a refused access to `path`, a path relative to `base`. Any other
 /// error is returned unchanged.
@@ -59,6 +66,26 @@ pub(super) fn copy_ownership(model: &fs::File, new: &fs::File) {
         let _may_be_refused = new.set_permissions(fs::Permissions::from_mode(model.mode() & 0o777));
         let _may_be_refused = fchown(new, Some(model.uid()), Some(model.gid()));
     }
+}
+
+/// Returns whether this process is root, and the open directory `dir` is another user's, who can put links there.
+pub(super) fn is_root_in_foreign_directory(dir: BorrowedFd<'_>) -> bool {
+    geteuid().is_root() && fstat(dir).is_ok_and(|found| found.st_uid != ROOT_UID)
+}
+
+/// Returns the user and the group for whom this process acts in the open data directory `dir`. Root acts for the user who
+/// owns the directory and any map in it. Every other process acts for itself, and gets `None`.
+pub(super) fn represented_user(dir: BorrowedFd<'_>) -> Option<(Uid, Gid)> {
+    if !geteuid().is_root() {
+        return None;
+    }
+
+    let found = fstat(dir).ok().filter(|found| found.st_uid != ROOT_UID)?;
+    let node = statat(dir, NODE_FILE_NAME, AtFlags::SYMLINK_NOFOLLOW);
+    let has_map_of_another = node.is_ok_and(|node| node.st_uid != found.st_uid);
+    let is_shared_by_all = Mode::from_raw_mode(found.st_mode).contains(Mode::SVTX);
+    (!has_map_of_another && !is_shared_by_all)
+        .then(|| (Uid::from_raw(found.st_uid), Gid::from_raw(found.st_gid)))
 }
 
 /// Returns `path` and then each of its parents. A relative path ends with `.`.
@@ -134,7 +161,7 @@ impl ChownTargetUser {
     /// The user can rename things meanwhile. No symbolic link is followed, so that root cannot be tricked into giving
     /// away some other file.
     pub fn chown_created_files(&self) -> io::Result<()> {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let flags = CHOWN_OPEN_FLAGS;
 
         // Descend one directory at a time, each opened relative to its parent's descriptor.
         let mut base = BaseDir::of(&self.home)?;
@@ -158,6 +185,34 @@ impl ChownTargetUser {
             if file.metadata()?.nlink() == 1 {
                 self.chown(&file)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Creates the missing directories as the user's. Each gets its name only after its owner, so that neither another
+    /// process nor a kill finds one of root's.
+    pub(super) fn create_directories(&self) -> io::Result<()> {
+        let open = |base: &BaseDir, name: &Path| {
+            base.open_with(name, CHOWN_OPEN_FLAGS | OFlags::DIRECTORY, Mode::empty())
+        };
+
+        let mut base = BaseDir::of(&self.home)?;
+        for name in &self.below {
+            let draft = unused_temp_path(Path::new("."))?;
+            mkdirat(base.fd(), &draft, Mode::from_raw_mode(0o777))?;
+            let named = open(&base, &draft).and_then(|dir| {
+                self.chown(&dir)?;
+                Ok(renameat_with(base.fd(), &draft, base.fd(), name, RenameFlags::NOREPLACE)?)
+            });
+            if let Err(error) = named {
+                base.remove_dir(&draft)?;
+                if error.kind() != io::ErrorKind::AlreadyExists {
+                    return Err(error);
+                }
+            }
+
+            base.sync_dir(Path::new("."))?;
+            base = BaseDir::from(open(&base, name.as_ref())?);
         }
         Ok(())
     }

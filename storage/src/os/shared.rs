@@ -43,8 +43,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, Mode, OFlags, fcntl_getfl, fstat, statat};
-use rustix::process::geteuid;
+use rustix::fs::{AtFlags, Mode, OFlags, fchown, fcntl_getfl, fstat, statat};
+use rustix::process::{Uid, geteuid};
 
 use super::file_lock::{FileLock, LockMode};
 use super::holders::LockHolderRegistration;
@@ -148,13 +148,15 @@ pub struct AccessProof {
     pub access: Access,
     /// The id of the user who owns the file.
     pub owner: u32,
+    /// The id of the user who gets the files that this process creates.
+    creator: u32,
 }
 
 impl AccessProof {
-    /// Returns whether this process may become the host. It must run as the files' owner, because files created by any
-    /// other user would lock the owner out.
+    /// Returns whether this process may become the host. Its new files must go to the owner of the others, who would
+    /// otherwise be locked out. So it must run as that owner, or as root in that owner's directory.
     pub fn allows_hosting(&self) -> bool {
-        self.access == Access::Write && self.owner == geteuid().as_raw()
+        self.access == Access::Write && self.owner == self.creator
     }
 }
 
@@ -372,8 +374,20 @@ impl SharedDir {
         // The directory may belong to another user, who could put a symbolic link or a named pipe there.
         let flags = mode | OFlags::NOFOLLOW | OFlags::NONBLOCK;
 
-        match self.0.base()?.open_with(Path::new(NODE_FILE_NAME), flags, Mode::empty()) {
-            Ok(file) => Ok(AccessProof { owner: file.metadata()?.uid(), file, access: wanted }),
+        let base = self.0.base()?;
+        match base.open_with(Path::new(NODE_FILE_NAME), flags, Mode::empty()) {
+            Ok(file) => {
+                // In a container, root may lack the right to give files away. Asking for no change shows that.
+                let may_give =
+                    |(uid, _): &(Uid, _)| wanted == Access::Write && fchown(&file, Some(*uid), None).is_ok();
+                let creator = base.represented_user().filter(may_give).map_or_else(geteuid, |(uid, _)| uid);
+                Ok(AccessProof {
+                    owner: file.metadata()?.uid(),
+                    creator: creator.as_raw(),
+                    file,
+                    access: wanted,
+                })
+            }
             Err(error) if wanted == Access::Write && is_refusal_to_write(&error) => {
                 self.prove_access(Access::Read)
             }

@@ -51,10 +51,17 @@ impl SharedDir {
         self.remove_socket();
 
         let socket = ParentOnly::open(new_socket)?;
-        with_socket_address(self.0.base()?, self.0.path(), |address| rustix::net::bind(&socket, address))?;
+        let base = self.0.base()?;
 
-        // Restrict the socket to its owner. This leaves no gap, because nobody can connect before `listen`.
-        chmodat(self.0.base()?.fd(), SOCKET, Mode::RUSR | Mode::WUSR, AtFlags::empty())?;
+        // Restrict the socket to its owner. This leaves no gap, because nobody can connect before `listen`. In another
+        // user's directory root must not do that by the path, which that user could make a symbolic link.
+        let mode = Mode::RUSR | Mode::WUSR;
+        let has_mode = base.is_foreign_to_root() && rustix::fs::fchmod(&socket, mode).is_ok();
+        with_socket_address(base, self.0.path(), |address| rustix::net::bind(&socket, address))?;
+        if !has_mode {
+            chmodat(base.fd(), SOCKET, mode, AtFlags::empty())?;
+        }
+        base.give_to_represented_user(Path::new(SOCKET));
         rustix::net::listen(&socket, BACKLOG)?;
         socket.convert(|socket| Ok(socket.into()))
     }
@@ -137,9 +144,9 @@ fn connect_without_file(directory: &BaseDir, socket: ParentOnly<OwnedFd>) -> Opt
     rustix::net::connect(&socket, &abstract_address(directory).ok()?).ok()?;
     let stream = socket.convert(|socket| Ok(UnixStream::from(socket))).ok()?;
 
-    // Any user could have taken the address, but only the owner of the files can be the host.
+    // Any user could have taken the address, but only the owner of the files, or root, can be the host.
     let owner = statat(directory.fd(), NODE_FILE_NAME, AtFlags::SYMLINK_NOFOLLOW).ok()?.st_uid;
-    (peer_user(&stream).ok()? == owner).then_some(stream)
+    [owner, 0].contains(&peer_user(&stream).ok()?).then_some(stream)
 }
 
 /// Returns the address, in Linux's abstract namespace, of the host of `directory`.
