@@ -164,7 +164,8 @@ fn json_value_bytes(key: &str, value: &RawValue) -> Result<Vec<u8>, String> {
     };
 
     Err(format!(
-        "the value of `{key}` is {what}, and a value is bytes: make it a string, as `jq 'map_values(tostring)'` does"
+        "the value of `{key}` is {what}, and a value is bytes: make it a string, as `jq 'map_values(tostring)'` does, \
+         or keep it as JSON with --json-values"
     ))
 }
 
@@ -185,7 +186,12 @@ impl<'de> Visitor<'de> for &mut JsonPairReader<'_, '_> {
         }
 
         while let Some((key, value)) = members.next_entry::<String, Box<RawValue>>()? {
-            self.send_pair_to_sink(json_value_bytes(&key, &value).map(|value| (key.into(), value)))?;
+            let value = if self.options.json_values {
+                Ok(value.get().into())
+            } else {
+                json_value_bytes(&key, &value)
+            };
+            self.send_pair_to_sink(value.map(|value| (key.into(), value)))?;
         }
         Ok(())
     }

@@ -78,7 +78,11 @@ or TOML would read otherwise then needs `--format`, and quotes or a comment give
 Of two values for one key, the last wins in `env` and `properties`, with a warning, and in JSON lines. The other formats refuse \
 the second. Only a file's first 250,000 keys are checked for this.
 
-json: numbers and booleans are stored as written; `null`, lists and objects are refused.
+A value is stored as its text, without quotes. Python reads values as JSON, and would take `1.10` for a number, so import for it \
+with --json-values. Each value of a JSON object then stays the JSON that it is, and any other becomes a JSON string. An export of \
+a Python map needs no flag.
+
+json: numbers and booleans are stored as written; without --json-values, `null`, lists and objects are refused.
 
 properties: escapes and continued lines are read as in Java. `C:\\temp` and `\\d`, which Java would read against their intent, \
 are refused.
@@ -139,6 +143,9 @@ pub(crate) struct ImportArgs {
     /// Accept an etcd export in which all values are empty; one made with --keys-only looks the same
     #[arg(long)]
     empty_values: bool,
+    /// Store each value as JSON, which is how Python and typed maps read them
+    #[arg(long)]
+    json_values: bool,
     /// Do not overwrite existing keys
     #[arg(long)]
     if_absent: bool,
@@ -318,8 +325,8 @@ fn log_advance_failure(error: raftmap::Error) -> CliFailure {
 impl ImportArgs {
     /// Returns the flags that the format readers need.
     fn options(&self) -> ImportOptions {
-        let Self { partial, lossy, empty_values, .. } = *self;
-        ImportOptions { partial, lossy, empty_values, layout: self.layout.clone() }
+        let Self { partial, lossy, empty_values, json_values, .. } = *self;
+        ImportOptions { partial, lossy, empty_values, json_values, layout: self.layout.clone() }
     }
 
     /// Returns the format that the flags state or imply, or `None` if it must be detected.

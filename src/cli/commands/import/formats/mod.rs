@@ -62,6 +62,8 @@ pub(super) struct ImportOptions {
     pub(super) lossy: bool,
     /// Accept an export of etcd that has no value at all (`--empty-values`).
     pub(super) empty_values: bool,
+    /// Store each value as JSON (`--json-values`).
+    pub(super) json_values: bool,
     /// The columns and the delimiter of a table.
     pub(super) layout: csv::CsvLayoutArgs,
 }
@@ -111,6 +113,10 @@ impl ImportFormat {
         options: &ImportOptions,
         sink: PairSink<'_>,
     ) -> Result<ImportFileSummary, String> {
+        // The values of a JSON object are JSON already.
+        let quotes_values = options.json_values && self != Self::Json;
+        let sink: PairSink<'_> = &mut |pair| sink(if quotes_values { with_json_string(pair)? } else { pair });
+
         match self {
             Self::Jsonl => read_json_lines(input, options, sink),
             Self::Csv => {
@@ -225,6 +231,17 @@ fn starts_like_etcd_export(text: &str) -> bool {
     let header_fields = ["cluster_id", "member_id", "revision"];
     fields.starts_with("\"kvs\":[")
         || header_fields.iter().any(|field| fields.starts_with(&format!("\"header\":{{\"{field}\"")))
+}
+
+/// Returns `pair` with its value as a JSON string.
+fn with_json_string(pair: ImportedPair) -> Result<ImportedPair, String> {
+    let Ok(text) = str::from_utf8(&pair.value) else {
+        return Err(format!(
+            "the value of `{}` is not text, so --json-values cannot store it",
+            pair.key.escape_ascii()
+        ));
+    };
+    Ok(ImportedPair { value: serde_json::Value::from(text).to_string().into(), ..pair })
 }
 
 /// Reads the head of a file, for [`ImportFormat::given_or_detected`].
