@@ -32,25 +32,27 @@ from ._errors import (
     TooLarge,
     UnknownOutcome,
 )
-from ._lock import Lock, Locking
+from ._lock import AsyncLocking, Lock, Locking
 from ._map import Map
 from ._member import MemberStatus, Readiness, Status
 from ._places import Directory, Member, Servers
 from ._scope import Backup
 from ._transaction import AsyncTransaction, Transaction
-from ._values import Codec, V, ValuesName
+from ._values import Codec, Seconds, V, ValuesName
+from ._wait import block
 from ._watch import AsyncWatch, Change, Watch
 
 # `open` is left out, so that `from raftmap import *` does not hide the builtin.
 __all__ = [
-    "AsyncMap", "AsyncTransaction", "AsyncWatch", "Backup", "BadValue", "Change", "ChangesMissed", "Codec",
-    "Error", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone", "ReadOnly", "Readiness", "Status",
-    "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch", "connect", "init", "new_secret", "start",
+    "AsyncLocking", "AsyncMap", "AsyncTransaction", "AsyncWatch", "Backup", "BadValue", "Change",
+    "ChangesMissed", "Codec", "Error", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone", "ReadOnly",
+    "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch", "connect",
+    "init", "new_secret", "start",
 ]  # fmt: skip
 __version__: str = _native.VERSION
 
 _Path = str | os.PathLike[str]
-_Reads = Literal["newest", "own", "any"] | float
+_Reads = Literal["newest", "own", "any"] | Seconds
 
 # A takeover loads the part of the map that is in memory, so a modest default keeps it well below a lock's TTL.
 _MEMORY = 256 << 20
@@ -65,7 +67,7 @@ def open(
     *,
     values: ValuesName | Codec[V] = "json",
     memory: int = _MEMORY,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
     read_only: bool = False,
     reads: _Reads = "newest",
 ) -> Map[V]:
@@ -83,7 +85,7 @@ def start(
     listen: str | None = None,
     values: ValuesName | Codec[V] = "json",
     memory: int = _MEMORY,
-    timeout: float | None = 5,
+    timeout: Seconds | None = 5,
     read_only: bool = False,
     reads: _Reads = "newest",
 ) -> Map[V]:
@@ -104,7 +106,7 @@ def connect(
     *,
     identity: _Path | None = None,
     values: ValuesName | Codec[V] = "json",
-    timeout: float | None = 5,
+    timeout: Seconds | None = 5,
     read_only: bool = False,
     reads: _Reads = "newest",
 ) -> Map[V]:
@@ -124,13 +126,13 @@ def new_secret(path: _Path) -> None:
     _native.new_secret(_absolute(path))
 
 
-def init(members: Mapping[int, str], *, identity: _Path, timeout: float = 60) -> bool:
+def init(members: Mapping[int, str], *, identity: _Path, timeout: Seconds = 60) -> bool:
     """Begins the cluster once all `members` run, and returns whether it is new.
 
     Call it once, and not at every start: if all disks were ever missing, it would begin an empty cluster.
     """
     connector = with_signals_blocked(lambda: _native.Connector(None))
-    return connector.init(dict(members), listen_addresses(members), _absolute(identity), timeout).wait()
+    return block(connector.init(dict(members), listen_addresses(members), _absolute(identity), timeout))
 
 
 def _absolute(path: _Path) -> str:

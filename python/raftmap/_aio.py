@@ -3,20 +3,21 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
-from ._lock import Lock, Locking
+from ._lock import AsyncLocking, Holding
 from ._member import Readiness, Status, to_reason, to_status
-from ._memoize import F, memoize
-from ._scope import KEYS_PER_PAGE, MISSING, Backup, Scope, list_of_keys, remaining_ttl
+from ._memoize import F, KeyFunction, forget, forget_all, memoize
+from ._scope import MISSING, Backup, Scope, list_of_keys, remaining_ttl
 from ._transaction import AsyncTransaction, Transaction, transact_async
-from ._values import V
+from ._values import Seconds, V
 from ._wait import finish
 from ._watch import AsyncWatch
 
 if TYPE_CHECKING:
     from ._scope import Rows
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -51,17 +52,16 @@ class AsyncMap(Scope[V]):
         return await finish(self._reader().count(prefix))
 
     async def keys(self, prefix: str = "") -> AsyncIterator[str]:
-        after = None
-        while page := await finish(self._reader().keys(prefix, after, KEYS_PER_PAGE)):
-            after = page[-1]
-            for key in page:
+        listing, has_more = self._reader().listing(prefix, has_values=False), True
+        while has_more:
+            page, has_more = await finish(self._next_page(listing))
+            for key, _ in page:
                 yield key
 
     async def items(self, prefix: str = "") -> AsyncIterator[tuple[str, V]]:
-        after, has_more = None, True
+        listing, has_more = self._reader().listing(prefix, has_values=True), True
         while has_more:
-            page, has_more = await finish(self._reader().items(prefix, after))
-            after = page[-1][0] if page else after
+            page, has_more = await finish(self._next_page(listing))
             for pair in self._decode_pairs(page):
                 yield pair
 
@@ -69,27 +69,35 @@ class AsyncMap(Scope[V]):
         async for _, value in self.items(prefix):
             yield value
 
-    async def set(self, key: str, value: V, *, ttl: float | None = None) -> None:
-        await finish(self._writer().set(key, self._encoding.dumps(value), ttl))
+    async def set(self, key: str, value: V, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
+        await finish(self._set(key, value, ttl, keep_ttl))
 
-    async def incr(self, key: str, by: int = 1, *, ttl: float | None = None) -> int:
+    async def add(self, key: str, value: V, *, ttl: Seconds | None = None) -> bool:
+        return await finish(self._writer().add(key, self._encoding.dumps(value), ttl))
+
+    async def incr(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> int:
         return await finish(self._counter().incr(key, by, ttl))
 
-    async def touch(self, key: str, ttl: float | None) -> bool:
+    async def touch(self, key: str, ttl: Seconds | None) -> bool:
         return await finish(self._writer().touch(key, ttl))
 
     async def delete(self, key: str) -> bool:
         return await finish(self._writer().delete(key))
 
-    async def update(self, rows: "Rows[V]" = (), /, *, ttl: float | None = None, **named: V) -> None:
+    async def delete_many(self, keys: Iterable[str]) -> None:
+        await finish(self._writer().delete_many(list_of_keys(keys)))
+
+    async def update(self, rows: "Rows[V]" = (), /, *, ttl: Seconds | None = None, **named: V) -> None:
         for batch in self._batches(rows, named, ttl):
             await finish(self._writer().load(batch, ttl))
 
     async def clear(self, prefix: str = "") -> None:
         await finish(self._writer().clear(prefix))
 
-    async def setdefault(self, key: str, default: Any = None) -> V:
-        value: V = await transact_async(self, lambda transaction: transaction.setdefault(key, default), None)
+    async def setdefault(self, key: str, default: Any = None, *, ttl: Seconds | None = None) -> V:
+        value: V = await transact_async(
+            self, lambda transaction: transaction.setdefault(key, default, ttl=ttl), None
+        )
         return value
 
     @overload
@@ -104,27 +112,33 @@ class AsyncMap(Scope[V]):
 
     @overload
     async def transact(
-        self, body: Callable[[AsyncTransaction[V]], Coroutine[Any, Any, T]], *, holding: Lock | None = None
+        self, body: Callable[[AsyncTransaction[V]], Coroutine[Any, Any, T]], *, holding: Holding = None
     ) -> T: ...
     @overload
-    async def transact(self, body: Callable[[Transaction[V]], T], *, holding: Lock | None = None) -> T: ...
-    async def transact(self, body: Callable[[Any], Any], *, holding: Lock | None = None) -> Any:
+    async def transact(self, body: Callable[[Transaction[V]], T], *, holding: Holding = None) -> T: ...
+    async def transact(self, body: Callable[[Any], Any], *, holding: Holding = None) -> Any:
         """An `async def` body gets an `AsyncTransaction`. A plain one gets a `Transaction`, on a thread."""
         return await transact_async(self, body, holding)
 
-    def lock(self, name: str, *, ttl: float = 10, timeout: float | None = None) -> Locking:
-        return Locking(self, name, ttl, timeout)
+    def lock(self, name: str, *, ttl: Seconds = 10, timeout: Seconds | None = None) -> AsyncLocking:
+        return AsyncLocking(self, name, ttl, timeout)
 
     def watch(self, prefix: str = "") -> AsyncWatch[V]:
         return AsyncWatch(self, prefix)
 
-    def memoize(self, ttl: float, *, name: str | None = None) -> Callable[[F], F]:
-        return memoize(self, ttl, name)
+    def memoize(self, ttl: Seconds, *, name: str | None = None, key: KeyFunction = None) -> Callable[[F], F]:
+        return memoize(self, ttl, name, key)
+
+    async def forget(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        return await finish(forget(function, args, kwargs))
+
+    async def forget_all(self, function: Callable[..., object]) -> None:
+        await finish(forget_all(function))
 
     async def backup(self, file: str | os.PathLike[str]) -> Backup:
         return Backup(*await finish(self._reader().backup(os.path.abspath(file))))
 
-    async def wait_ready(self, timeout: float = 60) -> None:
+    async def wait_ready(self, timeout: Seconds = 60) -> None:
         await finish(self._client.connection().native.wait_ready(timeout))
 
     async def readiness(self) -> Readiness:
@@ -133,7 +147,7 @@ class AsyncMap(Scope[V]):
     async def status(self) -> Status:
         return to_status(await finish(self._observer().status()))
 
-    async def stop_reason(self, timeout: float | None = 0) -> str | None:
+    async def stop_reason(self, timeout: Seconds | None = 0) -> str | None:
         return to_reason(await finish(self._observer().stop_reason(timeout)))
 
     async def metrics(self) -> dict[str, int]:

@@ -3,7 +3,8 @@
 Each call of `open`, `start` or `connect` makes a `Client`. The clients of one map in one process share a
 `Connection`, which closes with the last of them. A member is the exception: other machines depend on it, so
 the garbage collector never closes it. A forked child has none of its parent's threads, so it forgets all
-connections, and each client connects again at its first use.
+connections, and each client connects again at its first use. A server may fork from C and run none of Python's
+hooks, so `_notice_fork` asks the native module before anything here is used.
 """
 
 import atexit
@@ -15,11 +16,13 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
-from . import _errors, _native
-from ._places import Directory, Member, Place, for_pickle
+from . import _errors, _gevent, _native
+from ._places import Directory, Member, Place, for_pickle, map_in
+from ._values import Seconds
+from ._wording import with_python_names
 
 T = TypeVar("T")
 
@@ -33,17 +36,24 @@ _EXIT_SECONDS = 1.0
 _FAULTS = {signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGTRAP}
 _PROGRAMS_SIGNALS = signal.valid_signals() - _FAULTS
 
-# Guards the three collections below, and each connection's `clients`. Nothing waits while it is held. The
+# Guards the four collections below, and each connection's `clients`. Nothing waits while it is held. The
 # garbage collector may close a client at any point, so the lock is reentrant.
 _registry_lock = threading.RLock()
 _connections: "weakref.WeakValueDictionary[Hashable, Connection]" = weakref.WeakValueDictionary()
 _clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
 # The connections of members, each with its place, until the program closes them.
 _members: "dict[Connection, Member]" = {}
+# The locks that are held, each with its client. This keeps both alive, whatever the program keeps.
+held_locks: "dict[object, Client]" = {}
+
+# The process to which all of the above belongs, and by process id a lock that no lost thread can hold.
+_origin = _native.Origin()
+_fork_locks: "dict[int, threading.RLock]" = {}
 
 
 def listen_addresses(members: Mapping[int, str]) -> dict[int, str]:
     """Returns where those of `members` listen that this process has started with an address of their own."""
+    _notice_fork()
     with _registry_lock:
         places = list(_members.values())
     return {
@@ -65,7 +75,7 @@ def with_signals_blocked(start_threads: Callable[[], T]) -> T:
 
 def _forward_logs(reader: _native.LogReader) -> None:
     while record := reader.next():
-        log.log(record[0], "%s", _errors.with_python_names(record[1]))
+        log.log(record[0], "%s", with_python_names(record[1]))
 
 
 class Connection:
@@ -78,8 +88,9 @@ class Connection:
         reader = _native.LogReader()
         self._stop_logs = reader.stop
         weakref.finalize(self, reader.stop).atexit = False
-        self._logs = threading.Thread(target=_forward_logs, args=[reader], name="raftmap-logs", daemon=True)
-        with_signals_blocked(self._logs.start)
+        self._await_logs = with_signals_blocked(
+            lambda: _gevent.start_thread("raftmap-logs", lambda: _forward_logs(reader))
+        )
 
         shared_dir = place.path if isinstance(place, Directory) else None
         try:
@@ -87,6 +98,19 @@ class Connection:
         except BaseException:
             self._end_logs()
             raise
+        self._map = map_in(shared_dir) if shared_dir else None
+
+    def serves(self, place: Place) -> bool:
+        """Returns whether a new handle may join. Another `open` or `start` is the way to replace a dead map."""
+        if not isinstance(place, Directory):
+            return not self.native.has_stopped()
+
+        found = map_in(place.path)
+        if found is None:
+            # The files were deleted. This process may not have noticed, and would keep the directory locked.
+            with suppress(_errors.Error):
+                self.close(_RELEASE_SECONDS)
+        return found is not None and found == self._map and not self.native.has_stopped()
 
     def close(self, patience: float) -> None:
         with _registry_lock:
@@ -98,15 +122,15 @@ class Connection:
 
     def _end_logs(self) -> None:
         self._stop_logs()
-        if self._logs is not threading.current_thread():
-            self._logs.join(_EXIT_SECONDS)
+        self._await_logs(_EXIT_SECONDS)
 
 
 class Client:
     """The options of one `open`, `start` or `connect`, and its share of a connection."""
 
-    def __init__(self, place: Place, timeout: float | None, reads: str | float, read_only: bool) -> None:
-        self._disconnect()
+    def __init__(self, place: Place, timeout: Seconds | None, reads: str | Seconds, read_only: bool) -> None:
+        self.disconnect()
+        _notice_fork()
         self._options = _native.Options(timeout, reads)
         self.place = place
         self.timeout = timeout
@@ -116,7 +140,7 @@ class Client:
         with _registry_lock:
             _clients.add(self)
 
-    def _disconnect(self) -> None:
+    def disconnect(self) -> None:
         self.handle: _native.Handle | None = None
         self._connection: Connection | None = None
         self._connecting = threading.RLock()
@@ -126,6 +150,7 @@ class Client:
 
     def connection(self) -> Connection:
         """Returns the connection, which the first call in each process finds or makes."""
+        _notice_fork()
         with self._connecting:
             if _errors.exiting.is_set():
                 advice = "register an `atexit` handler that needs it after `import raftmap`"
@@ -138,6 +163,7 @@ class Client:
 
     def connect(self) -> _native.Handle:
         """Returns `handle`, after connecting if there is none."""
+        _notice_fork()
         with self._connecting:
             native = self.connection().native
             self.handle = self.handle or native.handle(self._options)
@@ -145,10 +171,9 @@ class Client:
 
     def _join_connection(self) -> Connection:
         key = self.place.sharing_key()
-        with _registry_lock:
-            connection = _connections.get(key)
-            # Another `start` is the way to try a member again that has stopped for good.
-            if connection and not (isinstance(self.place, Member) and connection.native.has_stopped()):
+        connection = _connections.get(key)
+        if connection and connection.serves(self.place):
+            with _registry_lock:
                 # Join first, because the garbage collector may close the connection's last client at any point.
                 connection.clients.add(self)
                 if not connection.is_closing:
@@ -168,8 +193,11 @@ class Client:
 
     def release(self, patience: float) -> None:
         """Refuses further calls, ends the watches, and releases the locks."""
+        _notice_fork()
         self.is_closed = True
         handle, self.handle = self.handle, None
+        for lock in [lock for lock, client in held_locks.copy().items() if client is self]:
+            held_locks.pop(lock, None)
         if handle:
             handle.close(patience).wait()
 
@@ -195,9 +223,6 @@ class Client:
         if self._connection:
             self.close_unasked(_EXIT_SECONDS)
 
-    def forget_parent(self) -> None:
-        self._disconnect()
-
 
 @contextmanager
 def _logging_errors() -> Iterator[None]:
@@ -212,16 +237,24 @@ def _forget_stopped_members() -> None:
         del _members[connection]
 
 
-def _forget_parent() -> None:
-    global _registry_lock
-    _registry_lock = threading.RLock()
-    _connections.clear()
-    _members.clear()
-    for client in list(_clients):
-        client.forget_parent()
+def _notice_fork() -> None:
+    """Forgets all that belongs to the parent, if this process is a fork."""
+    global _origin, _registry_lock
+    if not _origin.is_ancestor():
+        return
+
+    with _fork_locks.setdefault(os.getpid(), threading.RLock()):
+        if _origin.is_ancestor():
+            _registry_lock = threading.RLock()
+            for collection in _connections, _members, held_locks:
+                collection.clear()
+            for client in list(_clients):
+                client.disconnect()
+            _origin = _native.Origin()
 
 
 def _close_all() -> None:
+    _notice_fork()
     _errors.exiting.set()
     end = time.monotonic() + _EXIT_SECONDS
     with _registry_lock:
@@ -249,7 +282,5 @@ class _AfterExitHandlers:
             _native.hold_other_threads()
 
 
-os.register_at_fork(after_in_child=_native.forget_other_threads)
-os.register_at_fork(after_in_child=_forget_parent)
 atexit.register(_AfterExitHandlers())
 atexit.register(_close_all)

@@ -1,6 +1,12 @@
 """The exceptions. Their class says what the caller may assume, and their message what to do."""
 
+import os
+import sys
 import threading
+import warnings
+from types import FrameType
+
+from ._wording import with_python_names
 
 
 class Error(Exception):
@@ -8,7 +14,7 @@ class Error(Exception):
 
 
 class NotDone(Error):
-    """The call had no effect. But `update` and `clear` write in batches, and those before the failure stay."""
+    """The call had no effect. But of `update`, `delete_many` and `clear`, the earlier batches stay."""
 
     retryable: bool = False
     """Whether the same call may succeed after a pause."""
@@ -45,38 +51,14 @@ class BadValue(Error, ValueError):
 exiting = threading.Event()
 """Set once the interpreter's exit has begun to close the maps."""
 
-# Rust's names in messages, and what a Python program has in their place.
-_PYTHON_NAMES = {
-    "open it without `OpenOptions::read_only` to change it, in": "change it in",
-    "resolve its Pending to learn the outcome": "read the data before you repeat the write",
-    "`OpenOptions::shared`": "`raftmap.open`",
-    "`NodeOptions::shared`": "`raftmap.start`",
-    "on 0.0.0.0 with `NodeOptions::listen`, and keep that address as the one that others call": (
-        'with `listen="0.0.0.0:PORT"`, and keep that address in `members`'
-    ),
-    "`Clerk::remove_member`": "`Map.remove_member`",
-    "`Clerk::allow_member`": "`Map.allow_member`",
-    ", and with `NodeOptions::join`": "",
-    "`Node::wait_ready`": "`Map.wait_ready`",
-    "`Lease::release_all` was called": "the map was closed",
-    "`init_cluster` (or `admin::init`)": "`raftmap.init`",
-    "read the ends of a long range with `first` or `last`": "give `items` a `limit`",
-    "ask `first` or `last` for fewer": "give `items` a lower `limit`",
-    "`admin::init`": "`raftmap.init`",
-    "`Clerk::set_quota`": "`raftmap quota`",
-    "`set_quota`": "`raftmap quota`",
-    "`identity::show`": "`raftmap cert show`",
-    "`backup::check`": "`raftmap backup --check`",
-    "`raftmap::restore`": "`raftmap restore`",
-    "`restore::Found::restore_alone`": "`raftmap restore`",
-    "`ConnectOptions::identity`": "`identity`",
-}
 
-
-def with_python_names(message: str) -> str:
-    for rust, python in _PYTHON_NAMES.items():
-        message = message.replace(rust, python)
-    return message
+def warn_caller(message: str) -> None:
+    """Gives a `RuntimeWarning` at the line of the program that has called this package."""
+    frame: FrameType | None = sys._getframe()
+    level = 1
+    while frame and os.path.dirname(frame.f_code.co_filename) == os.path.dirname(__file__):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, RuntimeWarning, stacklevel=level)
 
 
 def from_rust(class_name: str, message: str, retryable: bool) -> BaseException:

@@ -1,7 +1,6 @@
 """Locks that hold across all processes of a map."""
 
 import asyncio
-import os
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
@@ -9,18 +8,20 @@ from typing import Any
 from weakref import WeakValueDictionary, ref
 
 from . import _native
+from ._client import held_locks, log
 from ._errors import from_rust
-from ._scope import Scope
-from ._wait import finish
+from ._scope import MISSING, Scope
+from ._values import Seconds
+from ._wait import block, finish
 
-# How long the end of a block waits for the release, which then goes on in the background. A block that was
-# interrupted must end soon even if the host is stopped.
+# How long a release waits, and then goes on in the background. A block that was interrupted must end soon even
+# if the host is stopped.
 _RELEASE_SECONDS = 30.0
 _RELEASE_SECONDS_AFTER_INTERRUPT = 1.0
 
 # The locks that the caller may hold; some have been released since. A web framework may begin a block on a
 # thread of its pool and then give that thread to another request, so a thread's locks go by the context.
-_taken_in_context: ContextVar[tuple["Lock", ...]] = ContextVar("taken_locks", default=())
+_taken_in_context: ContextVar[tuple["ref[Lock]", ...]] = ContextVar("taken_locks", default=())
 _taken_by_tasks: "WeakValueDictionary[object, Lock]" = WeakValueDictionary()
 
 
@@ -30,27 +31,42 @@ def _current_task() -> object:
     return None
 
 
-class Lock:
-    """A lock that a `with` block holds."""
+def _held_in_context() -> list["Lock"]:
+    return [lock for taken in _taken_in_context.get() if (lock := taken()) and lock.held]
 
-    def __init__(self, locking: "Locking", token: int) -> None:
-        self._locking = ref(locking)
+
+class Lock:
+    """One hold of a lock. It lasts until it is released or lost, or until its map is closed."""
+
+    def __init__(self, locking: "Locking", native: _native.Lock) -> None:
+        self._native: _native.Lock | None = native
+        self._name = locking._full_name
         self._identity = locking._identity()
+        # This keeps the map open.
+        self._scope = locking._scope
+        self._origin = _native.Origin()
         self._thread = threading.get_ident()
         self._task = _current_task()
-        self.token = token
+        self.token = native.token
         """A number that is higher for each later holder. Other systems can refuse a stale holder by it."""
 
     @property
     def held(self) -> bool:
         """Whether the lock still seems to be held. Only `transact(..., holding=lock)` is sure of that."""
-        native = self._native_lock()
+        native = self._native
         return native is not None and native.is_held()
 
-    def _native_lock(self) -> _native.Lock | None:
-        """Returns the native lock, or `None` once the block has ended."""
-        locking = self._locking()
-        return locking._held if locking else None
+    def _is_callers(self) -> bool:
+        # A task that has ended, such as that of a `wait_for`, has taken the lock for another.
+        has_no_task = not isinstance(self._task, asyncio.Task) or self._task.done()
+        return self._thread == threading.get_ident() and (has_no_task or self._task is _current_task())
+
+    def __del__(self) -> None:
+        # Ctrl-C can cut the beginning or the end of a block short. Dropping the native lock then releases it.
+        if self.held:
+            log.warning(
+                "the lock %r is released, because its block has not ended: `acquire` keeps one", self._name
+            )
 
     def _would_wait_for_caller(self, blocks_thread: bool) -> bool:
         """Returns whether this lock cannot be released while the caller waits."""
@@ -61,68 +77,121 @@ class Lock:
 
 
 class Locking:
-    """The result of `lock`, for one `with` or `async with`.
+    """The result of `lock`: for `with` and `async with`, or for `acquire` and `release`.
 
-    It serves only one block, and is the only owner of the native lock. If Ctrl-C cuts the beginning or the end
-    of that block short, this object is dropped, which releases the lock.
+    It may be used any number of times, also by several threads or tasks at once. It is not reentrant.
     """
 
-    def __init__(self, scope: Scope[Any], name: str, ttl: float, timeout: float | None) -> None:
+    def __init__(self, scope: Scope[Any], name: str, ttl: Seconds, timeout: Seconds | None) -> None:
         self._scope = scope
-        self._arguments = name, ttl, timeout
+        self._name = name
+        self._ttl = ttl
+        self._timeout = timeout
         self._full_name = scope._longer_prefix(name)
-        self._is_used = False
-        self._held: _native.Lock | None = None
-        self._lock: Lock | None = None
-        self._pid = 0
+        # The holds that await their release. There are several only if the earlier ones have been lost.
+        self._holds: list[Lock] = []
+        self._was_taken = False
+
+    def acquire(self, blocking: bool = True, timeout: Seconds | None = MISSING) -> bool:
+        """Takes the lock, or returns `False` if it is not free: at once, or else within `timeout`.
+
+        `timeout` is by default the one that `lock` was given. The lock is held until `release`.
+        """
+        return self._keep(self._hold(block(self._request(blocking, timeout, blocks_thread=True))))
+
+    def release(self) -> None:
+        """Releases the lock. Raises `LockLost` if it has ended earlier, and `RuntimeError` if it was not taken."""
+        self.__exit__(None)
+
+    @property
+    def held(self) -> bool:
+        """Whether this thread or task has taken the lock through this object, and still seems to hold it."""
+        lock = self._callers_hold()
+        return lock is not None and lock.held
+
+    @property
+    def token(self) -> int | None:
+        """The `Lock.token` of this thread's or task's hold, or `None` if it has none."""
+        lock = self._callers_hold()
+        return lock.token if lock else None
 
     def __enter__(self) -> Lock:
-        return self._begin_block(self._acquire(blocks_thread=True).wait())
+        return self._or_timeout(self._hold(block(self._request(True, MISSING, blocks_thread=True))))
 
     async def __aenter__(self) -> Lock:
-        return self._begin_block(await finish(self._acquire(blocks_thread=False)))
+        request = self._request(True, MISSING, blocks_thread=False)
+        return self._or_timeout(self._hold(await finish(request)))
 
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
         if release := self._release(raised):
-            self._report(release.wait(), raised)
+            self._report(block(release), raised)
 
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
         if release := self._release(raised):
             self._report(await finish(release), raised)
 
+    def _callers_hold(self) -> Lock | None:
+        return next(filter(Lock._is_callers, self._holds[::-1]), None)
+
     def _identity(self) -> object:
         return id(self._scope._client.connection()), self._full_name
 
-    def _acquire(self, blocks_thread: bool) -> "_native.Call[_native.Lock]":
-        if self._is_used:
-            raise RuntimeError("this lock has served a block already: call `m.lock(name)` for each `with`")
-        self._is_used = True
-
+    def _request(
+        self, waits: bool, timeout: Seconds | None, blocks_thread: bool
+    ) -> "_native.Call[_native.Lock | None]":
         handle = self._scope._writer()
+        if not waits:
+            return handle.lock(self._name, self._ttl, 0)
+
         identity = self._identity()
-        taken = [lock for lock in _taken_in_context.get() if lock._identity == identity]
+        taken = [lock for lock in _held_in_context() if lock._identity == identity]
         if of_task := _taken_by_tasks.get(identity):
             taken.append(of_task)
         if any(lock._would_wait_for_caller(blocks_thread) for lock in taken):
             raise RuntimeError(
                 f"this thread or task holds the lock {self._full_name!r}, and would wait for itself"
             )
-        return handle.lock(*self._arguments)
+        # As for a lock of `threading`, -1 means no limit.
+        limit = self._timeout if timeout is MISSING else None if timeout == -1 else timeout
+        return handle.lock(self._name, self._ttl, limit)
 
-    def _begin_block(self, native: _native.Lock) -> Lock:
-        self._held = native
-        self._pid = os.getpid()
-        self._lock = Lock(self, native.token)
-        if self._lock._task:
-            _taken_by_tasks[self._identity()] = self._lock
+    def _hold(self, native: _native.Lock | None) -> Lock | None:
+        if native is None:
+            return None
+
+        lock = Lock(self, native)
+        if lock._task:
+            _taken_by_tasks[lock._identity] = lock
         else:
-            _taken_in_context.set((*(lock for lock in _taken_in_context.get() if lock.held), self._lock))
-        return self._lock
+            _taken_in_context.set(tuple(map(ref, [*_held_in_context(), lock])))
+        self._was_taken = True
+        self._holds.append(lock)
+        return lock
+
+    def _keep(self, lock: Lock | None) -> bool:
+        """Keeps `lock` held, whatever the program keeps."""
+        if lock:
+            held_locks[lock] = self._scope._client
+        return lock is not None
+
+    def _or_timeout(self, lock: Lock | None) -> Lock:
+        if lock is None:
+            unit = "s" if isinstance(self._timeout, (int, float)) else ""
+            raise from_rust(
+                "Timeout", f'the lock "{self._full_name}" was not free within {self._timeout}{unit}', True
+            )
+        return lock
 
     def _release(self, raised: type[BaseException] | None) -> "_native.Call[bool] | None":
         """Returns the call that releases the lock, or `None` in a forked child, where the lock is the parent's."""
-        native, self._held = self._held, None
-        if native is None or self._pid != os.getpid():
+        # A lock may be released by another thread than the one that took it.
+        lock = self._callers_hold() or next(iter(self._holds[::-1]), None)
+        if lock is None:
+            raise RuntimeError(f"the lock {self._full_name!r} has not been acquired through this object")
+        native, lock._native = lock._native, None
+        self._holds.remove(lock)
+        held_locks.pop(lock, None)
+        if native is None or lock._origin.is_ancestor():
             return None
 
         is_interrupt = raised is not None and not issubclass(raised, Exception)
@@ -135,3 +204,19 @@ class Locking:
                 "a close of the map: another process may have run meanwhile"
             )
             raise from_rust("LockLost", message, False)
+
+
+class AsyncLocking(Locking):
+    """The result of `AsyncMap.lock`, whose `acquire` and `release` are awaited."""
+
+    async def acquire(  # type: ignore[override]
+        self, blocking: bool = True, timeout: Seconds | None = MISSING
+    ) -> bool:
+        return self._keep(self._hold(await finish(self._request(blocking, timeout, blocks_thread=False))))
+
+    async def release(self) -> None:  # type: ignore[override]
+        await self.__aexit__(None)
+
+
+# What `transact` takes as `holding`.
+Holding = Lock | Locking | None

@@ -2,29 +2,31 @@
 
 import os
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, MutableMapping, ValuesView
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
 from ._aio import AsyncMap
-from ._lock import Lock, Locking
+from ._lock import Holding, Locking
 from ._member import Readiness, Status, to_reason, to_status
-from ._memoize import F, memoize
+from ._memoize import F, KeyFunction, forget, forget_all, memoize
 from ._native import Getter
-from ._scope import KEYS_PER_PAGE, MISSING, Backup, Scope, list_of_keys, remaining_ttl
+from ._scope import MISSING, Backup, Scope, list_of_keys, remaining_ttl
 from ._transaction import Transaction, transact
-from ._values import V
+from ._values import Seconds, V
+from ._wait import block
 from ._watch import Watch
 
 if TYPE_CHECKING:
     from ._scope import Rows
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
 class Map(Scope[V], Getter[V], MutableMapping[str, V]):
-    """A durable dict, ordered by key, that threads and processes share. Times are seconds.
+    """A durable dict, ordered by key, that threads and processes share. Times are seconds, or a `timedelta`.
 
-    Each call is atomic, except `update`, `clear` and iteration. `m[k] += 1` is two calls, so it races: use
-    `incr` or `transact`. A value is a copy, so changing it stores nothing.
+    Each call is atomic, except `update`, `delete_many`, `clear` and iteration. `m[k] += 1` is two calls, so it
+    races: use `incr` or `transact`. A value is a copy, so changing it stores nothing.
     """
 
     @property
@@ -42,23 +44,23 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def get_many(self, keys: Iterable[str]) -> dict[str, V]:
         """Returns those of `keys` that exist, with their values at one point in time."""
         keys = list_of_keys(keys)
-        return self._decode_found(keys, self._reader().get_many(keys).wait())
+        return self._decode_found(keys, block(self._reader().get_many(keys)))
 
     def ttl(self, key: str) -> float | None:
         """Returns the time until `key` expires, or `None` if it never does. Raises `KeyError` if it is absent."""
-        return remaining_ttl(key, self._reader().ttl(key).wait())
+        return remaining_ttl(key, block(self._reader().ttl(key)))
 
     def __len__(self) -> int:
-        return self._reader().count("").wait()
+        return block(self._reader().count(""))
 
     def __bool__(self) -> bool:
-        return bool(self._reader().keys("", None, 1).wait())
+        return not block(self._reader().is_empty())
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.keys())
 
     def keys(self, prefix: str = "") -> KeysView[str]:
-        """Returns the keys that begin with `prefix`. The map may change during an iteration."""
+        """Returns the keys that begin with `prefix`. An iteration yields no key that is made after it has begun."""
         return _Keys(self, prefix)
 
     def items(self, prefix: str = "") -> ItemsView[str, V]:
@@ -68,31 +70,39 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def values(self, prefix: str = "") -> ValuesView[V]:
         return _Values(self, prefix)
 
-    def set(self, key: str, value: V, *, ttl: float | None = None) -> None:
-        """Stores `value`, and returns once it is on disk. The key expires after `ttl`, or else never."""
-        self._writer().set(key, self._encoding.dumps(value), ttl).wait()
+    def set(self, key: str, value: V, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
+        """Stores `value` on disk. The key expires after `ttl`, with `keep_ttl` when it would have, and else never."""
+        block(self._set(key, value, ttl, keep_ttl))
+
+    def add(self, key: str, value: V, *, ttl: Seconds | None = None) -> bool:
+        """Stores `value` only if `key` is absent, and returns whether it has."""
+        return block(self._writer().add(key, self._encoding.dumps(value), ttl))
 
     def __setitem__(self, key: str, value: V) -> None:
         self.set(key, value)
 
-    def incr(self, key: str, by: int = 1, *, ttl: float | None = None) -> int:
+    def incr(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> int:
         """Adds to an integer exactly once, and returns the sum. `ttl` counts only if the key is new."""
-        return self._counter().incr(key, by, ttl).wait()
+        return block(self._counter().incr(key, by, ttl))
 
-    def touch(self, key: str, ttl: float | None) -> bool:
+    def touch(self, key: str, ttl: Seconds | None) -> bool:
         """Lets `key` expire `ttl` from now, or with `None` never. Returns whether the key exists."""
-        return self._writer().touch(key, ttl).wait()
+        return block(self._writer().touch(key, ttl))
 
     def delete(self, key: str) -> bool:
         """Removes `key`, and returns whether it existed."""
-        return self._writer().delete(key).wait()
+        return block(self._writer().delete(key))
+
+    def delete_many(self, keys: Iterable[str]) -> None:
+        """Removes those of `keys` that exist, about a thousand at a time."""
+        block(self._writer().delete_many(list_of_keys(keys)))
 
     def __delitem__(self, key: str) -> None:
         if not self.delete(key):
             raise KeyError(key)
 
     def update(  # type: ignore[override]  # For a dict, `ttl` would be a key.
-        self, rows: "Rows[V]" = (), /, *, ttl: float | None = None, **named: V
+        self, rows: "Rows[V]" = (), /, *, ttl: Seconds | None = None, **named: V
     ) -> None:
         """Stores any number of pairs. Others may see a part of them, and a failure may leave a part.
 
@@ -100,14 +110,15 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         and is checked some thousand rows at a time.
         """
         for batch in self._batches(rows, named, ttl):
-            self._writer().load(batch, ttl).wait()
+            block(self._writer().load(batch, ttl))
 
     def clear(self, prefix: str = "") -> None:
         """Removes the keys that begin with `prefix`, in batches. Locks stay held."""
-        self._writer().clear(prefix).wait()
+        block(self._writer().clear(prefix))
 
-    def setdefault(self, key: str, default: Any = None) -> V:
-        return self.transact(lambda transaction: transaction.setdefault(key, default))
+    def setdefault(self, key: str, default: Any = None, *, ttl: Seconds | None = None) -> V:
+        """Returns the value of `key`, after storing `default` with `ttl` if the key is absent."""
+        return self.transact(lambda transaction: transaction.setdefault(key, default, ttl=ttl))
 
     @overload
     def pop(self, key: str) -> V: ...
@@ -120,7 +131,7 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         """Removes and returns the pair with the lowest key."""
         return self.transact(Transaction.popitem)
 
-    def transact(self, body: Callable[[Transaction[V]], T], *, holding: Lock | None = None) -> T:
+    def transact(self, body: Callable[[Transaction[V]], T], *, holding: Holding = None) -> T:
         """Calls `body` with a transaction, commits its writes atomically, and returns its result.
 
         `body` runs again if what it read has changed. If it raises, nothing is written. With `holding`,
@@ -128,8 +139,8 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         """
         return transact(self, body, holding)
 
-    def lock(self, name: str, *, ttl: float = 10, timeout: float | None = None) -> Locking:
-        """Returns a context manager that waits for the lock `name`, and raises `Timeout` after `timeout`.
+    def lock(self, name: str, *, ttl: Seconds = 10, timeout: Seconds | None = None) -> Locking:
+        """Returns the lock `name`, for `acquire` or for a `with` block, which raises `Timeout` after `timeout`.
 
         The lock is renewed in the background. It ends `ttl` after its process is killed or paused, and leaving
         the block then raises `LockLost`.
@@ -140,55 +151,66 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         """Returns the changes of the keys that begin with `prefix`, from now on."""
         return Watch(self, prefix)
 
-    def memoize(self, ttl: float, *, name: str | None = None) -> Callable[[F], F]:
+    def memoize(self, ttl: Seconds, *, name: str | None = None, key: KeyFunction = None) -> Callable[[F], F]:
         """Returns a decorator that keeps a function's results for `ttl`, under `memoize/NAME/`.
 
-        The function may be `async`. Its arguments must be JSON. `name` is by default its qualified name,
-        so closures of one factory each need their own.
+        The function may be `async`, or a method. Of callers that miss together, only one runs it.
+
+        Two calls are the same if their arguments are equal as JSON, with `self` by its class and attributes.
+        `key` is a function of the same arguments that returns other JSON to go by. Functions with the same
+        `name` share their results. Without one, a function shares only with itself in other processes.
         """
-        return memoize(self, ttl, name)
+        return memoize(self, ttl, name, key)
+
+    def forget(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Removes the result that a memoized function has for these arguments. Returns whether there was one."""
+        return block(forget(function, args, kwargs))
+
+    def forget_all(self, function: Callable[..., object]) -> None:
+        """Removes all results of a memoized function."""
+        block(forget_all(function))
 
     def backup(self, file: str | os.PathLike[str]) -> Backup:
         """Writes the whole map, as of one moment, to a file that `raftmap restore` reads. Writes go on."""
-        return Backup(*self._reader().backup(os.path.abspath(file)).wait())
+        return Backup(*block(self._reader().backup(os.path.abspath(file))))
 
-    def wait_ready(self, timeout: float = 60) -> None:
+    def wait_ready(self, timeout: Seconds = 60) -> None:
         """Waits until the cluster serves, and after `start` until this machine's member votes and has caught up.
 
         The next machine may then be stopped or replaced. The exception says what is missing.
         """
-        self._client.connection().native.wait_ready(timeout).wait()
+        block(self._client.connection().native.wait_ready(timeout))
 
     def readiness(self) -> Readiness:
         """Checks once what `wait_ready` waits for. This takes a second or more if the member is not ready."""
-        return Readiness(to_reason(self._observer().why_not_ready().wait()))
+        return Readiness(to_reason(block(self._observer().why_not_ready())))
 
     def status(self) -> Status:
         """Returns the leader, the members and the warnings of this machine's member, also without a majority."""
-        return to_status(self._observer().status().wait())
+        return to_status(block(self._observer().status()))
 
-    def stop_reason(self, timeout: float | None = 0) -> str | None:
+    def stop_reason(self, timeout: Seconds | None = 0) -> str | None:
         """Returns why the member has stopped for good, or `None` if it has not done so within `timeout`.
 
         A member whose stop a restart mends is restarted, and has no such reason.
         """
-        return to_reason(self._observer().stop_reason(timeout).wait())
+        return to_reason(block(self._observer().stop_reason(timeout)))
 
     def metrics(self) -> dict[str, int]:
         """Returns the member's counters since its start. The names of gauges end in `_now`."""
-        return self._observer().metrics().wait()
+        return block(self._observer().metrics())
 
     def metrics_text(self) -> str:
         """Returns the member's metrics for Prometheus. Only the process that runs it has the histograms."""
-        return self._observer().metrics_text().wait()
+        return block(self._observer().metrics_text())
 
     def remove_member(self, id: int) -> None:
         """Takes member `id` out of the cluster, unless the others would be no majority. The call may be repeated."""
-        self._writer().remove_member(id).wait()
+        block(self._writer().remove_member(id))
 
     def allow_member(self, id: int) -> None:
         """Lets a removed `id` join again, with a new directory."""
-        self._writer().allow_member(id).wait()
+        block(self._writer().allow_member(id))
 
     def close(self) -> None:
         """Releases this handle's locks and ends its watches. The process's last handle closes the map."""
@@ -209,13 +231,16 @@ class _View(Generic[V]):
         self._prefix = prefix
 
     def __len__(self) -> int:
-        return self._mapping._reader().count(self._prefix).wait()
+        return block(self._mapping._reader().count(self._prefix))
+
+    def _pages(self, has_values: bool) -> Iterator[list[tuple[str, bytes]]]:
+        listing, has_more = self._mapping._reader().listing(self._prefix, has_values), True
+        while has_more:
+            page, has_more = block(self._mapping._next_page(listing))
+            yield page
 
     def _pairs(self) -> Iterator[tuple[str, V]]:
-        after, has_more = None, True
-        while has_more:
-            page, has_more = self._mapping._reader().items(self._prefix, after).wait()
-            after = page[-1][0] if page else after
+        for page in self._pages(has_values=True):
             yield from self._mapping._decode_pairs(page)
 
 
@@ -224,10 +249,7 @@ class _Keys(_View[Any], KeysView[str]):
         return isinstance(key, str) and key.startswith(self._prefix) and key in self._mapping
 
     def __iter__(self) -> Iterator[str]:
-        after = None
-        while page := self._mapping._reader().keys(self._prefix, after, KEYS_PER_PAGE).wait():
-            after = page[-1]
-            yield from page
+        return (key for page in self._pages(has_values=False) for key, _ in page)
 
 
 class _Items(_View[V], ItemsView[str, V]):

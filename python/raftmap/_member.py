@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from ._errors import with_python_names
+from ._wording import with_python_names
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 
 from . import _native
+from ._values import Seconds
 
 
 @dataclass(frozen=True)
@@ -14,7 +15,7 @@ class Directory:
     path: str
     memory: int
     may_create: bool
-    timeout: float | None
+    timeout: Seconds | None
 
     def connect(self, connector: _native.Connector) -> _native.Connection:
         return connector.open(self.path, self.memory, self.may_create, self.timeout).wait()
@@ -75,6 +76,18 @@ def _directory_at(path: str) -> tuple[int, int] | None:
     except OSError:
         return None
     return status.st_dev, status.st_ino
+
+
+def map_in(path: str) -> tuple[int, int] | None:
+    """Identifies the map that the directory `path` holds now, by the file that is written when a map is made."""
+    try:
+        status = os.stat(os.path.join(path, "NODE"))
+    except FileNotFoundError:
+        return None
+    except OSError:
+        # The process may have changed its user, and still has its connection.
+        return 0, 0
+    return status.st_ino, status.st_mtime_ns
 
 
 def for_pickle(place: Place) -> Place:

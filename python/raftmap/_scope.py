@@ -1,13 +1,15 @@
 """What the blocking and the asyncio face of a map have in common."""
 
+import importlib
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from . import _native
 from ._client import Client, Connection
 from ._errors import BadValue, NotDone, ReadOnly
-from ._values import JSON, Codec, V, ValuesName, encoding_for
+from ._values import JSON, Codec, Seconds, V, ValuesName, encoding_for
 
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
@@ -16,7 +18,6 @@ if TYPE_CHECKING:
 
 # The default of an argument for which `None` is a value.
 MISSING: Any = object()
-KEYS_PER_PAGE = 1024
 # `update` encodes and checks this much of an iterator before it stores any of it.
 _BATCH_ROWS = 16_384
 _BATCH_BYTES = 8 << 20
@@ -36,6 +37,16 @@ class Backup(NamedTuple):
     bytes: int
 
 
+class _ModuleByName:
+    """Comes out of a pickle as a module, which cannot go into one itself."""
+
+    def __init__(self, module: ModuleType) -> None:
+        self._name = module.__name__
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return importlib.import_module, (self._name,)
+
+
 class Scope(Generic[V]):
     """The keys under one prefix of a client's map, and the encoding of their values."""
 
@@ -47,7 +58,8 @@ class Scope(Generic[V]):
         self._has_bytes = values == "bytes"
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self._client, self._values, self._prefix)
+        values = _ModuleByName(self._values) if isinstance(self._values, ModuleType) else self._values
+        return type(self), (self._client, values, self._prefix)
 
     def __repr__(self) -> str:
         return f"<raftmap.{type(self).__name__} of {self._client.place!r}, prefix={self._prefix!r}>"
@@ -64,7 +76,9 @@ class Scope(Generic[V]):
     def _observer(self) -> _native.Observer:
         observer = self._client.connection().native.observer()
         if observer is None:
-            raise NotDone("this map is a mere client, and has no member: ask a map from `raftmap.start`")
+            raise NotDone(
+                "this map is a mere client, as after `connect` or a pickle: ask one from `raftmap.start`"
+            )
         return observer
 
     def _refuse_if_read_only(self) -> None:
@@ -89,6 +103,16 @@ class Scope(Generic[V]):
             )
         return self._writer()
 
+    def _set(self, key: str, value: V, ttl: Seconds | None, keep_ttl: bool) -> "_native.Call[object]":
+        check_one_ttl(ttl, keep_ttl)
+        handle, data = self._writer(), self._encoding.dumps(value)
+        return handle.replace(key, data) if keep_ttl else handle.set(key, data, ttl)
+
+    def _next_page(self, listing: _native.Listing) -> "_native.Call[tuple[list[tuple[str, bytes]], bool]]":
+        # This raises if the map has been closed meanwhile.
+        self._reader()
+        return listing.next_page()
+
     def _longer_prefix(self, prefix: str) -> str:
         if not isinstance(prefix, str):
             raise TypeError(f"a prefix must be a str, not {type(prefix).__name__}")
@@ -99,6 +123,8 @@ class Scope(Generic[V]):
             value: V = self._encoding.loads(data)
         except Exception as error:
             message = f"cannot decode the value of {key!r} as {self._encoding.name}: values='bytes' reads any"
+            if self._encoding is JSON:
+                message += ", and `raftmap import --json-values` stores JSON"
             raise BadValue(message) from error
         return value
 
@@ -111,7 +137,7 @@ class Scope(Generic[V]):
         }
 
     def _batches(
-        self, rows: "Rows[V]", named: dict[str, V], ttl: float | None
+        self, rows: "Rows[V]", named: dict[str, V], ttl: Seconds | None
     ) -> Iterator[list[tuple[str, bytes]]]:
         """Encodes the arguments of `update`."""
         # `update(**settings)` must not make the keys expire because one setting is called ttl.
@@ -142,7 +168,7 @@ def _pairs_of(rows: Any) -> Any:
 
 def list_of_keys(keys: Iterable[str]) -> list[str]:
     if isinstance(keys, str):
-        raise TypeError(f"get_many takes several keys, not one str: pass [{keys!r}]")
+        raise TypeError(f"this call takes several keys, not one str: pass [{keys!r}]")
     return list(keys)
 
 
@@ -151,3 +177,8 @@ def remaining_ttl(key: str, found: tuple[bool, float | None]) -> float | None:
     if not exists:
         raise KeyError(key)
     return seconds
+
+
+def check_one_ttl(ttl: Seconds | None, keep_ttl: bool) -> None:
+    if keep_ttl and ttl is not None:
+        raise TypeError("set takes either ttl or keep_ttl")

@@ -11,10 +11,10 @@ from typing import Any, Generic, TypeVar, overload
 
 from . import _native
 from ._errors import LockLost
-from ._lock import Lock
-from ._scope import MISSING, Scope, list_of_keys, running_attempts
-from ._values import V
-from ._wait import finish
+from ._lock import Holding, Lock, Locking
+from ._scope import MISSING, Scope, check_one_ttl, list_of_keys, running_attempts
+from ._values import Seconds, V
+from ._wait import block, finish
 
 T = TypeVar("T")
 
@@ -26,9 +26,15 @@ class _Writes(Generic[V]):
         self._scope = scope
         self._attempt = attempt
 
-    def set(self, key: str, value: V, *, ttl: float | None = None) -> None:
+    def set(self, key: str, value: V, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
+        """Stores `value`. The key expires after `ttl`, with `keep_ttl` when it would have, and else never."""
         self._scope._refuse_if_read_only()
-        self._attempt.set(key, self._scope._encoding.dumps(value), ttl)
+        check_one_ttl(ttl, keep_ttl)
+        data = self._scope._encoding.dumps(value)
+        if keep_ttl:
+            self._attempt.replace(key, data)
+        else:
+            self._attempt.set(key, data, ttl)
 
     def __setitem__(self, key: str, value: V) -> None:
         self.set(key, value)
@@ -54,13 +60,13 @@ class Transaction(_Writes[V]):
     def get_many(self, keys: Iterable[str]) -> dict[str, V]:
         """Reads up to 1,024 keys at once. Each read checks the earlier ones again, so many reads are slow."""
         keys = list_of_keys(keys)
-        return self._scope._decode_found(keys, self._attempt.get_many(keys).wait())
+        return self._scope._decode_found(keys, block(self._attempt.get_many(keys)))
 
     def __getitem__(self, key: str) -> V:
         return self._or_raise(key, self.get(key, MISSING))
 
     def __contains__(self, key: str) -> bool:
-        return self._attempt.get_many([key]).wait() != [None]
+        return block(self._attempt.get_many([key])) != [None]
 
     def __delitem__(self, key: str) -> None:
         if key not in self:
@@ -69,11 +75,11 @@ class Transaction(_Writes[V]):
 
     def items(self, prefix: str = "", *, limit: int | None = None) -> list[tuple[str, V]]:
         """Returns the first `limit` pairs under `prefix`, or all of them if they are at most 1,024."""
-        return list(self._scope._decode_pairs(self._attempt.items(prefix, limit).wait()))
+        return list(self._scope._decode_pairs(block(self._attempt.items(prefix, limit))))
 
-    def setdefault(self, key: str, default: V) -> V:
+    def setdefault(self, key: str, default: V, *, ttl: Seconds | None = None) -> V:
         if key not in self:
-            self[key] = default
+            self.set(key, default, ttl=ttl)
         return self[key]
 
     def pop(self, key: str, default: Any = MISSING) -> V:
@@ -116,12 +122,18 @@ class AsyncTransaction(_Writes[V]):
 class _Run:
     """One call of `transact`, and the outcome of its body's latest run."""
 
-    def __init__(self, scope: Scope[Any], holding: Lock | None) -> None:
+    def __init__(self, scope: Scope[Any], holding: Holding) -> None:
+        if isinstance(holding, Locking) and holding._was_taken:
+            holding = holding._callers_hold()
+            if holding is None:
+                raise LockLost("this thread or task does not hold the lock, so nothing was written: take it")
         if holding is not None and not isinstance(holding, Lock):
-            raise TypeError("holding takes the `lock` of `with m.lock(name) as lock`")
-        native_lock = holding._native_lock() if holding else None
+            raise TypeError(
+                "holding takes the `lock` of `with m.lock(name) as lock`, or one that was acquired"
+            )
+        native_lock = holding._native if holding else None
         if holding and not native_lock:
-            raise LockLost("the lock's block has ended, so nothing was written: take the lock again")
+            raise LockLost("the lock has been released, so nothing was written: take the lock again")
         scope._refuse_within_transaction()
 
         self.next_attempt = scope._reader().transact(native_lock)
@@ -166,10 +178,10 @@ def _run_on_thread(body: Callable[[Transaction[V]], T], transaction: Transaction
         raise RuntimeError("the body of the transaction raised StopIteration") from error
 
 
-def transact(scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Lock | None) -> T:
+def transact(scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Holding) -> T:
     run = _Run(scope, holding)
     try:
-        while attempt := run.next_attempt.wait():
+        while attempt := block(run.next_attempt):
             run.begin(attempt)
             try:
                 run.result = _run_plain_body(body, Transaction(scope, attempt))
@@ -182,7 +194,7 @@ def transact(scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Lock
         run.end()
 
 
-async def transact_async(scope: Scope[V], body: Callable[[Any], Any], holding: Lock | None) -> Any:
+async def transact_async(scope: Scope[V], body: Callable[[Any], Any], holding: Holding) -> Any:
     run = _Run(scope, holding)
     try:
         while attempt := await finish(run.next_attempt):

@@ -2,8 +2,12 @@
 
 import json
 import pickle
+import re
 from collections.abc import Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeVar
+
+from ._errors import warn_caller
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -21,6 +25,7 @@ class Codec(Protocol[V]):
 
 
 ValuesName = Literal["json", "bytes", "str", "pickle"]
+Seconds = float | timedelta
 
 
 class Encoding(NamedTuple):
@@ -44,8 +49,53 @@ def _dump_str(value: object) -> bytes:
 # NaN and the infinities are refused: they are not JSON, so no other program could read them.
 _to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _from_json = json.JSONDecoder().decode
+# What JSON makes of a key that is a number, a bool or `None`. Only a value with such a key needs a closer look.
+_find_doubtful_key = re.compile(r'"(?:-?[0-9][-+.e0-9]*|true|false|null)":').search
 
-JSON = Encoding("json", lambda value: _to_json(value).encode(), lambda data: _from_json(data.decode()))
+
+def _dump_json(value: object) -> bytes:
+    advice = 'the map has values="json", and values="pickle" takes any object'
+    try:
+        text = _to_json(value)
+        data = text.encode()
+    except UnicodeEncodeError as error:
+        error.reason += f": {advice}"
+        raise
+    except (TypeError, ValueError) as error:
+        error.args = (f"{error}: {advice}",)
+        raise
+
+    if _find_doubtful_key(text) and (changed := _keys_that_become_str(value)):
+        warn_caller(
+            f"JSON stores a key of the type {type(changed[0]).__name__} as a str, and it comes back as one: "
+            'use str keys in dicts, or open the map with values="pickle"'
+        )
+    return data
+
+
+def _keys_that_become_str(value: object) -> list[object]:
+    """Returns the keys of the dicts in `value` that are no `str`. Raises if one would overwrite another."""
+    changed: list[object] = []
+    unseen = [value]
+    while unseen:
+        value = unseen.pop()
+        if isinstance(value, (list, tuple)):
+            unseen += value
+        elif isinstance(value, dict):
+            unseen += value.values()
+            for key in value:
+                if isinstance(key, str):
+                    continue
+                if (stored := _to_json(key)) in value:
+                    raise ValueError(
+                        f"a dict has both the keys {key!r} and {stored!r}, which are one in JSON: use str "
+                        'keys, or open the map with values="pickle"'
+                    )
+                changed.append(key)
+    return changed
+
+
+JSON = Encoding("json", _dump_json, lambda data: _from_json(data.decode()))
 _BY_NAME = {
     "json": JSON,
     "bytes": Encoding("bytes", _dump_bytes, bytes),

@@ -1,11 +1,16 @@
-"""Waits for a native call in asyncio. Rust wakes the event loop through a socket, and the loop polls the call."""
+"""Waits for a native call: on a thread, in asyncio or in a greenlet.
+
+In the last two, Rust wakes the event loop through a socket, and the waiting task or greenlet polls the call.
+"""
 
 import asyncio
-import os
-from typing import TypeVar
+import importlib
+import sys
+from collections.abc import Callable
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from . import _native
+from . import _gevent, _native
 
 T = TypeVar("T")
 
@@ -16,54 +21,90 @@ _CALLS_PER_YIELD = 64
 
 
 class _Waiters:
-    """The calls that wait in one event loop, by their tokens."""
+    """The calls that wait in one event loop. Each has a token, and a function that wakes its caller."""
 
     def __init__(self) -> None:
         self.wakeups = _native.Wakeups()
-        self.futures: dict[int, asyncio.Future[None]] = {}
+        self.wakers: dict[int, Callable[[], None]] = {}
         self.last_token = 0
+        self.gevent_watcher: Any = None
+
+    def next_token(self) -> int:
+        self.last_token += 1
+        return self.last_token
 
     def wake(self) -> None:
         for token in self.wakeups.take():
-            future = self.futures.get(token)
-            if future is not None and not future.done():
-                future.set_result(None)
+            if waker := self.wakers.get(token):
+                waker()
+
+    def __bool__(self) -> bool:
+        """Whether these are the waiters of this process, and not of its parent."""
+        return bool(self.wakeups)
 
 
-_by_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, _Waiters] = WeakKeyDictionary()
-# A child may have closed its parent's sockets and reused their numbers, so it must never close them.
-_inherited: list[_Waiters] = []
+_by_loop: WeakKeyDictionary[object, _Waiters] = WeakKeyDictionary()
 
 
-def _forget_parent() -> None:
-    _inherited.extend(_by_loop.values())
-    _by_loop.clear()
+def block(call: "_native.Call[T]") -> T:
+    """Returns the result of `call`. An interrupt drops the call: a write is then applied once or not at all."""
+    if "gevent" in sys.modules and (hub := _gevent.hub_to_yield_to()):
+        return _yield_to_greenlets(call, hub)
+    return call.wait()
 
 
-os.register_at_fork(after_in_child=_forget_parent)
+def _yield_to_greenlets(call: "_native.Call[T]", hub: Any) -> T:
+    waiters = _by_loop.get(hub)
+    if not waiters:
+        waiters = _by_loop[hub] = _Waiters()
+        readable = 1
+        waiters.gevent_watcher = hub.loop.io(waiters.wakeups.fileno(), readable)
+
+    # A watcher that stayed active would keep gevent from seeing that all greenlets have ended.
+    if not waiters.wakers:
+        waiters.gevent_watcher.start(waiters.wake)
+    token = waiters.next_token()
+    woken = importlib.import_module("gevent.event").Event()
+    waiters.wakers[token] = woken.set
+    try:
+        while (ended := call.poll(waiters.wakeups, token)) is None:
+            if not woken.wait(_SLOW_CALL):
+                call.note_slow()
+            woken.clear()
+        return ended[0]
+    finally:
+        call.cancel()
+        del waiters.wakers[token]
+        if not waiters.wakers:
+            waiters.gevent_watcher.stop()
 
 
 async def finish(call: "_native.Call[T]") -> T:
     """Returns the result of `call`. Cancelling drops the call: a write is then applied once or not at all."""
     loop = asyncio.get_running_loop()
     waiters = _by_loop.get(loop)
-    if waiters is None:
+    if not waiters:
         waiters = _Waiters()
         loop.add_reader(waiters.wakeups.fileno(), waiters.wake)
         _by_loop[loop] = waiters
 
-    token = waiters.last_token = waiters.last_token + 1
+    def wake() -> None:
+        if not woken.done():
+            woken.set_result(None)
+
+    token = waiters.next_token()
     slow = None
     try:
         if token % _CALLS_PER_YIELD == 0:
             await asyncio.sleep(0)
         while (ended := call.poll(waiters.wakeups, token)) is None:
             slow = slow or loop.call_later(_SLOW_CALL, call.note_slow)
-            waiters.futures[token] = loop.create_future()
-            await waiters.futures[token]
+            woken: asyncio.Future[None] = loop.create_future()
+            waiters.wakers[token] = wake
+            await woken
         return ended[0]
     finally:
         call.cancel()
-        waiters.futures.pop(token, None)
+        waiters.wakers.pop(token, None)
         if slow:
             slow.cancel()

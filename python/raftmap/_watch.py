@@ -5,8 +5,8 @@ from typing import Generic
 
 from . import _native
 from ._scope import Scope
-from ._values import V
-from ._wait import finish
+from ._values import Seconds, V
+from ._wait import block, finish
 
 
 @dataclass(frozen=True)
@@ -35,12 +35,12 @@ class Watch(Generic[V]):
 
     def __init__(self, scope: Scope[V], prefix: str) -> None:
         self._scope = scope
-        self._native: _native.Watch | None = scope._reader().watch(prefix).wait()
+        self._native: _native.Watch | None = block(scope._reader().watch(prefix))
 
-    def next(self, timeout: float | None = None) -> Change[V] | None:
+    def next(self, timeout: Seconds | None = None) -> Change[V] | None:
         """Returns the next change, or `None` after `timeout` seconds or a close."""
         native = self._native
-        return _change(self._scope, native.next(timeout).wait()) if native else None
+        return _change(self._scope, block(native.next(timeout))) if native else None
 
     def close(self) -> None:
         native, self._native = self._native, None
@@ -71,7 +71,7 @@ class AsyncWatch(Generic[V]):
         self._native: _native.Watch | None = None
         self._is_closed = False
 
-    async def next(self, timeout: float | None = None) -> Change[V] | None:
+    async def next(self, timeout: Seconds | None = None) -> Change[V] | None:
         """Returns the next change, or `None` after `timeout` seconds or a close."""
         await self.__aenter__()
         return _change(self._scope, await finish(self._native.next(timeout))) if self._native else None

@@ -9,6 +9,8 @@ use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString};
 
+use crate::exit::call_python;
+
 /// The first byte of the keys of locks. UTF-8 never contains this byte, so the mapping ends before those keys.
 pub(crate) const LOCK_KEY_BYTE: u8 = 0xFF;
 
@@ -69,9 +71,13 @@ impl<'py> FromPyObject<'_, 'py> for Seconds {
     type Error = PyErr;
 
     fn extract(time: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
-        let Ok(seconds) = time.extract::<f64>() else {
+        let py = time.py();
+        let of_timedelta = |_| call_python(py, || time.call_method0("total_seconds")?.extract());
+        let Ok(seconds) = time.extract::<f64>().or_else(of_timedelta) else {
             let name = time.get_type().name()?;
-            return Err(PyTypeError::new_err(format!("a time must be a number of seconds, not {name}")));
+            return Err(PyTypeError::new_err(format!(
+                "a time must be a number of seconds or a timedelta, not {name}"
+            )));
         };
         if seconds.is_nan() || seconds < 0.0 {
             return Err(PyValueError::new_err(format!("a time must be 0 seconds or more, not {seconds}")));

@@ -15,14 +15,14 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use raftmap::Error;
+use raftmap_process::fork::ForkGuarded;
 
-use crate::exit::without_gil;
+use crate::exit::{to_python, without_gil};
 use crate::failure::Failure;
 use crate::locked;
-use crate::runtime::{ParentOnly, Runtime, SLOW_CALL};
+use crate::runtime::{Runtime, SLOW_CALL, Slot};
 
 /// How long a blocking call sleeps before it lets Python handle signals, such as Ctrl-C.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ pub(crate) enum Length {
 /// An operation that has not ended. Nothing happens before the first wait or poll.
 #[pyclass(frozen, module = "raftmap._native")]
 pub(crate) struct Call {
-    future: ParentOnly<CallFuture>,
+    future: Slot<CallFuture>,
     runtime: Arc<Runtime>,
     length: Length,
     created: Instant,
@@ -57,9 +57,9 @@ impl Call {
     ) -> Self {
         let future: CallFuture = Box::pin(async {
             let result = work.await?;
-            Ok(Box::new(|py: Python<'_>| result.into_py_any(py)) as Conversion)
+            Ok(Box::new(|py: Python<'_>| to_python(py, result)) as Conversion)
         });
-        Self { future: ParentOnly::new(future), runtime: runtime.clone(), length, created: Instant::now() }
+        Self { future: Slot::new(future), runtime: runtime.clone(), length, created: Instant::now() }
     }
 
     /// Takes the future for a wait or a poll. Fails for a call on a watch or a transaction that a fork has inherited.
@@ -80,16 +80,16 @@ impl Call {
 
     /// Returns the call's result in a tuple if the call has ended. Otherwise returns `None`, and `wakeups` gets `token` when
     /// the next poll is due.
-    fn poll(&self, py: Python<'_>, wakeups: &Wakeups, token: u64) -> PyResult<Option<(Py<PyAny>,)>> {
+    fn poll(&self, py: Python<'_>, wakeups: &Wakeups, token: u64) -> PyResult<Option<Py<PyAny>>> {
         let mut future = self.take_future(py)?;
-        let waker = Waker::from(Arc::new(LoopWaker { queue: wakeups.queue.clone(), token }));
+        let waker = Waker::from(Arc::new(LoopWaker { queue: Arc::clone(&wakeups.queue), token }));
 
         let Some(ended) = poll_once(&self.runtime, future.as_mut(), &waker) else {
             self.future.with(|place| *place = Some(future));
             return Ok(None);
         };
         let convert = ended.map_err(|failure| failure.after(self.created.elapsed()).into_exception(py))?;
-        Ok(Some((convert(py)?,)))
+        to_python(py, (convert(py)?,)).map(Some)
     }
 
     /// Drops the future, if the call has not ended.
@@ -121,6 +121,11 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
     length: Length,
     mut future: Pin<&mut F>,
 ) -> PyResult<T> {
+    if has_lost_thread_locals() {
+        return without_gil(py, || block_on_new_thread(runtime, future))
+            .map_err(|failure| failure.into_exception(py));
+    }
+
     let mut poll = || THREAD_WAKER.with(|waker| poll_once(runtime, future.as_mut(), waker));
     if let Some(ended) = poll() {
         return ended.map_err(|failure| failure.after(Duration::ZERO).into_exception(py));
@@ -144,6 +149,31 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
             runtime.warn_of_slow_call();
         }
     }
+}
+
+/// Returns whether this thread can no longer poll. uWSGI ends Python from an exit handler of C, and those run after the
+/// thread's locals have been dropped.
+fn has_lost_thread_locals() -> bool {
+    THREAD_WAKER.try_with(|_| ()).is_err()
+        || tokio::runtime::Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed())
+}
+
+/// Has another thread poll `future` to its end.
+#[cold]
+fn block_on_new_thread<T: Send, F: Future<Output = Result<T, Failure>> + Send + ?Sized>(
+    runtime: &Runtime,
+    mut future: Pin<&mut F>,
+) -> Result<T, Failure> {
+    let run = move || loop {
+        match THREAD_WAKER.with(|waker| poll_once(runtime, future.as_mut(), waker)) {
+            Some(ended) => return ended,
+            None => thread::park(),
+        }
+    };
+    thread::scope(|scope| {
+        let poller = thread::Builder::new().name("raftmap-exit".into()).spawn_scoped(scope, run)?;
+        poller.join().unwrap_or_else(|_| Err(Error::Stopped.into()))
+    })
 }
 
 /// Calls `poll` whenever this thread is woken, until it returns a result or `time` has passed.
@@ -173,7 +203,8 @@ impl Wake for ThreadWaker {
 /// The tokens of the calls that one event loop should poll again. The loop watches [`Self::fileno`].
 #[pyclass(frozen, module = "raftmap._native")]
 pub(crate) struct Wakeups {
-    queue: Arc<WakeupQueue>,
+    /// A child may have closed its parent's sockets and reused their numbers, so it must never close them.
+    queue: ForkGuarded<Arc<WakeupQueue>>,
 }
 
 /// The socket holds one byte exactly while there are tokens.
@@ -188,7 +219,14 @@ impl Wakeups {
     #[new]
     fn new() -> PyResult<Self> {
         let (reader, writer) = UnixStream::pair()?;
-        Ok(Self { queue: Arc::new(WakeupQueue { tokens: Mutex::default(), reader, writer }) })
+        Ok(Self {
+            queue: ForkGuarded::new(Arc::new(WakeupQueue { tokens: Mutex::default(), reader, writer })),
+        })
+    }
+
+    /// Returns `False` in a forked child, which needs a queue of its own.
+    fn __bool__(&self) -> bool {
+        !self.queue.is_forked()
     }
 
     /// Returns a descriptor that is readable while there are tokens.
@@ -197,12 +235,16 @@ impl Wakeups {
     }
 
     /// Removes and returns all tokens.
-    fn take(&self) -> PyResult<Vec<u64>> {
-        let mut tokens = locked(&self.queue.tokens);
-        if !tokens.is_empty() {
-            (&self.queue.reader).read_exact(&mut [0])?;
+    fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let mut taken = Vec::new();
+        if !self.queue.is_forked() {
+            let mut tokens = locked(&self.queue.tokens);
+            if !tokens.is_empty() {
+                (&self.queue.reader).read_exact(&mut [0])?;
+            }
+            taken = std::mem::take(&mut tokens);
         }
-        Ok(std::mem::take(&mut tokens))
+        to_python(py, taken)
     }
 }
 

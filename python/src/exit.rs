@@ -2,18 +2,21 @@
 //!
 //! Before version 3.14, CPython ends a thread that asks for the GIL during the exit by unwinding its stack. If that stack has
 //! frames of Rust, the process crashes. A thread asks for the GIL above such frames when it returns from a wait, and at any
-//! moment while Rust calls Python code. Both therefore need a [`Pass`], through [`without_gil`] and [`call_python`].
+//! moment while Rust calls Python code. Before version 3.12, creating a list or a tuple may also run the garbage collector,
+//! and so any finalizer. All three therefore need a [`Pass`], through [`without_gil`], [`call_python`] and [`to_python`].
 //!
 //! After the last `atexit` handler, [`hold_other_threads`] stops giving out passes, and waits for those in use. A thread that
 //! gets no pass sleeps until the process ends, as it does in CPython 3.14.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicIsize, Ordering, fence};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
+use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
+use raftmap_process::fork::PerProcess;
 
 /// How long the exit waits for the passes in use. The Python code that holds one may be blocked for ever.
 const PASS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,22 +24,23 @@ const PASS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The thread that runs the exit. Once it is set, no other thread gets a pass.
 static EXITING_THREAD: OnceLock<ThreadId> = OnceLock::new();
-static PASSES_IN_USE: AtomicUsize = AtomicUsize::new(0);
+/// A forked child counts from zero, because it lacks the threads that held passes.
+static PASSES_IN_USE: PerProcess<AtomicIsize> = PerProcess::new();
 
 thread_local! {
     /// This thread's share of [`PASSES_IN_USE`]. Python code that Rust has called may call Rust again.
-    static OWN_PASSES: Cell<usize> = const { Cell::new(0) };
+    static OWN_PASSES: Cell<isize> = const { Cell::new(0) };
 }
 
 /// The right of this thread to ask for the GIL.
-struct Pass;
+struct Pass(&'static AtomicIsize);
 
 impl Pass {
     /// Returns `None` if another thread is exiting.
     fn take() -> Option<Self> {
         OWN_PASSES.set(OWN_PASSES.get() + 1);
-        PASSES_IN_USE.fetch_add(1, Ordering::Relaxed);
-        let pass = Self;
+        let pass = Self(PASSES_IN_USE.get());
+        pass.0.fetch_add(1, Ordering::Relaxed);
 
         // With the fence in `hold_other_threads`, either this thread sees the exit, or the exit sees this pass.
         fence(Ordering::SeqCst);
@@ -47,13 +51,13 @@ impl Pass {
 impl Drop for Pass {
     fn drop(&mut self) {
         OWN_PASSES.set(OWN_PASSES.get() - 1);
-        PASSES_IN_USE.fetch_sub(1, Ordering::Relaxed);
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Gives up this thread's passes, and never returns. The thread must not hold the GIL.
 fn sleep_for_ever() -> ! {
-    PASSES_IN_USE.fetch_sub(OWN_PASSES.get(), Ordering::Relaxed);
+    PASSES_IN_USE.get().fetch_sub(OWN_PASSES.get(), Ordering::Relaxed);
     loop {
         thread::park();
     }
@@ -71,6 +75,11 @@ pub(crate) fn call_python<T>(py: Python<'_>, call: impl FnOnce() -> T) -> T {
     call()
 }
 
+/// Makes a Python object of `value`.
+pub(crate) fn to_python<'py>(py: Python<'py>, value: impl IntoPyObject<'py>) -> PyResult<Py<PyAny>> {
+    call_python(py, || value.into_py_any(py))
+}
+
 /// Lets no other thread ask for the GIL inside this module from now on.
 #[pyfunction]
 pub(crate) fn hold_other_threads(py: Python<'_>) {
@@ -79,14 +88,9 @@ pub(crate) fn hold_other_threads(py: Python<'_>) {
 
     let began = Instant::now();
     py.detach(|| {
-        while PASSES_IN_USE.load(Ordering::Relaxed) > OWN_PASSES.get() && began.elapsed() < PASS_TIMEOUT {
+        while PASSES_IN_USE.get().load(Ordering::Relaxed) > OWN_PASSES.get() && began.elapsed() < PASS_TIMEOUT
+        {
             thread::sleep(PASS_POLL_INTERVAL);
         }
     });
-}
-
-/// Forgets the passes of the threads that a fork has left behind in the parent.
-#[pyfunction]
-pub(crate) fn forget_other_threads() {
-    PASSES_IN_USE.store(OWN_PASSES.get(), Ordering::Relaxed);
 }

@@ -36,7 +36,9 @@ impl Getter {
     }
 
     fn __getitem__<'py>(slf: &Bound<'py, Self>, key: &Object<'py>) -> PyResult<Object<'py>> {
-        read(slf, key)?.ok_or_else(|| PyKeyError::new_err(key.clone().unbind()))
+        let py = slf.py();
+        let missing = || call_python(py, || py.get_type::<PyKeyError>().call1((key,)));
+        read(slf, key)?.ok_or_else(|| missing().map_or_else(|error| error, PyErr::from_value))
     }
 }
 
@@ -44,7 +46,8 @@ impl Getter {
 fn read<'py>(scope: &Object<'py>, key: &Object<'py>) -> PyResult<Option<Object<'py>>> {
     let py = scope.py();
     let mut handle = scope.getattr(intern!(py, "_client"))?.getattr(intern!(py, "handle"))?;
-    if handle.is_none() || scope.getattr(intern!(py, "_prefix"))?.is_truthy()? {
+    let is_connected = handle.cast::<Handle>().is_ok_and(|handle| handle.get().__bool__());
+    if !is_connected || scope.getattr(intern!(py, "_prefix"))?.is_truthy()? {
         handle = call_python(py, || scope.call_method0(intern!(py, "_reader")))?;
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use raftmap::cluster::Monitor;
-use raftmap::results::{Bytes, Scan};
+use raftmap::results::Bytes;
 use raftmap::settings::Reads;
 use raftmap::{Clerk, Condition, Error, Keys, Pair, Transacted, Transaction, Versioned};
 use tokio::sync::Semaphore;
@@ -21,12 +21,16 @@ use tokio::sync::Semaphore;
 use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl, Value};
 use crate::call::{Call, Length, block_on};
 use crate::failure::Failure;
+use crate::listing::Listing;
 use crate::lock::{Leases, Lock};
 use crate::runtime::{Runtime, with_sockets};
 use crate::{member, transaction, watch};
 
-/// The most keys that one read can name, and so also the length of a page of keys.
+/// The most keys that one read can name.
 const KEYS_PER_READ: usize = 1_024;
+/// The most steps of a transaction that every cluster version takes, and more than the bytes that each adds to its key.
+const STEPS_PER_TRANSACTION: usize = 1_024;
+const STEP_OVERHEAD_BYTES: usize = 32;
 
 /// The keys under one prefix of a connection.
 #[pyclass(frozen, module = "raftmap._native")]
@@ -81,6 +85,11 @@ impl Handle {
         if self.prefix.is_empty() { key.0 } else { [&self.prefix, &key.0[..]].concat() }
     }
 
+    /// Returns the key of a [mark](Self::mark). No lock's name begins with the byte of the locks.
+    fn key_of_mark(&self, name: Key) -> Vec<u8> {
+        [&[LOCK_KEY_BYTE; 2], &self.stored(name)[..]].concat()
+    }
+
     /// Returns a stored key as Python sees it.
     pub(crate) fn shown(&self, stored: &[u8]) -> Key {
         Key(stored.strip_prefix(&self.prefix[..]).unwrap_or(stored).into())
@@ -108,6 +117,11 @@ impl Handle {
 
 #[pymethods]
 impl Handle {
+    /// Returns `False` in a forked child, which must connect again.
+    pub(crate) fn __bool__(&self) -> bool {
+        !self.shared.runtime.is_forked()
+    }
+
     fn within(&self, prefix: Key) -> Self {
         Self { shared: self.shared.clone(), prefix: self.stored(prefix).into() }
     }
@@ -165,27 +179,47 @@ impl Handle {
         })
     }
 
-    /// The call returns up to `limit` keys behind `after`, and none at the end.
-    fn keys(&self, prefix: Key, after: Option<Key>, limit: usize) -> Call {
-        self.call(Length::Short, async move |handle| {
-            let pairs = handle.shared.clerk.range(handle.range(prefix, after)).keys_only().limit(limit);
-            Ok(Vec::from_iter(pairs.into_vec().await?.iter().map(|pair| handle.shown(&pair.key))))
+    /// The call returns whether the mapping has no key.
+    fn is_empty(&self) -> Call {
+        self.call(Length::Short, async |handle| {
+            let first = handle.shared.clerk.range(handle.range(Key::default(), None)).keys_only().limit(1);
+            Ok(first.into_vec().await?.is_empty())
         })
     }
 
-    /// The call returns up to a mebibyte of the pairs behind `after`, and whether more follow.
-    fn items(&self, prefix: Key, after: Option<Key>) -> Call {
-        self.call(Length::Short, async |handle| {
-            let scan = Scan { keys: handle.range(prefix, after), ..Scan::prefix("") };
-            let page = handle.shared.clerk.scan(scan).await?;
-            Ok((handle.shown_pairs(page.pairs), page.more))
-        })
+    fn listing(&self, prefix: Key, has_values: bool) -> Listing {
+        Listing::new(self.clone(), prefix, has_values)
     }
 
     fn set(&self, key: Key, value: Value, ttl: Option<Ttl>) -> Call {
         self.call(Length::Short, async move |handle| match ttl {
             Some(Ttl(ttl)) => Ok(handle.shared.clerk.put_for(handle.stored(key), value.0, ttl).await?),
             None => Ok(handle.shared.clerk.put(handle.stored(key), value.0).await?),
+        })
+    }
+
+    /// Stores a value, and leaves the key's TTL as it is.
+    fn replace(&self, key: Key, value: Value) -> Call {
+        self.call(Length::Short, async |handle| {
+            Ok(handle
+                .shared
+                .clerk
+                .commit(Transaction::new().replace(handle.stored(key), value.0))
+                .await
+                .map(drop)?)
+        })
+    }
+
+    /// Stores a value unless the key exists. The call returns whether it has.
+    fn add(&self, key: Key, value: Value, ttl: Option<Ttl>) -> Call {
+        self.call(Length::Short, async move |handle| {
+            let key = handle.stored(key);
+            let if_absent = Transaction::new().when(Condition::absent(&key));
+            let add = match ttl {
+                Some(Ttl(ttl)) => if_absent.put_for(key, value.0, ttl),
+                None => if_absent.put(key, value.0),
+            };
+            Ok(matches!(handle.shared.clerk.commit(add).await?, Transacted::Done { .. }))
         })
     }
 
@@ -220,6 +254,22 @@ impl Handle {
 
     fn delete(&self, key: Key) -> Call {
         self.call(Length::Short, async |handle| Ok(handle.shared.clerk.delete(handle.stored(key)).await?))
+    }
+
+    /// Removes `keys` in as few transactions as hold them. If one is outside the map's limits, none is removed.
+    fn delete_many(&self, keys: Vec<Key>) -> Call {
+        let rows = Vec::from_iter(keys.into_iter().map(|key| (self.stored(key), Vec::new())));
+        self.call(Length::Short, async move |handle| {
+            let clerk = &handle.shared.clerk;
+            check_rows(clerk, &rows).await?;
+
+            let longest = rows.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
+            let fitting = clerk.limits().await?.value_bytes as usize / (longest + STEP_OVERHEAD_BYTES);
+            for part in rows.chunks(fitting.clamp(1, STEPS_PER_TRANSACTION)) {
+                clerk.apply(part.iter().fold(Transaction::new(), |all, (key, _)| all.delete(key))).await?;
+            }
+            Ok(())
+        })
     }
 
     fn clear(&self, prefix: Key) -> Call {
@@ -270,10 +320,24 @@ impl Handle {
         self.call(Length::Short, |handle| transaction::begin(handle, condition))
     }
 
+    /// The call returns the lock, or `None` if another has held it for all of `timeout`.
     fn lock(&self, name: Key, ttl: Ttl, timeout: Option<Seconds>) -> Call {
         let name = self.stored(name);
         let timeout = timeout.map_or(Duration::MAX, |timeout| timeout.0);
         self.call(Length::Long, |handle| Lock::acquire(handle.shared, name, ttl.0, timeout))
+    }
+
+    /// Leaves a mark under the name of a lock, for the lock's waiters. Like the lock, it is not in the mapping.
+    fn mark(&self, name: Key, ttl: Ttl) -> Call {
+        self.call(Length::Short, async move |handle| {
+            Ok(handle.shared.clerk.put_for(handle.key_of_mark(name), "", ttl.0).await?)
+        })
+    }
+
+    fn is_marked(&self, name: Key) -> Call {
+        self.call(Length::Short, async |handle| {
+            Ok(handle.shared.clerk.get(handle.key_of_mark(name)).await?.is_some())
+        })
     }
 
     fn watch(&self, prefix: Key) -> Call {

@@ -9,11 +9,15 @@
 
 mod arguments;
 mod call;
+/// The `raftmap` command, from the same source as the program.
+#[path = "../../src/cli/mod.rs"]
+mod cli;
 mod connection;
 mod exit;
 mod failure;
 mod getter;
 mod handle;
+mod listing;
 mod lock;
 mod logs;
 mod member;
@@ -21,6 +25,7 @@ mod runtime;
 mod transaction;
 mod watch;
 
+use std::ffi::OsString;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 #[pyo3::pymodule]
@@ -30,11 +35,13 @@ mod _native {
     #[pymodule_export]
     use crate::connection::{Connection, Connector, Options, new_secret};
     #[pymodule_export]
-    use crate::exit::{forget_other_threads, hold_other_threads};
+    use crate::exit::hold_other_threads;
     #[pymodule_export]
     use crate::getter::Getter;
     #[pymodule_export]
     use crate::handle::Handle;
+    #[pymodule_export]
+    use crate::listing::Listing;
     #[pymodule_export]
     use crate::lock::Lock;
     #[pymodule_export]
@@ -42,12 +49,23 @@ mod _native {
     #[pymodule_export]
     use crate::member::Observer;
     #[pymodule_export]
+    use crate::run_command;
+    #[pymodule_export]
+    use crate::runtime::Origin;
+    #[pymodule_export]
     use crate::transaction::Attempt;
     #[pymodule_export]
     use crate::watch::Watch;
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
+}
+
+/// Runs the `raftmap` command, and returns its exit code. `launcher` is the command line that starts the command again,
+/// and `arguments` follow it. The command takes over the process's signals and its log.
+#[pyo3::pyfunction]
+fn run_command(py: pyo3::Python<'_>, launcher: Vec<OsString>, arguments: Vec<OsString>) -> u8 {
+    py.detach(|| cli::run_within(launcher, arguments))
 }
 
 /// Locks `mutex`, ignoring poison. No code of this module leaves a value half changed when it panics.

@@ -15,7 +15,7 @@ use crate::call::{Call, Length};
 use crate::failure::Failure;
 use crate::handle::Shared;
 use crate::locked;
-use crate::runtime::{ParentOnly, SLOW_CALL};
+use crate::runtime::{SLOW_CALL, Slot};
 
 /// The number of leases from which unused ones are dropped, for a program that computes a new TTL for each lock.
 const LEASES_KEPT: usize = 16;
@@ -54,7 +54,7 @@ impl Leases {
 /// A lock that was acquired. Dropping it releases it in the background.
 #[pyclass(frozen, module = "raftmap._native")]
 pub(crate) struct Lock {
-    held: ParentOnly<(raftmap::Lock, Arc<Lease>)>,
+    held: Slot<(raftmap::Lock, Arc<Lease>)>,
     #[pyo3(get)]
     token: u64,
     condition: Condition,
@@ -68,7 +68,7 @@ impl Lock {
         name: Vec<u8>,
         ttl: Duration,
         timeout: Duration,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Option<Self>, Failure> {
         let acquire = async {
             let began = Instant::now();
             let lease = shared.leases.for_ttl(&shared.clerk, ttl, timeout).await?;
@@ -85,11 +85,8 @@ impl Lock {
             never = warn_of_silent_host(&shared) => match never {},
         }?;
 
-        let Some(lock) = lock else {
-            let name = name.escape_ascii();
-            return Err(Failure::timeout(format!("the lock \"{name}\" was not free within {timeout:?}")));
-        };
-        Ok(Self { token: lock.token(), condition: lock.held(), held: ParentOnly::new((lock, lease)), shared })
+        let Some(lock) = lock else { return Ok(None) };
+        Ok(Some(Self { token: lock.token(), condition: lock.held(), held: Slot::new((lock, lease)), shared }))
     }
 
     /// Returns the condition of a transaction that this lock is still held.

@@ -5,17 +5,17 @@
 
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write};
+use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::{mem, process};
+use std::sync::{Condvar, Mutex, PoisonError};
 
-use arc_swap::ArcSwapOption;
 use pyo3::prelude::*;
+use raftmap_process::fork::PerProcess;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-use crate::exit::without_gil;
+use crate::exit::{to_python, without_gil};
 use crate::locked;
 
 /// The most records that wait for Python. Further ones are dropped, and a warning later says how many.
@@ -27,10 +27,10 @@ const WARNING: u8 = 30;
 const ERROR: u8 = 40;
 
 /// The queue of this process. A forked child makes its own, because a lost thread may hold the mutex of its parent's.
-static QUEUE: ArcSwapOption<Queue> = ArcSwapOption::const_empty();
+static QUEUE: PerProcess<Queue> = PerProcess::new();
 
+#[derive(Default)]
 struct Queue {
-    pid: u32,
     records: Mutex<Records>,
     changed: Condvar,
 }
@@ -42,23 +42,8 @@ struct Records {
     dropped: u64,
 }
 
-/// Returns the queue of this process, which the first call creates.
-fn queue() -> Arc<Queue> {
-    loop {
-        let current = QUEUE.load_full();
-        if let Some(queue) = current.as_ref().filter(|queue| queue.pid == process::id()) {
-            return queue.clone();
-        }
-
-        let new = Queue { pid: process::id(), records: Mutex::default(), changed: Condvar::new() };
-        QUEUE.compare_and_swap(&current, Some(Arc::new(new)));
-        mem::forget(current);
-    }
-}
-
 #[pyclass(frozen, module = "raftmap._native")]
 pub(crate) struct LogReader {
-    queue: Arc<Queue>,
     is_stopped: AtomicBool,
 }
 
@@ -67,16 +52,17 @@ impl LogReader {
     #[new]
     fn new() -> Self {
         let _set_by_an_earlier_reader = tracing::subscriber::set_global_default(QueueWriter);
-        Self { queue: queue(), is_stopped: AtomicBool::new(false) }
+        Self { is_stopped: AtomicBool::new(false) }
     }
 
     /// Waits for a record, and returns its level and text. Returns `None` once the reader is stopped and no record is left.
-    fn next(&self, py: Python<'_>) -> Option<(u8, String)> {
-        without_gil(py, || {
+    fn next(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let queue = QUEUE.get();
+        let record = without_gil(py, || {
             let is_idle = |records: &mut Records| {
                 records.waiting.is_empty() && records.dropped == 0 && !self.is_stopped.load(Ordering::Relaxed)
             };
-            let woken = self.queue.changed.wait_while(locked(&self.queue.records), is_idle);
+            let woken = queue.changed.wait_while(locked(&queue.records), is_idle);
             let mut records = woken.unwrap_or_else(PoisonError::into_inner);
 
             match mem::take(&mut records.dropped) {
@@ -86,15 +72,15 @@ impl LogReader {
                     format!("{dropped} log records were dropped, because logging was too slow"),
                 )),
             }
-        })
+        });
+        to_python(py, record)
     }
 
     fn stop(&self) {
-        if self.queue.pid == process::id() {
-            let _records = locked(&self.queue.records);
-            self.is_stopped.store(true, Ordering::Relaxed);
-            self.queue.changed.notify_all();
-        }
+        let queue = QUEUE.get();
+        let _records = locked(&queue.records);
+        self.is_stopped.store(true, Ordering::Relaxed);
+        queue.changed.notify_all();
     }
 }
 
@@ -119,7 +105,7 @@ impl Subscriber for QueueWriter {
         let mut line = Line::default();
         event.record(&mut line);
 
-        let queue = queue();
+        let queue = QUEUE.get();
         let mut records = locked(&queue.records);
         if records.waiting.len() < RECORDS_MAX {
             records.waiting.push_back((level, line.message + &line.fields));

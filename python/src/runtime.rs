@@ -6,8 +6,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use std::{fs, io, mem, process};
+use std::{fs, io, process};
 
+use pyo3::prelude::*;
+use raftmap_process::fork::{self, ForkGuarded};
 use tokio::runtime::{Builder, EnterGuard, Handle};
 use tokio::task::JoinError;
 
@@ -20,16 +22,12 @@ pub(crate) const SLOW_CALL: Duration = Duration::from_secs(5);
 /// How long a thread for blocking work stays after its work.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
 
-/// A value that only the process which created it may use or drop. A forked child leaks the value, because one of the
-/// threads that the child lacks may have held a mutex in it.
-pub(crate) struct ParentOnly<T> {
-    value: Mutex<Option<T>>,
-    pid: u32,
-}
+/// The place of a value that only the process which created it may use, take or drop.
+pub(crate) struct Slot<T>(ForkGuarded<Mutex<Option<T>>>);
 
-impl<T> ParentOnly<T> {
+impl<T> Slot<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Mutex::new(Some(value)), pid: process::id() }
+        Self(ForkGuarded::new(Mutex::new(Some(value))))
     }
 
     /// Takes the value. Returns `None` if it was taken before, and in a forked child.
@@ -39,21 +37,30 @@ impl<T> ParentOnly<T> {
 
     /// Calls `access` with the place of the value. Returns `None` in a forked child.
     pub(crate) fn with<R>(&self, access: impl FnOnce(&mut Option<T>) -> R) -> Option<R> {
-        (self.pid == process::id()).then(|| access(&mut locked(&self.value)))
+        (!self.0.is_forked()).then(|| access(&mut locked(&self.0)))
     }
 }
 
-impl<T> Drop for ParentOnly<T> {
-    fn drop(&mut self) {
-        if self.pid != process::id() {
-            mem::forget(mem::replace(&mut self.value, Mutex::new(None)));
-        }
+/// Remembers the process in which it was made. Unlike `os.register_at_fork`, it also notices a fork from C.
+#[pyclass(frozen, module = "raftmap._native")]
+pub(crate) struct Origin(fork::Origin);
+
+#[pymethods]
+impl Origin {
+    #[new]
+    fn new() -> Self {
+        Self(fork::Origin::current())
+    }
+
+    /// Returns whether this process is a fork of that one.
+    fn is_ancestor(&self) -> bool {
+        self.0.is_ancestor()
     }
 }
 
 /// The runtime. Every call holds a reference, so no timer outlives it.
 pub(crate) struct Runtime {
-    runtime: ParentOnly<tokio::runtime::Runtime>,
+    runtime: Slot<tokio::runtime::Runtime>,
     handle: Handle,
     /// The file with the pid of the map's host. `None` for a cluster, whose calls end at their deadline.
     lock_file: Option<PathBuf>,
@@ -69,7 +76,7 @@ impl Runtime {
 
         Ok(Self {
             handle: runtime.handle().clone(),
-            runtime: ParentOnly::new(runtime),
+            runtime: Slot::new(runtime),
             lock_file: dir.map(|dir| dir.join("LOCK")),
             last_warning: Mutex::new(None),
         })
@@ -82,7 +89,7 @@ impl Runtime {
 
     /// Returns whether this process is a forked child of the one that started the runtime.
     pub(crate) fn is_forked(&self) -> bool {
-        self.runtime.pid != process::id()
+        self.runtime.0.is_forked()
     }
 
     /// Logs which process hosts the map, because a call has waited for long and that process may be stopped.

@@ -19,7 +19,7 @@ use crate::arguments::{Key, Ttl, Value};
 use crate::call::{Call, Length};
 use crate::failure::Failure;
 use crate::handle::{Handle, value_of};
-use crate::runtime::ParentOnly;
+use crate::runtime::Slot;
 
 /// Why a transaction has not committed.
 enum Stop {
@@ -66,7 +66,7 @@ async fn next_attempt(handle: Handle, mut running: RunningTransaction) -> Result
         biased;
         ended = &mut running.call => ended,
         Some((attempt, verdict)) = running.attempts.recv() => {
-            return Ok(Some(Attempt { handle, open: ParentOnly::new(OpenAttempt { attempt, verdict, running }) }));
+            return Ok(Some(Attempt { handle, open: Slot::new(OpenAttempt { attempt, verdict, running }) }));
         }
     };
 
@@ -83,7 +83,7 @@ async fn next_attempt(handle: Handle, mut running: RunningTransaction) -> Result
 #[pyclass(frozen, module = "raftmap._native")]
 pub(crate) struct Attempt {
     handle: Handle,
-    open: ParentOnly<OpenAttempt>,
+    open: Slot<OpenAttempt>,
 }
 
 struct OpenAttempt {
@@ -136,6 +136,11 @@ impl Attempt {
             Some(Ttl(ttl)) => self.attempt()?.put_for(self.handle.stored(key), value.0, ttl),
             None => self.attempt()?.put(self.handle.stored(key), value.0),
         }
+        Ok(())
+    }
+
+    fn replace(&self, key: Key, value: Value) -> PyResult<()> {
+        self.attempt()?.replace(self.handle.stored(key), value.0);
         Ok(())
     }
 

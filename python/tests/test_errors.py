@@ -105,7 +105,7 @@ def test_a_ttl_must_be_a_finite_number_above_zero(m, either):
         for ttl in 0, -1, math.nan, math.inf:
             with pytest.raises(ValueError, match="seconds"):
                 use(either, ttl)
-        for ttl in "1", datetime.timedelta(1):
+        for ttl in "1", datetime.date.today():
             with pytest.raises(TypeError, match="seconds"):
                 use(either, ttl)
     assert m == {"old": 1} and m.ttl("old") is None

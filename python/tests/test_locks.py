@@ -1,7 +1,9 @@
 """Locks among the threads and handles of one process. test_asyncio.py has those among tasks."""
 
 import contextvars
+import gc
 import time
+from datetime import timedelta
 
 import pytest
 from conftest import LONG, PATIENCE, in_thread, in_threads, stored_pairs, wait_until
@@ -70,19 +72,72 @@ def test_threads_exclude_each_other(m):
     assert m["n"] == 12
 
 
-def test_the_result_of_lock_serves_one_block(m, either):
+def test_the_result_of_lock_serves_any_number_of_blocks_and_threads(m, either):
     locking = either.lock("job", ttl=LONG)
-    with locking:
-        pass
-    with pytest.raises(RuntimeError, match="for each `with`"), locking:
-        pass
-    assert is_free(m, "job")
+    for _ in range(2):
+        with locking:
+            assert is_taken(m, "job")
+
+    m["n"], shared = 0, m.lock("job", ttl=LONG)
+
+    def work(_):
+        for _ in range(3):
+            with shared:
+                m["n"] += 1
+
+    in_threads(4, work)
+    assert m["n"] == 12 and is_free(m, "job")
 
 
-def test_a_block_that_never_ends_releases_its_lock_when_it_is_dropped(m):
-    lock = m.lock("job", ttl=LONG).__enter__()
+def test_acquire_says_whether_it_has_the_lock_and_release_needs_it(m, open_handle):
+    lock, other = m.lock("job", ttl=timedelta(hours=1)), open_handle().lock("job", ttl=LONG)
+    assert lock.acquire() and lock.held
+    assert not lock.acquire(blocking=False)
+    assert not in_thread(other.acquire, True, timedelta(milliseconds=10))()
+    m.transact(lambda t: t.set("a", 1), holding=lock)
+
+    first = lock.token
+    lock.release()
+    with pytest.raises(raftmap.LockLost):
+        m.transact(lambda t: t.set("a", 2), holding=lock)
+    for unheld in lock, other:
+        with pytest.raises(RuntimeError, match="has not been acquired"):
+            unheld.release()
+    assert lock.acquire() and lock.token > first
+
+
+async def test_acquire_and_release_are_awaited_in_asyncio(m):
+    lock = m.aio.lock("job", ttl=LONG)
+    assert await lock.acquire() and not await lock.acquire(blocking=False)
+    await lock.release()
+    assert not lock.held and is_free(m, "job")
+
+
+def test_only_the_holder_commits_with_a_lock_that_threads_share(m):
+    lock = m.lock("job", ttl=LONG)
+    with lock:
+        assert not in_thread(lambda: lock.held)()
+        with pytest.raises(raftmap.LockLost):
+            in_thread(lambda: m.transact(lambda t: t.set("a", 1), holding=lock))()
+    assert not m
+
+
+def test_a_block_that_is_cut_short_releases_its_lock_with_a_warning(m, caplog):
+    m.lock("job", ttl=LONG).__enter__()
     take(m, "job")
-    assert not lock.held
+    assert "its block has not ended" in caplog.text
+
+
+@pytest.mark.parametrize("call", ["acquire", "__enter__"])
+def test_a_lock_is_held_although_its_object_is_dropped(m, open_handle, call):
+    holder = open_handle()
+    _result = in_thread(lambda: getattr(holder.lock("job", ttl=LONG), call)())()
+    gc.collect()
+    with pytest.raises(raftmap.Timeout):
+        take(m, "job", timeout=0.3)
+
+    holder.close()
+    assert is_free(m, "job")
 
 
 def test_taking_a_lock_twice_in_a_thread_raises_through_any_handle(m, open_handle):

@@ -7,6 +7,8 @@ import random
 import shutil
 import time
 from collections.abc import MutableMapping
+from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 from conftest import LONG, MIB, PATIENCE, in_threads, started_members, wait_until
@@ -436,3 +438,80 @@ def test_without_a_majority_only_weak_reads_are_answered(cluster):
     # A leader may still answer for a moment after its followers have gone.
     with raftmap.connect(members[1], identity=secret, timeout=0.2) as strict, pytest.raises(raftmap.Timeout):
         wait_until(lambda: strict["a"] != "last")
+
+
+@pytest.mark.parametrize("count", [3, 2 * 1024 + 1])
+def test_a_loop_that_renames_keys_meets_none_of_its_writes(m, count):
+    rows = {f"{number:04}": number for number in range(count)}
+    m.update(rows)
+    seen = []
+    for key in m:
+        # New keys go between the old ones and behind them, and a later old key changes.
+        if not seen:
+            m.update({new: 0 for old in rows for new in (f"{old}+", f"z{old}")} | {max(rows): -1})
+        seen.append(key)
+    assert seen == list(rows)
+
+
+async def test_an_iteration_of_pairs_sees_later_values_but_no_later_keys(m):
+    m.update({key: "x" * (MIB // 2) for key in "acegik"})
+    seen = {}
+    async for key, value in m.aio.items():
+        if not seen:
+            m.update(h=0, i="new", z=0)
+            del m["k"]
+        seen[key] = value[:3]
+    assert seen == {"a": "xxx", "c": "xxx", "e": "xxx", "g": "xxx", "i": "new"}
+
+
+def test_add_stores_only_an_absent_key_and_keep_ttl_only_the_value(either):
+    assert either.add("a", 1, ttl=timedelta(hours=1)) and not either.add("a", 2)
+    assert (either.setdefault("a", 3, ttl=1), either.setdefault("b", 3, ttl=LONG)) == (1, 3)
+
+    either.set("a", 4, keep_ttl=True)
+    either.transact(lambda t: t.set("b", t["b"] + 1, keep_ttl=True))
+    either.set("new", 4, keep_ttl=True)
+    assert either.get_many(["a", "b", "new"]) == {"a": 4, "b": 4, "new": 4}
+    assert either.ttl("a") > 60 and either.ttl("b") > 60 and either.ttl("new") is None
+    with pytest.raises(TypeError, match="either ttl or keep_ttl"):
+        either.set("a", 5, ttl=1, keep_ttl=True)
+
+
+def test_delete_many_takes_any_number_of_keys_of_any_length(m, either):
+    keys = [f"{number:04}".ljust(4000 if number < 300 else 0) for number in range(1100)]
+    m.update(dict.fromkeys([*keys, "stays"], 0))
+    with pytest.raises(raftmap.TooLarge):
+        either.delete_many(["stays", ""])
+    either.delete_many([*keys, "absent"])
+    either.delete_many([])
+    assert list(m) == ["stays"]
+
+
+def test_every_time_may_be_a_timedelta(open_handle, face):
+    hour = timedelta(hours=1)
+    either = face(open_handle(timeout=hour, reads=hour))
+    either.update({"a": 1}, ttl=hour)
+    either.incr("b", ttl=hour)
+    either.transact(lambda t: t.set("c", 1, ttl=hour))
+    assert either.touch("a", 2 * hour) and [round(either.ttl(key) / 3600) for key in "abc"] == [2, 1, 1]
+    with either.watch() as changes:
+        assert changes.next(timedelta()) is None
+    with pytest.raises(ValueError, match="0 seconds or more"):
+        either.set("a", 1, ttl=-hour)
+
+
+@pytest.mark.parametrize("has_noticed", [False, True])
+def test_a_new_open_of_an_emptied_directory_gets_a_new_map(tmp_path, has_noticed):
+    old = raftmap.open(tmp_path)
+    old["old"] = 1
+    for file in tmp_path.iterdir():
+        file.unlink()
+    if has_noticed:
+        with suppress(raftmap.Error):
+            old["old"] = 2
+
+    with raftmap.open(tmp_path) as new:
+        new["new"] = 1
+        assert new == {"new": 1}
+    with suppress(raftmap.Error):
+        old.close()

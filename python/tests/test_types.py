@@ -61,7 +61,15 @@ def test_a_star_import_gives_every_public_class_and_function_but_open():
         and value.__module__.startswith("raftmap")
         and not name.startswith("_")
     }
-    internal = {"Client", "Directory", "Member", "Servers", "listen_addresses", "with_signals_blocked"}
+    internal = {
+        "Client",
+        "Directory",
+        "Member",
+        "Servers",
+        "block",
+        "listen_addresses",
+        "with_signals_blocked",
+    }
     assert set(raftmap.__all__) == public - internal - {"open"}
 
 

@@ -1,6 +1,7 @@
 """The encodings of values. Only `values="pickle"` unpickles, and a refused value writes nothing."""
 
 import json
+import marshal
 import math
 import os
 import pickle
@@ -176,3 +177,29 @@ def test_a_codec_that_returns_neither_bytes_nor_str_writes_nothing(m, open_handl
     with pytest.raises(TypeError, match="must be bytes, not int"):
         open_handle(values=codec)["a"] = "text"
     assert not m
+
+
+@pytest.mark.parametrize("key", [7, -1.5e-30, True, None])
+def test_a_key_that_becomes_a_str_warns_at_the_callers_line_and_a_collision_raises(m, key):
+    with pytest.warns(RuntimeWarning, match="comes back as one") as caught:
+        m.transact(lambda t: t.set("a", [{"cart": {key: 5}}]))
+    assert caught[0].filename == __file__
+
+    value = m["a"]
+    m["a"] = value
+    value[0]["cart"][key] = 1
+    with pytest.raises(ValueError, match="has both the keys"):
+        m.update(a=value)
+    assert list(m["a"][0]["cart"].values()) == [5]
+
+
+@pytest.mark.parametrize("value", [{1}, b"", float("nan"), {(1, 2): 3}, "\udc80"], ids=ascii)
+def test_a_value_that_json_cannot_hold_names_the_option(either, value):
+    with pytest.raises((TypeError, ValueError), match='values="pickle"'):
+        either.set("a", value)
+
+
+def test_a_map_with_a_module_as_its_codec_can_be_pickled(open_handle):
+    open_handle(values=marshal)["a"] = {1}
+    with pickle.loads(pickle.dumps(open_handle(values=marshal))) as copy:
+        assert copy["a"] == {1}

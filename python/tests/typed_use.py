@@ -4,6 +4,7 @@ A line with `type: ignore` is a mistake that mypy must find: in strict mode, it 
 """
 
 from collections.abc import ItemsView, KeysView, MutableMapping, ValuesView
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -90,7 +91,8 @@ def locks_and_watches(m: Map[int]) -> None:
         assert_type(lock, Lock)
         assert_type((lock.token, lock.held), tuple[int, bool])
         assert_type(m.transact(plain_body, holding=lock), str)
-    m.transact(plain_body, holding=m.lock("job"))  # type: ignore[arg-type]
+    m.transact(plain_body, holding="job")  # type: ignore[arg-type]
+    assert_type(m.lock("job", ttl=timedelta(seconds=10)).acquire(timeout=1), bool)
 
     with m.watch("a") as changes:
         assert_type(changes, Watch[int])

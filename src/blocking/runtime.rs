@@ -52,11 +52,11 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_core::Stream;
+use raftmap_process::fork::ForkGuarded;
 use tokio::sync::OnceCell;
 
 use super::executor::{TokioExecutor, with_tokio_context};
 use crate::clerk::connection::inline;
-use crate::clerk::fork::ForkGuarded;
 use crate::cluster::{Fault, Monitor, StopReason};
 use crate::settings::DEFAULT_DEADLINE;
 use crate::{Clerk, Error, Node, Result};

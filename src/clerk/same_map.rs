@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 
+use raftmap_process::fork::ForkGuarded;
+
 use super::connection::driver::ClientCore;
 use super::error::{Error, Result};
 use super::{Clerk, DEFAULT_DEADLINE};
-use crate::clerk::fork::ForkGuarded;
 use crate::kv::PartsOwner;
 
 impl Clerk {

@@ -4,7 +4,9 @@
 //! starts. So the process sets the variables and replaces itself, once, by an `exec` of the same command line.
 
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::path::Path;
+
+use super::invocation;
 
 use rustix::process::{Resource, getrlimit};
 
@@ -51,16 +53,17 @@ pub(super) fn reexec_with_allocator_settings(memory: Option<u64>) {
     }
 
     settings.push((REEXEC_MARKER_VARIABLE, "1"));
-    let mut arguments = std::env::args_os();
-    let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next()) else { return };
+    let Ok(mut command) = invocation::own_command() else { return };
 
     // If the user ran the program through the dynamic loader, the executable is the loader. It has removed its own
     // arguments, so the command line cannot be repeated.
-    let is_loader = program.file_name().is_some_and(|file| file.as_encoded_bytes().starts_with(b"ld-"));
+    let is_loader = Path::new(command.get_program())
+        .file_name()
+        .is_some_and(|file| file.as_encoded_bytes().starts_with(b"ld-"));
     if is_loader {
         return;
     }
 
     // `exec` returns only if it fails. The process then continues with the default settings.
-    let _error = Command::new(program).arg0(name).args(arguments).envs(settings).exec();
+    let _error = command.args(invocation::command_line().into_iter().skip(1)).envs(settings).exec();
 }

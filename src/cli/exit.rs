@@ -6,7 +6,7 @@
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitCode, ExitStatus};
+use std::process::ExitStatus;
 
 pub(crate) use raftmap::chain;
 use raftmap::net::identity::hide_private_keys;
@@ -50,9 +50,9 @@ impl From<ExitStatus> for ProcessExitCode {
     }
 }
 
-impl From<ProcessExitCode> for ExitCode {
+impl From<ProcessExitCode> for u8 {
     fn from(code: ProcessExitCode) -> Self {
-        Self::from(code.0)
+        code.0
     }
 }
 

@@ -13,6 +13,7 @@ mod allocator;
 mod args;
 mod commands;
 mod exit;
+mod invocation;
 mod logging;
 mod random;
 mod terminal;
@@ -20,7 +21,7 @@ mod terminal;
 mod tests;
 mod torture;
 
-use std::process::ExitCode;
+use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::builder::{BoolishValueParser, Resettable};
@@ -175,7 +176,8 @@ fn parse_command_line() -> Cli {
 }
 
 fn try_parse_command_line() -> Result<Cli, clap::Error> {
-    let matches = ignore_empty_env_variables(Cli::command()).try_get_matches()?;
+    let matches =
+        ignore_empty_env_variables(Cli::command()).try_get_matches_from(invocation::command_line())?;
     private_keys::refuse_keys_as_paths(&matches)?;
     Cli::from_arg_matches(&matches)
 }
@@ -222,8 +224,15 @@ fn tune_allocator(command: &CliSubcommand) {
     }
 }
 
+/// Runs the command with `arguments` inside another program. `launcher` is the command line that starts the command again.
+#[allow(dead_code, reason = "the Python package compiles this folder too, and calls this")]
+pub(crate) fn run_within(launcher: Vec<OsString>, arguments: Vec<OsString>) -> u8 {
+    invocation::set(launcher, arguments);
+    main()
+}
+
 /// Parses the command line, runs the command, and returns the exit code.
-pub(crate) fn main() -> ExitCode {
+pub(crate) fn main() -> u8 {
     let cli = parse_command_line();
     tune_allocator(&cli.command);
     stderr::route_panics();

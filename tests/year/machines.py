@@ -66,7 +66,9 @@ class Machine:
 
         shell(f"ip link add port{id} type veth peer name eth0 netns {self._holder.pid}")
         shell(f"ip link set port{id} master switch up")
-        shell(f"ip address add 10.77.0.{id}/24 dev eth0; ip link set eth0 up; ip link set lo up", *self.inside)
+        shell(
+            f"ip address add 10.77.0.{id}/24 dev eth0; ip link set eth0 up; ip link set lo up", *self.inside
+        )
 
     def copy_secret(self, secret):
         for name in "ca.pem", "ca-key.pem":

@@ -13,10 +13,9 @@ import tempfile
 import time
 from pathlib import Path
 
+import raftmap
 from load import Load
 from machines import PATIENCE, WORKERS, Machine, Server, make_network, member_list, wait_for_exit
-
-import raftmap
 
 # The requests that are served between two actions, so that each action meets calls in flight.
 REQUESTS_BETWEEN = 60
@@ -120,7 +119,9 @@ class Team:
 
     def rotate_the_secret(self):
         for step, trusted in ("new-authority", 2), ("drop-authority", 1):
-            subprocess.run([self.command, "cert", step, "--cluster", self.secret], check=True, capture_output=True)
+            subprocess.run(
+                [self.command, "cert", step, "--cluster", self.secret], check=True, capture_output=True
+            )
             for server in self.each_server():
                 server.machine.copy_secret(self.secret)
             self.until(lambda: self.have_all_rotated(trusted), step)  # noqa: B023 - Called at once.
@@ -159,7 +160,9 @@ def live_a_year(team):
         longest = team.load.take_longest()
         team.check_health()
         took, served = time.monotonic() - began, len(team.load.sums) - served
-        print(f"{step.__name__:30} {took:5.1f} s {served:6} requests, the longest {longest:.2f} s", flush=True)
+        print(
+            f"{step.__name__:30} {took:5.1f} s {served:6} requests, the longest {longest:.2f} s", flush=True
+        )
 
     # No step involves a copy of a data directory.
     for log in team.directory.glob("db-*/log"):

@@ -1,6 +1,6 @@
 """What the slow tests share: other processes, waits for a condition, and the judge of a counter.
 
-The tests need gunicorn, uvicorn, curl, setpriv, the command `raftmap` at the path in the variable RAFTMAP, and the
+The tests need the packages that .ci/python installs, curl, setpriv, the command `raftmap` at the path in the variable RAFTMAP, and the
 binary of examples/beside_python.rs at the path in BESIDE_PYTHON.
 """
 

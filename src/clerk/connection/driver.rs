@@ -49,6 +49,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use raftmap_process::fork::Origin;
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -58,7 +59,6 @@ use super::inline::{self, CallerThreadReplica};
 use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, ServerLink};
 use super::shelf::{LentMapReader, Loan};
 use crate::clerk::NodeFailure;
-use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
     CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, UnsentRequestReason,
@@ -95,7 +95,7 @@ pub(in crate::clerk) struct ClientCore {
     /// Notified when `is_closed` is set.
     closing: Notify,
     /// Tells whether this process is a fork of the process that created the client.
-    origin: ForkDetector,
+    origin: Origin,
     /// The state that a forked child uses instead of `state`, whose lock may be held by a thread that does not exist in
     /// the child. It is the state of a client that has shut down.
     forked_state: OnceLock<Box<Mutex<ClientDriverState>>>,
@@ -161,7 +161,7 @@ impl ClientCore {
             is_closed: AtomicBool::new(false),
             has_ended_with_node: AtomicBool::new(false),
             closing: Notify::new(),
-            origin: ForkDetector::current_process(),
+            origin: Origin::current(),
             forked_state: OnceLock::new(),
             lent_map_reader: LentMapReader::default(),
             node_failure: OnceLock::new(),
@@ -402,7 +402,7 @@ impl ClientCore {
     /// Returns whether no server can be asked any more: all are permanently gone, the client is closed, or this process
     /// is a fork.
     pub(in crate::clerk) fn has_no_server_left(&self) -> bool {
-        self.is_closed() || self.origin.is_forked() || self.lock().machine.has_no_server_left()
+        self.is_closed() || self.origin.is_ancestor() || self.lock().machine.has_no_server_left()
     }
 
     /// Returns whether every server has refused this client's identity, or belongs to another cluster than the pinned
@@ -425,7 +425,7 @@ impl ClientCore {
     /// Locks the state. Poisoning is ignored, because the state machine changes in whole steps, so a panic elsewhere
     /// leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, ClientDriverState> {
-        let state = if self.origin.is_forked() { self.forked_state() } else { &self.state };
+        let state = if self.origin.is_ancestor() { self.forked_state() } else { &self.state };
         state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

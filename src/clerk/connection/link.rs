@@ -15,6 +15,7 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity, TlsError, TransportLimits};
+use raftmap_process::fork::Origin;
 use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::{self, Handle};
@@ -22,7 +23,6 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::names::{Unreached, reach_by_name};
 use super::pool::{ConnectionPool, PooledConnectionHandle};
-use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::WireError;
@@ -155,7 +155,7 @@ impl SharedConnector {
 static SHARED_CONNECTORS: Mutex<Vec<SharedConnector>> = Mutex::new(Vec::new());
 
 /// Tells whether this process is a fork of the process that first used [`SHARED_CONNECTORS`].
-static SHARED_CONNECTORS_ORIGIN: LazyLock<ForkDetector> = LazyLock::new(ForkDetector::current_process);
+static SHARED_CONNECTORS_ORIGIN: LazyLock<Origin> = LazyLock::new(Origin::current);
 
 impl Connector {
     /// Creates a connector with a pool of its own.
@@ -206,7 +206,7 @@ impl Connector {
     /// exist at the same time.
     pub(crate) fn shared_for_identity(identity: Identity, dir: Option<&Path>) -> Result<Self, TlsError> {
         let runtime = Handle::current();
-        let is_forked = SHARED_CONNECTORS_ORIGIN.is_forked();
+        let is_forked = SHARED_CONNECTORS_ORIGIN.is_ancestor();
         let mut shared = match SHARED_CONNECTORS.try_lock() {
             Ok(shared) => shared,
             // In a forked child, the lock may be held by a thread of the parent and never be released. Do without

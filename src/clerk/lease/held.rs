@@ -19,6 +19,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raftmap_process::fork::ForkGuarded;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -28,7 +29,6 @@ use super::queue::{LeasedKey, lease_valid_until};
 use crate::clerk::Clerk;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::fork::ForkGuarded;
 use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;

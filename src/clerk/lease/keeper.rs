@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use raftmap_process::fork::ForkGuarded;
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, oneshot};
 
@@ -35,7 +36,6 @@ use super::held::{LeasedKeyGuard, SharedLeaseValidity};
 use super::queue::{LeasedKey, LockWaitQueue};
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::fork::ForkGuarded;
 use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Condition, Limits, PrefixableKeys, Transacted, Transaction, TransactionLimitError};

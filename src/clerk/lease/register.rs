@@ -11,13 +11,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_process::fork::ForkGuarded;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::keeper::{RENEWALS_PER_TTL, RETRIES_PER_TTL, check_lease_ttl};
 use super::queue::LeasedKey;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::fork::ForkGuarded;
 use crate::clerk::{Clerk, copy_to_bytes};
 use crate::kv::{Condition, Transacted, Transaction};
 

@@ -6,12 +6,12 @@
 
 use std::task::{Context, Poll, ready};
 
+use raftmap_process::fork::ForkGuarded;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::fork::ForkGuarded;
 
 /// Owns a task, and aborts it when dropped.
 #[derive(Debug)]

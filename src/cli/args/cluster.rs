@@ -46,7 +46,7 @@ impl ClusterConnectionArgs {
     /// only a default, so it does not conflict with other flags.
     pub(super) fn has_servers_flag(&self) -> bool {
         // clap fills `servers` from either source, so look at the raw arguments.
-        let mut flags = std::env::args_os().take_while(|word| word != "--");
+        let mut flags = crate::cli::invocation::command_line().into_iter().take_while(|word| word != "--");
         !self.servers.is_empty() && flags.any(|word| word.as_encoded_bytes().starts_with(b"--servers"))
     }
 

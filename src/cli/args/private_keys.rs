@@ -35,7 +35,9 @@ pub(crate) fn refuse_keys_as_paths(matches: &ArgMatches) -> Result<(), clap::Err
 /// argument at all: the shell splits an unquoted key into several arguments, and only the first of them can be
 /// recognized.
 pub(crate) fn usage_error_without_keys(error: &clap::Error) -> String {
-    let has_key = std::env::args_os().any(|word| find_private_key(&word.to_string_lossy()).is_some());
+    let has_key = crate::cli::invocation::command_line()
+        .iter()
+        .any(|word| find_private_key(&word.to_string_lossy()).is_some());
     let quotes_arguments = error.context().next().is_some();
     if has_key && quotes_arguments {
         return format!(

@@ -58,6 +58,14 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`net::identity`", "raftmap cert"),
 ];
 
+/// The options for which the command has no flag, as a user of the Python package knows them.
+const OPTION_NAMES_IN_PYTHON: &[(&str, &str)] = &[
+    ("`OpenOptions::shared`", "`raftmap.open`"),
+    ("`NodeOptions::shared`", "`raftmap.start`"),
+    ("`OpenOptions::wall_clock_ttls`", "TTLs by the wall clock"),
+    (", or use `OpenOptions::guest`", ""),
+];
+
 /// Returns `message` with the library's option and function names replaced by the command's flags and subcommands.
 /// Never apply this to a user's keys or values.
 pub(crate) fn with_flag_names(message: &str) -> Cow<'_, str> {
@@ -67,7 +75,8 @@ pub(crate) fn with_flag_names(message: &str) -> Cow<'_, str> {
     }
 
     let mut message = message.to_owned();
-    for (library, command) in OPTION_NAMES_AS_FLAGS {
+    let in_python = if crate::cli::invocation::is_within_python() { OPTION_NAMES_IN_PYTHON } else { &[] };
+    for (library, command) in in_python.iter().chain(OPTION_NAMES_AS_FLAGS) {
         message = message.replace(library, command);
     }
     message.into()

@@ -20,8 +20,8 @@
 //! The child only closes descriptors. It releases no file lock and shuts down no socket, because that would also affect
 //! the parent, which shares the open file.
 //!
-//! The module has two more tools that a process needs around forks and descriptors. [`PerProcess`] is a static that a
-//! child does not inherit. And [`without_forks`] also fills any closed standard stream, so that no file of the library
+//! The module has three more tools that a process needs around forks and descriptors. [`ForkGuarded`] is a value that a
+//! child does not drop, and [`PerProcess`] a static that it does not inherit. And [`without_forks`] also fills any closed standard stream, so that no file of the library
 //! gets its number.
 
 #![allow(unsafe_code)] // a fork handler cannot be had without it; the argument stands beside each call
@@ -79,6 +79,52 @@ impl Origin {
             return Err(io::Error::other("it was opened before a fork: open it again in this process"));
         }
         Ok(())
+    }
+}
+
+/// A value that is dropped only in the process that created it. A forked child leaks the value, because one of the
+/// threads that the child lacks may have held a mutex in it.
+#[derive(Clone, Debug)]
+pub struct ForkGuarded<T> {
+    /// The value, which is `None` only during the drop.
+    value: Option<T>,
+    /// The process that created the value.
+    origin: Origin,
+}
+
+impl<T> ForkGuarded<T> {
+    /// Guards `value`, which belongs to the calling process.
+    pub fn new(value: T) -> Self {
+        Self { value: Some(value), origin: Origin::current() }
+    }
+
+    /// Returns whether this process is a forked child of the process that created the value.
+    #[inline]
+    pub fn is_forked(&self) -> bool {
+        self.origin.is_ancestor()
+    }
+}
+
+impl<T> Deref for ForkGuarded<T> {
+    type Target = T;
+
+    #[inline]
+    fn deref(&self) -> &T {
+        self.value.as_ref().unwrap_or_else(|| unreachable!("only the drop takes the value"))
+    }
+}
+
+impl<T> DerefMut for ForkGuarded<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.value.as_mut().unwrap_or_else(|| unreachable!("only the drop takes the value"))
+    }
+}
+
+impl<T> Drop for ForkGuarded<T> {
+    fn drop(&mut self) {
+        if self.is_forked() {
+            std::mem::forget(self.value.take());
+        }
     }
 }
 

@@ -233,7 +233,7 @@ impl NodeProcesses {
         let memory_argument = memory_limit.map(|bytes| format!("--memory={bytes}B"));
 
         // Each node is this same executable, run as `raftmap serve`.
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::from(crate::cli::invocation::own_command()?);
         // The user's environment may describe a real node, whose identity and cluster this node must not take.
         for variable in crate::cli::commands::serve::serve_environment_variables() {
             command.env_remove(variable);

@@ -131,7 +131,7 @@ impl Commands {
     /// Starts `raftmap` with `args` on the map's directory. The command is killed if the returned handle is dropped.
     fn start(&self, args: &[&str]) -> Result<Child, String> {
         let failed = |error| format!("cannot start a command: {error}");
-        let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+        let mut command = Command::from(crate::cli::invocation::own_command().map_err(failed)?);
         command.args(args).args(["--timeout", COMMAND_TIMEOUT, "--dir"]).arg(&*self.dir);
 
         // The user's environment may name a cluster, which the command must not use.

@@ -309,7 +309,7 @@ impl SharingRun {
         let failed = |error| format!("cannot start a worker: {error}");
         while self.workers.iter().filter(|worker| !worker.is_forked()).count() < self.processes {
             let number = self.take_worker_number();
-            let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+            let mut command = Command::from(crate::cli::invocation::own_command().map_err(failed)?);
             command.args(["torture", "--shared", "--worker", &number.to_string(), "--dir"]).arg(&self.dir);
             // The worker gets its own process group, so that Ctrl-C reaches only this process.
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).process_group(0);
