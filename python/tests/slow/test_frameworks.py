@@ -1,0 +1,126 @@
+"""A new Django project and a new Flask project, with the settings that docs/frameworks.md gives them.
+
+Each serves logins and a rate limit from four workers while those are killed, and again after a restore.
+"""
+
+import http.client
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+from support import PATIENCE, Programs, host_of, wait_for
+
+MANUAL = (Path(__file__).parents[3] / "docs/frameworks.md").read_text("utf-8")
+DJANGO_SETTINGS, FLASK_SETUP = re.findall(r"^```python\n(.*?)^```$", MANUAL, re.MULTILINE | re.DOTALL)[:2]
+LIMIT = 100
+
+DJANGO_URLS = f"""
+from django.contrib import auth
+from django.contrib.auth.models import User
+from django.core.cache import cache
+from django.http import HttpResponse
+from django.urls import path
+
+def login(request):
+    auth.login(request, User.objects.get_or_create(username=request.GET["name"])[0])
+    return HttpResponse()
+
+def limited(request):
+    cache.add("hits", 0, timeout=3600)
+    return HttpResponse(status=200 if cache.incr("hits") <= {LIMIT} else 429)
+
+urlpatterns = [
+    path("login", login), path("who", lambda request: HttpResponse(str(request.user))), path("limited", limited),
+]
+"""
+FLASK_ROUTES = f"""
+import secrets
+from flask import request
+
+logins = raftmap.open("data/map").within("logins/")
+
+@app.get("/login")
+def login():
+    token = secrets.token_hex()
+    logins.add(token, request.args["name"], ttl=3600)
+    return "", {{"Set-Cookie": f"token={{token}}"}}
+
+@app.get("/who")
+def who():
+    return logins.get(request.cookies["token"], "unknown")
+
+@app.get("/limited")
+@limiter.limit("{LIMIT}/hour")
+def limited():
+    return ""
+"""
+
+
+def python(directory, *arguments):
+    subprocess.run([sys.executable, *arguments], cwd=directory, check=True, timeout=2 * PATIENCE)
+
+
+def django_project(directory):
+    python(directory, "-m", "django", "startproject", "shop", ".")
+    with (directory / "shop/settings.py").open("a") as settings:
+        settings.write(DJANGO_SETTINGS)
+    (directory / "shop/urls.py").write_text(DJANGO_URLS)
+    python(directory, "manage.py", "migrate", "--verbosity=0")
+    return "shop.wsgi"
+
+
+def flask_project(directory):
+    (directory / "shop.py").write_text(FLASK_SETUP + FLASK_ROUTES)
+    return "shop:app"
+
+
+@contextmanager
+def serving(directory, application):
+    """Yields a function that makes a request, and returns its status, its body and its cookies."""
+
+    def get(path, cookies=""):
+        with closing(http.client.HTTPConnection(*address, timeout=PATIENCE)) as connection:
+            connection.request("GET", path, headers={"Cookie": cookies})
+            response = connection.getresponse()
+            given = [cookie.partition(";")[0] for cookie in response.headers.get_all("Set-Cookie", [])]
+            return response.status, response.read().decode(), "; ".join(given)
+
+    with Programs(directory) as programs:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            address = listener.getsockname()
+            options = f"--bind=fd://{listener.fileno()}", "--workers=4", "--timeout=0", "--no-control-socket"
+            programs.start(
+                sys.executable, "-m", "gunicorn", *options, application, pass_fds=[listener.fileno()]
+            )
+        yield get
+
+
+@pytest.mark.parametrize("project", [django_project, flask_project])
+def test_logins_and_a_rate_limit_outlast_kills_and_a_restore(tmp_path, project):
+    application = project(tmp_path)
+    data = tmp_path / "data/map"
+
+    with serving(tmp_path, application) as get, ThreadPoolExecutor(8) as pool:
+        cookies = {name: get(f"/login?name={name}")[2] for name in ("ada", "bob")}
+        statuses = []
+        for _ in range(4):
+            statuses += pool.map(lambda _: get("/limited")[0], range(LIMIT // 3))
+            killed = host_of(data)
+            os.kill(killed, signal.SIGKILL)
+            wait_for(lambda: not Path(f"/proc/{killed}").exists(), "the host's end")  # noqa: B023 - Called at once.
+            assert [get("/who", cookies[name])[1] for name in cookies] == list(cookies)
+        assert sorted(statuses) == [200] * LIMIT + [429] * (len(statuses) - LIMIT)
+        python(tmp_path, "-m", "raftmap", "backup", "--dir", data, "--out", "backup")
+
+    data.rename(tmp_path / "lost")
+    place = "--dir", data, "--id", "1", "--listen", "127.0.0.1:7001"
+    python(tmp_path, "-m", "raftmap", "restore", "--from", "backup", *place, "--accept-lost-writes")
+    with serving(tmp_path, application) as get:
+        assert (get("/who", cookies["ada"])[1], get("/limited")[0]) == ("ada", 429)
