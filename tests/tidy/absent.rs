@@ -105,9 +105,11 @@ const DECOMPRESSION_PACKAGES: &[&str] = &[
 ];
 
 /// The packages that may depend on one of them. Tables are compressed by the node that writes them, and never sent as they are.
-const DECOMPRESSING_PACKAGES: [(&str, &str); 4] = [
+const DECOMPRESSING_PACKAGES: [(&str, &str); 5] = [
     ("raftmap-storage", "lz4_flex"),
     ("raftmap", "flate2"),
+    // It compiles the command.
+    ("raftmap-python", "flate2"),
     ("flate2", "miniz_oxide"),
     ("flate2", "zlib-rs"),
 ];

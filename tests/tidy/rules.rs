@@ -498,12 +498,19 @@ pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {
         let smuggled = token.text == "include" && source.has_tokens_at(at + 1, &["!"])
             || source.has_tokens_at(at, &["path", "="])
                 && in_attribute(source, at)
-                && !is_within_any(&source.path, &["tests", "src/cli"]);
+                && !is_within_any(&source.path, &["tests", "src/cli"])
+                && !is_command_in_python(source, at);
         if unfinished || ignored || unsafe_code || smuggled {
             found.push(source.violation_at(token.line, &format!("`{}`", token.text)));
         }
     }
     found
+}
+
+/// Whether the attribute `path` at `at` makes the command a module of the Python package, under the name that it has.
+fn is_command_in_python(source: &Source, at: usize) -> bool {
+    let names_command = source.tokens.get(at + 2).is_some_and(|path| path.text == "../../src/cli/mod.rs");
+    source.path == "python/src/lib.rs" && names_command
 }
 
 /// Whether the token lies in `#[…]` or `#![…]`.
