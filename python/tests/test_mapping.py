@@ -505,7 +505,7 @@ def test_a_new_open_of_an_emptied_directory_gets_a_new_map(tmp_path, has_noticed
     old = raftmap.open(tmp_path)
     old["old"] = 1
     for file in tmp_path.iterdir():
-        file.unlink()
+        file.unlink(missing_ok=True)
     if has_noticed:
         with suppress(raftmap.Error):
             old["old"] = 2

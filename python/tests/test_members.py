@@ -50,7 +50,9 @@ def test_a_member_runs_on_without_its_handle_and_gives_the_reason_for_its_stop(t
 
     m = raftmap.start(tmp_path / "data", **place)
     assert m.status().runs_here
-    shutil.rmtree(tmp_path / "data")
+    # The member may create a file meanwhile.
+    while (tmp_path / "data").exists():
+        shutil.rmtree(tmp_path / "data", ignore_errors=True)
     with pytest.raises(raftmap.Error):
         while True:
             m.incr("hits")

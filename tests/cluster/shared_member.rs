@@ -20,6 +20,13 @@ fn runs_member(map: &Map) -> bool {
     map.node().unwrap().runs_member()
 }
 
+/// The node may create a file while its directory is being emptied.
+fn delete_under_node(dir: &Path) {
+    while let Err(error) = std::fs::remove_dir_all(dir) {
+        assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty);
+    }
+}
+
 fn copy_files(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for file in std::fs::read_dir(from).unwrap().map(Result::unwrap).filter(|file| file.path().is_file()) {
@@ -114,7 +121,7 @@ fn after_a_final_stop_every_call_of_every_handle_gives_the_reason() {
     let deployment = Deployment::with_secret(1);
     let [runner, client] = [(); 2].map(|()| start_shared(&deployment, 1));
     runner.init_cluster(DEADLINE).unwrap();
-    std::fs::remove_dir_all(deployment.data(1)).unwrap();
+    delete_under_node(&deployment.data(1));
     eventually_blocking("the node notices", || runner.resolving(Default::default()).put("a", "1").is_err());
 
     let reasons = [&runner, &client].map(|map| map.node().unwrap().stop_reason_timeout(DEADLINE));
@@ -134,7 +141,7 @@ async fn the_calls_of_a_sole_member_that_is_not_shared_give_the_reason_too() {
     let deployment = Deployment::with_secret(1);
     let node = Node::start(deployment.options(1)).await.unwrap();
     node.init_cluster(DEADLINE).await.unwrap();
-    std::fs::remove_dir_all(deployment.data(1)).unwrap();
+    delete_under_node(&deployment.data(1));
     eventually("the node notices", async || node.put("a", "1").await.is_err()).await;
 
     assert!(within_deadline(node.stop_reason()).await.is_some());
