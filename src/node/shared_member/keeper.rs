@@ -99,7 +99,8 @@ impl Keeper {
         ending: watch::Receiver<Option<Ending>>,
     ) -> Self {
         let dir = PinnedDirFs::new(&options.config.dir);
-        let (asked, client) = (ending.clone(), clerk.clone());
+        let asked = ending.clone();
+        let client = clerk.clone();
         dir.refuse_local_lockers_while(move || asked.borrow().is_none() && client.check_usable().is_ok());
         Self { options, cluster, dir, clerk, access, published, ending }
     }
@@ -374,12 +375,10 @@ fn check_held_by_same_member(
     let Ok(found) = raftmap_storage::read_data_dir_identity(dir, path) else { return Ok(()) };
     let wanted_node = NodeId(options.config.id);
     if found.node != wanted_node {
-        let (found_cluster, found_node) = (found.cluster, found.node);
-        let path = path.clone();
         return Err(OpenError::WrongIdentity {
-            path,
-            found_cluster,
-            found_node,
+            path: path.clone(),
+            found_cluster: found.cluster,
+            found_node: found.node,
             wanted_cluster: cluster,
             wanted_node,
         }

@@ -139,7 +139,8 @@ mod tests {
             let source = io::Error::from_raw_os_error(code);
             StartError::Storage(OpenError::Io { op: "open", path: "data".into(), source })
         };
-        let (eio, emfile) = (5, 24);
+        let eio = 5;
+        let emfile = 24;
         assert_eq!(pauses.after_failed_start(&failed_with(eio), &options), None);
         assert_eq!(pauses.after_failed_start(&failed_with(emfile), &options), Some(RESTART_PAUSE_MIN));
     }

@@ -53,8 +53,8 @@ impl SharedDir {
         let socket = ParentOnly::open(new_socket)?;
         let base = self.0.base()?;
 
-        // Restrict the socket to its owner. This leaves no gap, because nobody can connect before `listen`. In another
-        // user's directory root must not do that by the path, which that user could make a symbolic link.
+        // Restrict the socket to its owner. This leaves no gap, because no process can connect before `listen`. In
+        // another user's directory, root must not set the mode by the path, which that user could make a symbolic link.
         let mode = Mode::RUSR | Mode::WUSR;
         let has_mode = base.is_foreign_to_root() && rustix::fs::fchmod(&socket, mode).is_ok();
         with_socket_address(base, self.0.path(), |address| rustix::net::bind(&socket, address))?;
