@@ -426,6 +426,7 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> RaftConfig {
 fn replica_config(membership: &StaticMembership, max_raft_state: Option<u64>) -> ReplicaConfig {
     ReplicaConfig {
         shrink_threshold_bytes: u64::MAX,
+        log_floor_bytes: 0,
         first_segment_bytes: None,
         tail_bytes: 1 << 20,
         uncommitted_bytes: 1 << 20,

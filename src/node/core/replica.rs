@@ -119,6 +119,8 @@ pub struct ReplicaConfig {
     pub shrink_threshold_bytes: u64,
     /// The size of the log's smallest segment file, in bytes. `None` if the segments do not grow.
     pub first_segment_bytes: Option<u64>,
+    /// The disk space that the log's files may take however short the log is.
+    pub log_floor_bytes: u64,
     /// The configured addresses of the members, used to redirect clients.
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     /// The maximum number of pending writes, and also of pending reads. Further requests get [`Refusal::Busy`].
@@ -281,6 +283,7 @@ impl Replica {
         let tables = TablesConfig {
             sizes: config.tables,
             max_raft_state: config.max_raft_state,
+            log_floor_bytes: config.log_floor_bytes,
             scrub_period: config.scrub_period,
             repair_enabled: config.repair_enabled,
         };

@@ -389,6 +389,9 @@ impl<F: Fs> NodeOpener<'_, F> {
         if sizes.first_segment_bytes.is_some() {
             wal.enable_segment_growth_up_to(sizes.log)?;
         }
+        if let Some(bytes) = sizes.suitable_segment_bytes {
+            wal.limit_segment_doubling(bytes);
+        }
 
         // Storage does not understand payloads. Tell it how many log indexes an entry takes, and which format of the
         // directory an entry needs.

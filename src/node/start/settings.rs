@@ -49,6 +49,7 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         // A read-only map must not compact, because its snapshot would stay in memory.
         shrink_threshold_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrink_threshold_bytes },
         first_segment_bytes: sizes.first_segment_bytes,
+        log_floor_bytes: sizes.log_floor_bytes(),
         addresses: members_with_ip_addresses(options),
         pending_max: sizes.pending_requests,
         writes_before_batching: sizes.writes_before_batching,

@@ -30,6 +30,9 @@ const MEMORY_TO_LOG_BOUND_RATIO: u64 = 8;
 /// The most segments that a compaction creates. It is worthwhile only if it frees more than that.
 const SEGMENTS_PER_COMPACTION: u64 = 2;
 
+/// The segments that even a short log spans at times: the one being written, and the one before.
+const SEGMENTS_OF_SHORT_LOG: u64 = 2;
+
 /// The number of threads that read tables under a limit on address space. Each thread takes memory that the quota has
 /// promised to keys.
 const TABLE_READERS_WITH_LIMITED_STACKS: usize = 2;
@@ -42,6 +45,8 @@ pub struct NodeSizeLimits {
     /// The size of the first segment in bytes, if segments start small and grow to the size in `log`. `None` if all
     /// segments have the full size.
     pub first_segment_bytes: Option<u64>,
+    /// The segment size in bytes that suits the disk, however large an entry may be. `None` if the disk is unknown.
+    pub suitable_segment_bytes: Option<u64>,
     /// A map that has shrunk by half, and by at least this many bytes, is compacted even if its log is short.
     pub shrink_threshold_bytes: u64,
     /// The most payload bytes of recent entries that stay in memory, besides the entries of the segment that is being
@@ -79,6 +84,7 @@ impl NodeSizeLimits {
         Self {
             log,
             first_segment_bytes: None,
+            suitable_segment_bytes: None,
             shrink_threshold_bytes: SEGMENTS_PER_COMPACTION * log.segment_bytes,
             // A follower that lags by more than the tail may need a snapshot. The tail is a large multiple of the log's
             // bound, so that a tiny bound does not cause a long series of snapshots.
@@ -109,12 +115,23 @@ impl NodeSizeLimits {
     /// Returns these sizes with smaller segments if the disk is small. `capacity` is the bytes that the disk has for
     /// the data directory, if known.
     pub(super) fn limited_to_disk(self, capacity: Option<u64>) -> Self {
-        let smaller_log = WalOptions::new(
-            capacity.map(|capacity| capacity / DISK_TO_LOG_BOUND_RATIO),
-            self.log.payload_max,
-        );
-        let segment_bytes = self.log.segment_bytes.min(smaller_log.segment_bytes);
-        Self { log: WalOptions { segment_bytes, ..self.log }, ..self }
+        let Some(capacity) = capacity else { return self };
+        let log_bound = Some(capacity / DISK_TO_LOG_BOUND_RATIO);
+        let segment_bytes =
+            self.log.segment_bytes.min(raftmap_storage::segment_bytes(log_bound, self.log.payload_max));
+        Self {
+            log: WalOptions { segment_bytes, ..self.log },
+            suitable_segment_bytes: Some(raftmap_storage::segment_bytes(log_bound, 0)),
+            ..self
+        }
+    }
+
+    /// Returns the disk space that the log's files may take however short the log is, or 0 if the disk is unknown.
+    pub(super) fn log_floor_bytes(&self) -> u64 {
+        let Some(suitable) = self.suitable_segment_bytes else { return 0 };
+        let grows = self.first_segment_bytes.is_some();
+        let segment = if grows { self.log.segment_bytes.min(suitable) } else { self.log.segment_bytes };
+        (SEGMENTS_OF_SHORT_LOG + self.log.spares as u64) * segment
     }
 
     /// Returns these sizes with shorter queues and smaller segments if the usable `memory` is small. The segment size

@@ -40,6 +40,8 @@ const FREE_SPACE_DIVISOR: u64 = 4;
 pub(super) struct SegmentSizeDoubling {
     /// The size of the smallest segment, in bytes.
     pub(super) smallest: u64,
+    /// The size in bytes at which doubling ends. Only queued frames that need more get a larger segment.
+    pub(super) doubled_max: u64,
     /// The log's count of written bytes when growth was enabled, or when space was last reclaimed. The bytes written
     /// since then predict how much more the log will write.
     pub(super) since: u64,
@@ -57,12 +59,22 @@ impl<F: Fs> Wal<F> {
         options.validate()?;
 
         let smallest = self.options.segment_bytes.min(options.segment_bytes);
-        self.growth = Some(SegmentSizeDoubling { smallest, since: self.counters.bytes });
+        let doubled_max = options.segment_bytes;
+        self.growth = Some(SegmentSizeDoubling { smallest, doubled_max, since: self.counters.bytes });
         self.options = options;
 
         self.free =
             self.fs.available_space(&self.dir).map_err(OpenError::io("get the free space of", &self.dir))?;
         Ok(())
+    }
+
+    /// Ends the doubling of a growing log at about `bytes`. The full size must hold the largest entry, which may be too
+    /// much for a small disk.
+    #[doc(hidden)]
+    pub fn limit_segment_doubling(&mut self, bytes: u64) {
+        if let Some(growth) = &mut self.growth {
+            growth.doubled_max = bytes;
+        }
     }
 
     /// Returns whether the frames of an election fit into the log's existing files.
@@ -89,7 +101,9 @@ impl<F: Fs> Wal<F> {
     /// space.
     pub(super) fn next_capacity(&self) -> RangeInclusive<u64> {
         let largest = self.options.segment_bytes;
-        let Some(SegmentSizeDoubling { smallest, .. }) = self.growth else { return largest..=largest };
+        let Some(SegmentSizeDoubling { smallest, doubled_max, .. }) = self.growth else {
+            return largest..=largest;
+        };
 
         // The segment must fit the queued frames, if the active segment cannot take them all. Every size is a whole
         // number of blocks, each as long as the segment's header.
@@ -105,7 +119,7 @@ impl<F: Fs> Wal<F> {
         let preferred = if self.is_reclaim_rotation_requested() {
             smallest
         } else {
-            (2 * newest).next_multiple_of(SEGMENT_HEADER_LEN)
+            (2 * newest).min(doubled_max).next_multiple_of(SEGMENT_HEADER_LEN)
         };
 
         needed..=preferred.clamp(needed, largest)

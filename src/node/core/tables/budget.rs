@@ -160,6 +160,17 @@ impl DiskBudget {
         Some(self.capacity >> dropped_bits << dropped_bits)
     }
 
+    /// Returns the disk whose default quota fits on this one beside `log_file_bytes` of log files. That is this disk,
+    /// unless it is so small that the log's smallest files take more than their part.
+    #[must_use]
+    pub fn beside_log(self, log_file_bytes: u64) -> Self {
+        // The changes in memory are at most as large as the log bound.
+        let for_copies = self.capacity.saturating_sub(log_file_bytes).saturating_sub(self.log_bound());
+        let quota = for_copies / (COPIES_DURING_REWRITE * (MARGIN_DIVISOR + 1)) * MARGIN_DIVISOR;
+        // A quota of 0 would read as an unknown disk.
+        Self::new(self.capacity.min(quota.max(1).saturating_mul(DISK_TO_QUOTA_RATIO)))
+    }
+
     /// Returns the default quota that this disk allows.
     pub fn quota(self) -> u64 {
         self.capacity / DISK_TO_QUOTA_RATIO

@@ -101,6 +101,8 @@ pub struct TablesConfig {
     /// The configured log size in bytes at which a snapshot is due. With `None`, a map in memory takes no regular
     /// snapshots, and so never moves to tables.
     pub max_raft_state: Option<u64>,
+    /// The disk space that the log's files may take however short the log is.
+    pub log_floor_bytes: u64,
     /// The time in which the scrub, a background check for damage, reads all tables once. `None` turns the scrub off.
     pub scrub_period: Option<Duration>,
     /// Whether a leader may replace this node's map if a table is damaged.

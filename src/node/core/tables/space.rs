@@ -190,8 +190,13 @@ impl Tables {
         let for_tables = self.disk.capacity?;
         let is_kept_in_memory =
             !map.has_tables() && map.footprint() > self.sizes().map_bytes && !self.holds_first_table(map);
-        let capacity = if is_kept_in_memory { None } else { self.disk.directory_capacity };
-        DiskBudget::new(capacity.unwrap_or(for_tables)).reported_capacity()
+        let disk = match self.disk.directory_capacity {
+            Some(capacity) if !is_kept_in_memory => {
+                DiskBudget::new(capacity).beside_log(self.config.log_floor_bytes)
+            }
+            Some(_) | None => DiskBudget::new(for_tables),
+        };
+        disk.reported_capacity()
     }
 
     /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows.

@@ -46,6 +46,7 @@ impl Member {
         let config = TablesConfig {
             sizes: TableSizeLimits { slack_bytes: 0, log_bytes: 0, ..TableSizeLimits::for_memory(None) },
             max_raft_state: Some(1 << 20),
+            log_floor_bytes: 0,
             scrub_period: Some(SCRUB_PERIOD),
             repair_enabled: true,
         };

@@ -228,3 +228,15 @@ fn no_write_waits_for_the_tables_that_a_failed_snapshot_was_to_free() {
     member.run_jobs();
     assert!(!member.expects_room());
 }
+
+#[test]
+fn a_map_at_its_default_quota_fits_beside_the_smallest_files_of_a_members_log() {
+    const LOG_FILES: u64 = 3 << 20;
+    for capacity in (4..64).map(|mebibytes| mebibytes << 20) {
+        let disk = DiskBudget::new(capacity);
+        let quota = disk.beside_log(LOG_FILES).quota();
+        let copies = 2 * crate::node::core::tables::budget::with_margin(quota);
+        assert!(copies + LOG_FILES + disk.log_bound() <= capacity, "{capacity} bytes");
+        assert_eq!(quota == disk.quota(), capacity >= 15 << 20, "{capacity} bytes");
+    }
+}
