@@ -83,6 +83,11 @@ impl TransportTaskSupervisor {
     /// Runs `future` as a task that [`wait_for_all_tasks`](Self::wait_for_all_tasks) waits for. `name` identifies the
     /// task in the report of a panic.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(future));
+    }
+
+    /// Tokio's code for a task is compiled once for each type of future.
+    fn spawn_boxed(&self, name: &'static str, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.0.running.fetch_add(1, Ordering::SeqCst);
         let counted = RunningTaskGuard(self.0.clone());
 

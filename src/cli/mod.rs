@@ -265,36 +265,41 @@ async fn dispatch(command: CliSubcommand, style: OutputStyle) -> Result<ProcessE
     signals::ignore_sigxfsz().map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
 
     let outcome = match command {
-        CliSubcommand::Serve(args) => serve::run(*args).await,
-        CliSubcommand::Init(args) => init::run(args, style).await,
-        CliSubcommand::Put(args) => args.run(style).await,
-        CliSubcommand::Append(args) => args.run(style).await,
-        CliSubcommand::Add(args) => args.run(style).await,
-        CliSubcommand::Get(args) => args.run(style).await,
-        CliSubcommand::Delete(args) => args.run(style).await,
-        CliSubcommand::Cas(args) => args.run(style).await,
-        CliSubcommand::Transact(args) => args.run(style).await,
-        CliSubcommand::Touch(args) => args.run(style).await,
+        CliSubcommand::Serve(args) => boxed(serve::run(*args)).await,
+        CliSubcommand::Init(args) => boxed(init::run(args, style)).await,
+        CliSubcommand::Put(args) => boxed(args.run(style)).await,
+        CliSubcommand::Append(args) => boxed(args.run(style)).await,
+        CliSubcommand::Add(args) => boxed(args.run(style)).await,
+        CliSubcommand::Get(args) => boxed(args.run(style)).await,
+        CliSubcommand::Delete(args) => boxed(args.run(style)).await,
+        CliSubcommand::Cas(args) => boxed(args.run(style)).await,
+        CliSubcommand::Transact(args) => boxed(args.run(style)).await,
+        CliSubcommand::Touch(args) => boxed(args.run(style)).await,
         // `lock` passes on the exit status of the command that it runs.
-        CliSubcommand::Lock(args) => return args.run().await,
-        CliSubcommand::Scan(args) => args.run(style).await,
-        CliSubcommand::Watch(args) => args.run(style).await,
-        CliSubcommand::Export(args) => export::run(args).await,
-        CliSubcommand::Import(args) => import::run(args, style).await,
-        CliSubcommand::Backup(args) => backup::run(args, style).await,
-        CliSubcommand::Restore(args) => restore::run(args, style).await,
-        CliSubcommand::Status(args) => status::run(args, style).await,
-        CliSubcommand::Member(command) => member::run(command, style).await,
-        CliSubcommand::Quota(args) => quota::run(args, style).await,
+        CliSubcommand::Lock(args) => return boxed(args.run()).await,
+        CliSubcommand::Scan(args) => boxed(args.run(style)).await,
+        CliSubcommand::Watch(args) => boxed(args.run(style)).await,
+        CliSubcommand::Export(args) => boxed(export::run(args)).await,
+        CliSubcommand::Import(args) => boxed(import::run(args, style)).await,
+        CliSubcommand::Backup(args) => boxed(backup::run(args, style)).await,
+        CliSubcommand::Restore(args) => boxed(restore::run(args, style)).await,
+        CliSubcommand::Status(args) => boxed(status::run(args, style)).await,
+        CliSubcommand::Member(command) => boxed(member::run(command, style)).await,
+        CliSubcommand::Quota(args) => boxed(quota::run(args, style)).await,
         CliSubcommand::Log(command) => log::run(command, style),
-        CliSubcommand::Cert(command) => cert::run(command, style).await,
-        CliSubcommand::Bench(args) => bench::run(args, style).await,
-        CliSubcommand::Demo(args) => demo::run(args, style).await,
-        CliSubcommand::Torture(args) => torture::run(args, style).await,
-        CliSubcommand::Mapreduce(command) => mapreduce::run(command, style).await,
+        CliSubcommand::Cert(command) => boxed(cert::run(command, style)).await,
+        CliSubcommand::Bench(args) => boxed(bench::run(args, style)).await,
+        CliSubcommand::Demo(args) => boxed(demo::run(args, style)).await,
+        CliSubcommand::Torture(args) => boxed(torture::run(args, style)).await,
+        CliSubcommand::Mapreduce(command) => boxed(mapreduce::run(command, style)).await,
         CliSubcommand::Check(args) => check::run(&args, style),
         CliSubcommand::Completions(args) => completions::run(&args, Cli::command(), style),
         CliSubcommand::Man(args) => man::run(&args, Cli::command(), style),
     };
     outcome.map(ProcessExitCode::from)
+}
+
+/// Hides the type of a subcommand's future. Its code and its destructor are then compiled once, and not into each caller.
+fn boxed<'a, T>(future: impl Future<Output = T> + 'a) -> std::pin::Pin<Box<dyn Future<Output = T> + 'a>> {
+    Box::pin(future)
 }
