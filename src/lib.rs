@@ -202,11 +202,11 @@ pub mod wire;
 pub use raftmap_net as net;
 
 #[doc(hidden)]
-pub use crate::clerk::Turn;
-#[doc(hidden)]
 pub use crate::clerk::error::chain;
 pub use crate::clerk::error::{Error, Result};
 pub use crate::clerk::{Attempt, Clerk, ConnectOptions, Lease, Lock, Mirror, Snapshot, Watch};
+#[doc(hidden)]
+pub use crate::clerk::{Turn, allow_short_wait};
 #[doc(hidden)]
 pub use crate::compat::*;
 pub use crate::config::NodeConfig;

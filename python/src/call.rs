@@ -1,7 +1,8 @@
 //! A future in Python's hands, and the two ways to wait for it.
 //!
-//! - **Blocking:** [`block_on`] polls once with the GIL, so a read in the host costs no thread switch. It then releases the
-//!   GIL and sleeps, and looks for signals in between.
+//! - **Blocking:** [`block_on`] polls once with the GIL, so a read in the host costs no thread switch. A guest releases the
+//!   GIL within that poll, to wait a moment for its response. Otherwise it releases the GIL afterwards and sleeps, and looks for
+//!   signals in between.
 //! - **asyncio:** the event loop calls [`Call::poll`] whenever its [`Wakeups`] have the call's token.
 //!
 //! An interrupt or a cancellation drops the future. A write is then applied once or not at all.
@@ -16,7 +17,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
-use raftmap::Error;
+use raftmap::{Error, allow_short_wait};
 use raftmap_process::fork::ForkGuarded;
 
 use crate::exit::{to_python, without_gil};
@@ -114,6 +115,11 @@ fn poll_once<F: Future + ?Sized>(runtime: &Runtime, future: Pin<&mut F>, waker: 
     }
 }
 
+/// Runs the first `poll` of a blocking call, with the GIL. A guest may wait in it for its response, without the GIL.
+pub(crate) fn poll_first<T>(poll: impl FnOnce() -> T) -> T {
+    allow_short_wait(|wait| Python::attach(|py| without_gil(py, wait)), poll)
+}
+
 /// Blocks until `future` is ready, or until a signal handler raises an exception.
 pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + ?Sized>(
     py: Python<'_>,
@@ -127,7 +133,7 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
     }
 
     let mut poll = || THREAD_WAKER.with(|waker| poll_once(runtime, future.as_mut(), waker));
-    if let Some(ended) = poll() {
+    if let Some(ended) = poll_first(&mut poll) {
         return ended.map_err(|failure| failure.after(Duration::ZERO).into_exception(py));
     }
 

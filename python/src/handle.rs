@@ -19,7 +19,7 @@ use raftmap::{Clerk, Condition, Error, Keys, Pair, Transacted, Transaction, Vers
 use tokio::sync::Semaphore;
 
 use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl, Value};
-use crate::call::{Call, Length, block_on};
+use crate::call::{Call, Length, block_on, poll_first};
 use crate::failure::Failure;
 use crate::listing::Listing;
 use crate::lock::{Leases, Lock};
@@ -140,15 +140,21 @@ impl Handle {
             _ => Cow::Owned(self.stored(key.extract()?)),
         };
 
-        // A read in the host ends at its first poll, which needs neither a waker nor the runtime.
+        // A read in the host or from its board ends at its first poll, which needs neither a waker nor the runtime.
         let mut get = pin!(self.shared.clerk.get(stored));
-        if let Poll::Ready(found) = get.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        if let Poll::Ready(found) = poll_first(|| get.as_mut().poll(&mut Context::from_waker(Waker::noop())))
+        {
             return found
                 .map(value_of)
                 .map_err(|error| Failure::from(error).after(Duration::ZERO).into_exception(py));
         }
         let get = async { self.shared.explained(get.await.map(value_of).map_err(Failure::from)).await };
         block_on(py, &self.shared.runtime, Length::Short, pin!(get))
+    }
+
+    /// Returns how many gets of the connection were answered by a host's board. For tests and benchmarks.
+    fn board_hits(&self) -> u64 {
+        self.shared.clerk.board_hits()
     }
 
     fn get_many(&self, keys: Vec<Key>) -> Call {

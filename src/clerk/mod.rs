@@ -76,6 +76,7 @@ pub(crate) use self::connection::driver::ConnectionEventForwarder;
 use self::connection::driver::{ClientCore, ClientDriverState};
 use self::connection::flush::{self, BatchDestination};
 use self::connection::inline::CallerThreadReplica;
+pub use self::connection::inline::{WaitRunner, allow_short_wait};
 use self::connection::link::{Connector, LocalServer};
 use self::connection::shelf::LentMapCell;
 use self::error::{Error, Result};

@@ -11,7 +11,8 @@
 //! if it needs a block that is not cached, unless the caller's thread may wait for the disk.
 //!
 //! The *general path* is `run_query`: it builds a [`Query`], adds the handle's key prefix, and tries both ways in
-//! order. `get` first tries a *fast path*, which reads the lent map without building a query.
+//! order. `get` first tries a *fast path*, which reads the lent map without building a query. In a guest of a shared map,
+//! it then tries the *board*, on which the host posts recent pairs.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -103,7 +104,7 @@ impl Clerk {
     /// # Errors
     /// No server responded before the deadline, or all of them refused.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.get_with_consistency(key.as_ref(), self.reads).await?.1)
+        self.get_value(key.as_ref(), self.reads).await
     }
 
     /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every
@@ -149,7 +150,7 @@ impl Clerk {
     /// # Errors
     /// No server responded before the deadline.
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.get_with_consistency(key.as_ref(), Reads::Any).await?.1)
+        self.get_value(key.as_ref(), Reads::Any).await
     }
 
     /// Returns a page of pairs in key order. Each page is linearizable by itself.
@@ -226,6 +227,22 @@ impl Clerk {
             ResponseBody::Len { index, .. } => Ok(index.0),
             other => Err(unexpected_response(&other)),
         }
+    }
+
+    /// Reads `key` at the consistency level `reads`. Only this read may use a board, whose log indexes are old.
+    async fn get_value(&self, key: &[u8], reads: Reads) -> Result<Option<Versioned>> {
+        // A task that never needs a request would otherwise never yield to the other tasks of its thread.
+        consume_budget().await;
+
+        if let Some((_, found)) = self.get_from_lent_map(key, reads) {
+            return Ok(found);
+        }
+        if self.is_shared
+            && let Some(found) = self.get_from_board(key)
+        {
+            return Ok(found);
+        }
+        Ok(self.get_by_query(key, reads).await?.1)
     }
 
     /// Reads `key` at the consistency level `reads`. Returns the log index of the state that was read, and the value.

@@ -5,6 +5,7 @@
 //! other process is a *guest*, and sends its requests to the host over a local socket. When the host exits, a guest
 //! takes over. Each process keeps the same client throughout, so its calls wait for the next host instead of failing.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
@@ -12,9 +13,11 @@ use tokio::runtime::Handle;
 
 use super::connection::driver::Connection;
 use super::connection::link::{Connector, LocalServer, ServerLink};
+use super::connection::shortcuts::{HostShortcuts, ShortcutGuard};
 use super::error::Result;
 use super::machine::{ServerAddress, ServerId};
 use super::{Clerk, ConnectionEventForwarder};
+use crate::kv::Versioned;
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::members::Address;
 
@@ -60,6 +63,32 @@ impl Clerk {
     /// responses, and its end, to the returned forwarder.
     pub(crate) fn attach_host(&self, link: Arc<dyn LocalServer>) -> ConnectionEventForwarder {
         self.shared.attach_local_node(|_| link)
+    }
+
+    /// Lets callers use the board and the socket of the host that is about to be attached, until the guard is dropped.
+    pub(crate) fn use_shortcuts(&self, host: Arc<dyn HostShortcuts>) -> ShortcutGuard {
+        ShortcutGuard::new(Arc::clone(&self.shared), host)
+    }
+
+    /// Reads `key` from the board of this guest's host. Returns `None` if the read must take the general path.
+    pub(super) fn get_from_board(&self, key: &[u8]) -> Option<Option<Versioned>> {
+        self.check_usable().ok()?;
+        let stored =
+            if self.prefix.is_empty() { Cow::Borrowed(key) } else { [&self.prefix, key].concat().into() };
+        let (index, found) = self.shared.shortcuts.get_from_board(&stored)?;
+
+        // The general path tells a handle that is bound to one cluster that the map was restored.
+        if self.bound_cluster.is_some_and(|bound| bound != self.shared.cluster_changes()) {
+            return None;
+        }
+        self.shared.lent_map_reader.note_read_at(index);
+        Some(found)
+    }
+
+    /// Returns how many gets of this client were answered by the board of a shared map's host.
+    #[doc(hidden)]
+    pub fn board_hits(&self) -> u64 {
+        self.shared.shortcuts.board_hits()
     }
 
     /// Sends all further requests to the node that this process has started as the new host. The arguments are

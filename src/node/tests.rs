@@ -116,6 +116,8 @@ impl ReplicaEffects for RecordingEffects {
         self.stamp = stamp;
     }
 
+    fn announce_change(&mut self, _index: u64, _key: &[u8], _effect: crate::kv::KeyEffect<'_>) {}
+
     fn lend_map(&mut self, lent: Option<LentMap>) {
         self.loans.push((lent.map(|lent| lent.map.applied_index()), self.submitted.len()));
     }

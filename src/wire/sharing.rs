@@ -8,10 +8,12 @@
 //!
 //! ```text
 //! guest  the hello, in one message with a descriptor of NODE:
-//!        "RAFTGUES", protocol (u32), client protocol (u32), newest cluster version (u32), may host (u8)
+//!        "RAFTGUES", protocol (u32), client protocol (u32), newest cluster version (u32), may host (u8),
+//!        since 0.7.0, if it wants a board, the newest layout that it reads (u8)
 //! host   a frame: "RAFTHOST", protocol (u32), and then
 //!        0, wall-clock TTLs (u8), restore epoch (u32), has a cluster id (u8), that id (16),    a welcome
-//!           since 0.6.0 the device and the inode of the host's directory (u64 each)
+//!           since 0.6.0 the device and the inode of the host's directory (u64 each),
+//!           since 0.7.0, in one message with a descriptor of a board, that board's layout (u8)
 //!        1, the reason as text                                                                 or a refusal
 //! both   frames with the requests and responses of the client protocol
 //! ```
@@ -57,18 +59,20 @@ pub struct GuestHello {
     pub max_version: Version,
     /// Whether the guest would become the host when the current host exits.
     pub may_host: bool,
+    /// The newest layout of a [board](super::board) that the guest reads, or `None` if it wants no board.
+    pub board_layout: Option<u8>,
 }
 
 impl GuestHello {
-    /// Creates the hello of this release.
+    /// Creates the hello of this release, for a guest that wants no board.
     pub fn new(may_host: bool) -> Self {
-        Self { max_version: Version::NEWEST, may_host }
+        Self { max_version: Version::NEWEST, may_host, board_layout: None }
     }
 
     /// Encodes the hello.
     pub fn encode(self) -> Vec<u8> {
         let versions = [SHARING_PROTOCOL, CLIENT_PROTOCOL, self.max_version.0].map(u32::to_le_bytes);
-        [HELLO_MAGIC, versions.as_flattened(), &[self.may_host.into()]].concat()
+        [HELLO_MAGIC, versions.as_flattened(), &[self.may_host.into()], self.board_layout.as_slice()].concat()
     }
 
     /// Decodes a hello, or returns `None` if `bytes` are not a hello.
@@ -81,8 +85,9 @@ impl GuestHello {
         let (_client_protocol, rest) = rest.split_first_chunk::<4>()?;
         let (max_version, rest) = rest.split_first_chunk::<4>()?;
         let may_host = *rest.first()? != 0;
+        let board_layout = rest.get(1).copied().filter(|layout| *layout != 0);
 
-        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host })
+        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host, board_layout })
     }
 }
 
@@ -98,6 +103,8 @@ pub struct HostWelcome {
     /// The device and inode numbers of the host's directory. They reveal to a guest that it has connected through a
     /// hard-linked copy of the directory. `None` from a host of release 0.5.0.
     pub directory: Option<[u64; 2]>,
+    /// The layout of the [board](super::board) that comes with the welcome, if one does. Only sent with `directory`.
+    pub board_layout: Option<u8>,
 }
 
 /// The host's answer to a hello. The error is the reason why the host refuses the guest.
@@ -108,7 +115,7 @@ pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
     let mut body = [ANSWER_MAGIC, &SHARING_PROTOCOL.to_le_bytes()].concat();
 
     match answer {
-        Ok(HostWelcome { wall_clock_ttls, era, cluster_id, directory }) => {
+        Ok(HostWelcome { wall_clock_ttls, era, cluster_id, directory, board_layout }) => {
             body.extend([WELCOME_TAG, u8::from(*wall_clock_ttls)]);
             body.extend(era.to_le_bytes());
             body.push(cluster_id.is_some().into());
@@ -116,6 +123,7 @@ pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
             if let Some([device, inode]) = directory {
                 body.extend(device.to_le_bytes());
                 body.extend(inode.to_le_bytes());
+                body.extend(board_layout);
             }
         }
         Err(why) => {
@@ -159,6 +167,7 @@ fn decode_welcome(fields: &[u8]) -> Option<HostWelcome> {
         era: u32::from_le_bytes(*era),
         cluster_id: (*has_id != 0).then_some(ClusterUuid::from_bytes(*id)),
         directory,
+        board_layout: rest.get(16).copied().filter(|layout| *layout != 0),
     })
 }
 
@@ -212,17 +221,27 @@ mod tests {
     #[test]
     fn the_hello_has_its_golden_bytes_and_may_grow() {
         let golden = b"RAFTGUES\x01\0\0\0\x05\0\0\0\x05\0\0\0\x01";
-        let hello = GuestHello { max_version: Version::V5, may_host: true };
+        let hello = GuestHello { max_version: Version::V5, may_host: true, board_layout: None };
         assert_eq!(hello.encode(), golden);
-        assert_eq!(GuestHello::decode(&[golden, &b"later"[..]].concat()), Some(hello));
+        assert_eq!(GuestHello::decode(golden), Some(hello));
+        assert_eq!(GuestHello::decode(&[golden, &b"\0later"[..]].concat()), Some(hello));
+
+        let with_board = GuestHello { board_layout: Some(1), ..hello };
+        assert_eq!(with_board.encode(), [golden, &b"\x01"[..]].concat());
+        assert_eq!(GuestHello::decode(&[golden, &b"\x01later"[..]].concat()), Some(with_board));
         assert!((0..golden.len()).all(|length| GuestHello::decode(&golden[..length]).is_none()));
     }
 
     #[test]
     fn the_answers_have_their_golden_bytes() {
         let cluster_id = Some(ClusterUuid::from_bytes(*b"0123456789abcdef"));
-        let welcome = HostWelcome { wall_clock_ttls: true, era: 2, cluster_id, directory: None };
-        let cases: [(HostAnswer, &[u8]); 3] = [
+        let welcome =
+            HostWelcome { wall_clock_ttls: true, era: 2, cluster_id, directory: None, board_layout: None };
+        let cases: [(HostAnswer, &[u8]); 4] = [
+            (
+                Ok(HostWelcome { directory: Some([7, 9]), board_layout: Some(1), ..welcome }),
+                b"\x34\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x01",
+            ),
             (
                 Ok(HostWelcome { directory: Some([7, 9]), ..welcome }),
                 b"\x33\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0",

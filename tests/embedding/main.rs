@@ -10,6 +10,8 @@
 )]
 
 mod backups;
+#[cfg(target_os = "linux")]
+mod boards;
 mod causes;
 mod child;
 mod clocks;

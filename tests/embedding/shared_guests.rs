@@ -92,7 +92,7 @@ fn the_host_enforces_the_rights_that_a_descriptor_proves() {
 
     let refusal = |hello, proof: &File| BareGuest::connect(dir.path()).greet(hello, proof).unwrap_err();
     assert!(refusal(GuestHello::new(false), &tempfile::tempfile().unwrap()).contains("different files"));
-    let older = GuestHello { max_version: Version::V4, may_host: true };
+    let older = GuestHello { max_version: Version::V4, ..GuestHello::new(true) };
     assert!(refusal(older, &File::open(dir.path().join("NODE")).unwrap()).contains("too old"));
     let mut unproved = BareGuest::connect(dir.path());
     unproved.0.write_all(&GuestHello::new(false).encode()).unwrap();

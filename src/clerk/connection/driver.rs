@@ -58,6 +58,7 @@ use super::flush::BatchFlushTasks;
 use super::inline::{self, CallerThreadReplica};
 use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, ServerLink};
 use super::shelf::{LentMapReader, Loan};
+use super::shortcuts::ShortcutCell;
 use crate::clerk::NodeFailure;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
@@ -101,6 +102,8 @@ pub(in crate::clerk) struct ClientCore {
     forked_state: OnceLock<Box<Mutex<ClientDriverState>>>,
     /// Reads the in-process node's map directly, without the lock of `state`.
     pub(in crate::clerk) lent_map_reader: LentMapReader,
+    /// The board and the socket of a guest's host.
+    pub(in crate::clerk) shortcuts: ShortcutCell,
     /// Tells why the in-process node has failed, for error messages.
     pub(in crate::clerk) node_failure: OnceLock<NodeFailure>,
     /// The replica of a private map: the part of the node that serves requests. A blocking caller may run it on its own
@@ -164,6 +167,7 @@ impl ClientCore {
             origin: Origin::current(),
             forked_state: OnceLock::new(),
             lent_map_reader: LentMapReader::default(),
+            shortcuts: ShortcutCell::default(),
             node_failure: OnceLock::new(),
             replica: OnceLock::new(),
         });
@@ -229,27 +233,37 @@ impl ClientCore {
     /// Applies the input that starts a call without a deadline.
     ///
     /// A blocking caller of a private map would only sleep until the node's thread has served the request. If the
-    /// replica is idle, this thread therefore runs the replica itself (*inline*), which saves a switch of threads.
+    /// replica is idle, this thread therefore runs the replica itself (*inline*), which saves a switch of threads. In a
+    /// guest, it receives the response itself.
     pub(in crate::clerk) fn apply_input_inline(
         self: &Arc<Self>,
         input: impl FnOnce(&mut ClientDriverState, Duration),
     ) {
-        // The blocking API gives its thread the permission to block, once per call. Async callers never have it.
-        let replica = match self.replica.get() {
-            Some(replica) if inline::take_block_permission() => replica.upgrade(),
-            _ => None,
-        };
-        let Some(replica) = replica else {
-            return self.apply_input(input);
-        };
-
-        // `submit_and_serve` takes an `FnMut`, but `input` can only be called once.
+        // `serve_inline` takes an `FnMut`, but `input` can only be called once.
         let mut input = Some(input);
-        replica.submit_and_serve(&mut || {
+        self.serve_inline(&mut || {
             if let Some(input) = input.take() {
                 self.apply_input(input);
             }
         });
+    }
+
+    /// Calls `submit`, and does as much of the work for its request as this thread is permitted to.
+    #[inline]
+    fn serve_inline(&self, submit: &mut dyn FnMut()) {
+        // The blocking API gives its thread the permission to block, once per call. Async callers never have it.
+        if let Some(replica) = self.replica.get() {
+            if inline::take_block_permission()
+                && let Some(replica) = replica.upgrade()
+            {
+                return replica.submit_and_serve(submit);
+            }
+        } else if let Some(host) = self.shortcuts.host()
+            && let Some(run_wait) = inline::take_wait_permission()
+        {
+            return host.submit_and_receive(submit, run_wait);
+        }
+        submit();
     }
 
     /// Applies `read` to the clone of its map that the in-process node has lent, if that is as fresh as `reads`

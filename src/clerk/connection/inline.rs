@@ -6,6 +6,8 @@
 //!
 //! The caller then waits for the disk directly, and a hung disk would hold it past any deadline. So this is only done
 //! for calls without a deadline, and never for async callers. A thread-local flag marks the blocking callers.
+//!
+//! A guest of a shared map has no replica. Its blocking callers wait on the host's socket instead, for a moment at most.
 
 use std::cell::Cell;
 use std::panic::RefUnwindSafe;
@@ -17,7 +19,12 @@ pub(crate) trait CallerThreadReplica: Send + Sync + RefUnwindSafe {
     fn submit_and_serve(&self, submit: &mut dyn FnMut());
 }
 
+/// A function that calls the short wait that it is given. It may release a lock meanwhile, such as Python's GIL.
+pub type WaitRunner = fn(&mut (dyn FnMut() + Send));
+
 thread_local! {
+    /// How this thread may wait for the host of a shared map, although it may not wait for a disk.
+    static WAIT_RUNNER: Cell<Option<WaitRunner>> = const { Cell::new(None) };
     /// Whether this thread is within a blocking call that has not sent a request yet.
     static MAY_BLOCK: Cell<bool> = const { Cell::new(false) };
 }
@@ -48,4 +55,25 @@ pub(in crate::clerk) fn may_block() -> bool {
 /// does so, and so does an open, which then recovers the map on this thread.
 pub(crate) fn take_block_permission() -> bool {
     MAY_BLOCK.take()
+}
+
+/// Runs `poll`, in which a guest's first request may wait some milliseconds for its response, within `run_wait`. This is
+/// for an executor that would block its thread anyway.
+pub fn allow_short_wait<T>(run_wait: WaitRunner, poll: impl FnOnce() -> T) -> T {
+    /// Ends the permission when `poll` ends or panics.
+    struct WaitScope;
+    impl Drop for WaitScope {
+        fn drop(&mut self) {
+            WAIT_RUNNER.set(None);
+        }
+    }
+
+    WAIT_RUNNER.set(Some(run_wait));
+    let _scope = WaitScope;
+    poll()
+}
+
+/// Uses up this thread's permission to wait for a host, and returns how it may wait, if it had that permission.
+pub(super) fn take_wait_permission() -> Option<WaitRunner> {
+    if take_block_permission() { Some(|wait| wait()) } else { WAIT_RUNNER.take() }
 }

@@ -11,6 +11,7 @@
 //! | `direct`  | sends requests to one fixed server, bypassing the state machine      |
 //! | `inline`  | lets a blocking caller run a private map's replica on its own thread |
 //! | `shelf`   | lets callers read the in-process node's map on their own threads     |
+//! | `shortcuts` | lets a guest's callers read its host's board, and its socket       |
 
 pub(super) mod connect;
 pub(crate) mod direct;
@@ -21,3 +22,4 @@ pub(crate) mod link;
 pub(crate) mod names;
 pub(super) mod pool;
 pub(crate) mod shelf;
+pub(crate) mod shortcuts;

@@ -278,11 +278,19 @@ impl LentMapReader {
         // Make sure that no later read of this client sees an older state. Load first, so that most reads write
         // nothing.
         let index = loan.lent.map.applied_index();
-        if index > floor.seen && index.0 > self.unreported.load(Ordering::SeqCst) {
-            self.unreported.fetch_max(index.0, Ordering::SeqCst);
+        if index > floor.seen {
+            self.note_read_at(index);
         }
 
         shelf.count_read();
         Some(result)
+    }
+
+    /// Records for the state machine that a caller has read the state at `index` without it.
+    #[inline]
+    pub(in crate::clerk) fn note_read_at(&self, index: Index) {
+        if index.0 > self.unreported.load(Ordering::SeqCst) {
+            self.unreported.fetch_max(index.0, Ordering::SeqCst);
+        }
     }
 }

@@ -28,7 +28,7 @@ use super::stop::StopReason;
 use super::tables::jobs::TableJob;
 use super::tables::memory::{MapUsage, ProcessShare};
 use crate::clerk::machine::LentMap;
-use crate::kv::{SnapshotImage, StateMachine};
+use crate::kv::{KeyEffect, SnapshotImage, StateMachine};
 use crate::node::core::cluster_view::ClusterView;
 use crate::node::core::transfers::stream::OutgoingSnapshotStream;
 use crate::raft::membership::configuration::{Address, Configuration};
@@ -163,6 +163,9 @@ pub trait ReplicaEffects {
     /// The clone replaces any earlier clone. `None` withdraws the loan: no read that begins afterwards may see the
     /// earlier clone.
     fn lend_map(&mut self, lent: Option<LentMap>);
+
+    /// Announces that the write at `index` has changed `key`. This comes before any loan or response shows the change.
+    fn announce_change(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>);
 
     /// Gives the client in this process a *stamp* to attach to its reads: this follower's term and disk id, which save
     /// the leader a round of heartbeats. `None` withdraws the stamp: no read that begins afterwards may carry it.

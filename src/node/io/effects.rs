@@ -31,6 +31,7 @@ use super::reachability::AddressProber;
 use super::state_files::StateFiles;
 use crate::clerk::clock::time_since_boot;
 use crate::clerk::machine::LentMap;
+use crate::kv::KeyEffect;
 use crate::node::core::cluster_view::ClusterView;
 use crate::node::core::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects, UsageResponse};
 use crate::node::core::membership::files::{StateFileError, StateFileWrite};
@@ -139,7 +140,18 @@ impl<F: Fs> ReplicaEffects for ProductionEffects<F> {
     }
 
     fn lend_map(&mut self, lent: Option<LentMap>) {
+        let is_linearizable = lent.as_ref().is_some_and(|lent| lent.is_linearizable);
         self.shared.shelf.set_lent_map(lent);
+        if is_linearizable && let Some(board) = self.shared.board.get() {
+            board.on_lent();
+        }
+    }
+
+    #[inline]
+    fn announce_change(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
+        if let Some(board) = self.shared.board.get() {
+            board.on_key_changed(index, key, effect);
+        }
     }
 
     fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>) {
@@ -306,7 +318,15 @@ impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
     }
 
     fn report_usage(&self, usage: MapUsage) -> UsageResponse {
-        self.registration.as_ref().map_or(UsageResponse::ALONE, |registration| registration.report(usage))
+        let response = self
+            .registration
+            .as_ref()
+            .map_or(UsageResponse::ALONE, |registration| registration.report(usage));
+        if let Some(board) = self.shared.board.get() {
+            board
+                .set_memory(usage.memory_bytes.min(response.share.memory_bytes) / response.share.maps.max(1));
+        }
+        response
     }
 
     fn lacks_descriptors(&self) -> bool {

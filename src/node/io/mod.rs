@@ -11,6 +11,7 @@
 //!
 //! `node_state` has what all threads of a node share, and `snapshot` follows a snapshot from one node to another.
 
+pub(super) mod board;
 pub mod clients;
 mod clock_file;
 pub mod cluster_name;

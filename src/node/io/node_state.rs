@@ -14,6 +14,7 @@ use crate::clerk::NodeFailure;
 use crate::clerk::connection::shelf::LentMapCell;
 use crate::node::core::membership::PeerAdmission;
 use crate::node::core::stop::StopReason;
+use crate::node::io::board::Board;
 use crate::node::io::clients::ConnectedClients;
 use crate::node::io::inbox::{Inbox, InboxLimits};
 use crate::node::monitor::timings::LatencyHistograms;
@@ -47,6 +48,8 @@ pub struct SharedNodeState {
     pub latency_histograms: LatencyHistograms,
     /// Holds the *lent map*: a clone of the map that the client in this process reads without asking the replica.
     pub(crate) shelf: Arc<LentMapCell>,
+    /// Where the host of a shared map posts pairs for its guests. It is set before the replica starts, or never.
+    pub(in crate::node) board: std::sync::OnceLock<Board>,
     /// Why the node stops by itself, for the errors of the in-process client. It is set before any call is refused for
     /// that reason.
     pub(crate) failure: NodeFailure,
@@ -100,9 +103,12 @@ impl SharedNodeState {
         self.close();
     }
 
-    /// Closes the inbox, which ends the replica's task, and stops reads from the lent map.
+    /// Closes the inbox, which ends the replica's task, and stops reads from the lent map and the board.
     pub fn close(&self) {
         self.shelf.end_all_loans();
+        if let Some(board) = self.board.get() {
+            board.close();
+        }
         self.inbox.close();
     }
 

@@ -3,7 +3,8 @@
 //!
 //! [`HostConnection::open`] sends a hello together with a *proof*: an open descriptor of the map's file `NODE`, whose
 //! mode shows whether this process may write. The host answers with a *welcome* or a refusal. After a welcome, the
-//! guest's client sends requests through a [`HostLink`], and [`HostConnection::run`] delivers the responses.
+//! guest's client sends requests through a [`HostLink`], and [`HostConnection::run`] delivers the responses. The
+//! welcome may bring the host's [board](super::board).
 //!
 //! A backup uses a second connection, which [`relay`] opens and serves.
 
@@ -11,18 +12,28 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftmap_process::peer_user;
 use raftmap_process::socket::AsyncSocket;
-use raftmap_storage::os::{Access, AccessProof, ParentOnly, SharedDir, socket};
+use raftmap_storage::os::{Access, AccessProof, BoardFile, ParentOnly, SharedDir, socket};
+use raftmap_storage::types::Index;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+use super::board::GuestBoard;
+use super::responses::{Claim, Responses};
 use super::stream::{FrameReader, FrameStream};
+use crate::clerk::clock::time_since_boot;
+use crate::clerk::connection::inline::WaitRunner;
 use crate::clerk::connection::link::{LocalServer, SendOutcome};
+use crate::clerk::connection::shortcuts::HostShortcuts;
 use crate::clerk::machine::ServerClusterInfo;
-use crate::wire::client::{Refusal, Request, Response, decode_response};
+use crate::kv::Versioned;
+use crate::wire::board::BOARD_LAYOUT;
+use crate::wire::client::{Query, Refusal, Request, RequestBody, Response};
 use crate::wire::sharing::{GuestHello, HostWelcome, append_frame, decode_answer};
+use crate::wire::turn::TransactionTurnRequest;
 
 /// The limit on the bytes of requests that wait to be sent to the host. At this limit, the client must retry later.
 const UNSENT_BYTES_MAX: usize = 8 << 20;
@@ -69,20 +80,17 @@ impl JoinError {
 
 /// A connection that the host has welcomed.
 pub(super) struct HostConnection {
-    /// The sending half, which the guest's client shares.
+    /// The part that the guest's client shares.
     link: Arc<HostLink>,
-    /// The receiving half.
-    reader: FrameReader,
 }
 
 impl HostConnection {
-    /// Greets the host at the other end of `socket`, and waits without a time limit for its answer. `may_host` tells
-    /// the host whether this process could take over from it.
+    /// Greets the host at the other end of `socket`, and waits without a time limit for its answer.
     pub(super) async fn open(
         socket: ParentOnly<UnixStream>,
         dir: &SharedDir,
         proof: AccessProof,
-        may_host: bool,
+        hello: GuestHello,
     ) -> Result<Self, JoinError> {
         let stream = FrameStream::new(AsyncSocket::new(socket)?);
 
@@ -93,11 +101,11 @@ impl HostConnection {
             )));
         }
 
-        let hello = GuestHello::new(may_host).encode();
+        let hello = hello.encode();
         stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &hello, proof.as_fd()))?;
 
         let mut reader = FrameReader::default();
-        reader.wait_for_frame(&stream).await?;
+        let board_file = reader.wait_for_frame_with_file(&stream).await?;
         let Some(answer) = reader.next_frame()?.and_then(decode_answer) else {
             return Err(JoinError::Refused(
                 "it speaks another protocol: run the same release in both".into(),
@@ -111,8 +119,21 @@ impl HostConnection {
             return Err(JoinError::NoHost);
         }
 
-        let link = HostLink { stream, welcome, dir: dir.clone(), runtime: Handle::current() };
-        Ok(Self { link: Arc::new(link), reader })
+        // Without a board, as for lack of descriptors, this guest only reads more slowly.
+        let board = board_file
+            .filter(|_| welcome.board_layout == Some(BOARD_LAYOUT))
+            .and_then(|file| GuestBoard::new(BoardFile::received(file).ok()?, dir).ok());
+
+        let link = HostLink {
+            stream,
+            responses: Responses::new(reader),
+            prompt_requests: AtomicU64::new(0),
+            board,
+            welcome,
+            dir: dir.clone(),
+            runtime: Handle::current(),
+        };
+        Ok(Self { link: Arc::new(link) })
     }
 
     /// Returns the host's answer to the hello.
@@ -125,21 +146,23 @@ impl HostConnection {
         self.link.clone()
     }
 
+    /// Returns the board and the socket, for the guest's client.
+    pub(super) fn shortcuts(&self) -> Arc<dyn HostShortcuts> {
+        self.link.clone()
+    }
+
     /// Passes the host's responses to `deliver`, and sends the requests that did not fit the socket, until the
     /// connection ends.
-    pub(super) async fn run(mut self, mut deliver: impl FnMut(Vec<Response>)) {
-        let stream = &self.link.stream;
-        let reader = &mut self.reader;
-        let receive = async {
-            loop {
-                reader.wait_for_frame(stream).await?;
-                let mut responses = Vec::new();
-                while let Some(frame) = reader.next_frame()? {
-                    responses.push(decode_response(frame).map_err(io::Error::other)?);
-                }
-                deliver(responses);
+    pub(super) async fn run(self, mut deliver: impl FnMut(Vec<Response>) + Send + 'static) {
+        let HostLink { stream, responses, .. } = &*self.link;
+        let link = Arc::downgrade(&self.link);
+        let note_and_deliver = move |responses: Vec<Response>| {
+            if let Some(HostLink { board: Some(board), .. }) = link.upgrade().as_deref() {
+                responses.iter().for_each(|response| board.on_response(response));
             }
+            deliver(responses);
         };
+        let receive = responses.run(stream, Box::new(note_and_deliver));
 
         // A failure to send does not end this function. A host that has closed takes no more requests, but its last
         // responses must still be read.
@@ -163,9 +186,13 @@ impl Drop for HostConnection {
     }
 }
 
-/// The sending half of a connection to the host. To the guest's client, it is the server.
+/// A connection to the host. To the guest's client, it is the server.
 struct HostLink {
     stream: FrameStream,
+    responses: Responses,
+    /// The number of requests so far that the host answers without waiting for another client.
+    prompt_requests: AtomicU64,
+    board: Option<GuestBoard>,
     welcome: HostWelcome,
     /// The map's directory, through which a backup opens its own connection.
     dir: SharedDir,
@@ -185,6 +212,15 @@ impl LocalServer for HostLink {
         let encoded = append_frame(&mut frame, &request);
         if encoded.is_err() {
             return SendOutcome::Busy;
+        }
+
+        let query = request.body.query();
+        if let (Some(Query::Get { .. }), Some(board)) = (query, &self.board) {
+            board.on_get_sent(request.id, time_since_boot());
+        }
+        let is_turn_awaited = matches!(&request.body, RequestBody::Turn(turn) if matches!(**turn, TransactionTurnRequest::Take { .. }));
+        if !is_turn_awaited && !matches!(query, Some(Query::WatchRequest(_))) {
+            self.prompt_requests.fetch_add(1, Ordering::Relaxed);
         }
 
         self.stream.send(&frame);
@@ -210,6 +246,25 @@ impl LocalServer for HostLink {
     }
 }
 
+impl HostShortcuts for HostLink {
+    fn get_from_board(&self, key: &[u8]) -> Option<(Index, Option<Versioned>)> {
+        self.board.as_ref()?.get(key, time_since_boot())
+    }
+
+    fn submit_and_receive(&self, submit: &mut dyn FnMut(), run_wait: WaitRunner) {
+        let mut claim = self.responses.claim(&self.stream);
+        let sent_before = self.prompt_requests.load(Ordering::Relaxed);
+        submit();
+
+        // Only the connection's task sends the rest of a long request, and it needs the socket for that.
+        let is_answer_due =
+            self.prompt_requests.load(Ordering::Relaxed) != sent_before && self.stream.unsent_bytes() == 0;
+        if claim.is_some() && is_answer_due {
+            run_wait(&mut || claim.take().into_iter().for_each(Claim::receive));
+        }
+    }
+}
+
 /// The sending half of a backup's own connection. It queues the backup's requests, one at a time, for [`relay`].
 struct BackupLink(mpsc::UnboundedSender<Request>);
 
@@ -221,12 +276,13 @@ impl LocalServer for BackupLink {
 
 /// Opens a connection for a backup. It counts against the host's limit on guests, like any other connection.
 async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError> {
-    let as_reader = HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Read)?, false).await;
+    let hello = GuestHello::new(false);
+    let as_reader = HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Read)?, hello).await;
 
     // A host accepts few guests that only read. If it refuses, a process that may write can connect as a writer.
     match as_reader {
         Err(JoinError::Refused(_)) => {
-            HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Write)?, false).await
+            HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Write)?, hello).await
         }
         opened => opened,
     }
@@ -268,7 +324,7 @@ async fn relay(
             link.send(request);
         }
     };
-    let deliver = |received: Vec<Response>| {
+    let deliver = move |received: Vec<Response>| {
         for response in received {
             let _gone = responses.send(response);
         }

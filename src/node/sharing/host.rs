@@ -8,8 +8,8 @@
 //! 2. Check the proof and take one of the limited *places* for guests. Then send a welcome, or the reason for a
 //!    refusal.
 //! 3. Serve requests. A read is answered at once if possible, from the *lent map*, a clone of the map that the replica
-//!    publishes for readers in its process. Every other request is queued for the replica, which responds through
-//!    [`Guest`].
+//!    publishes for readers in its process. The answer to such a get is also posted on the
+//!    [board](crate::node::io::board). Every other request is queued for the replica, which responds through [`Guest`].
 //! 4. Once the guest has left, release its [`Holdings`]: its sessions, read snapshots and transaction turns.
 //!
 //! A guest cannot make the host's memory grow without bound. The host stops reading from a guest that has too many
@@ -20,10 +20,11 @@
 mod long_reads;
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use raftmap_process::is_peer_other_process;
 use raftmap_process::socket::run_on_socket_thread;
 use raftmap_storage::os::{Access, HostLock, ParentOnly, SharedDir, socket};
 use rustix::process::{Resource, getrlimit};
@@ -43,7 +44,8 @@ use crate::node::io::permissions::ClientPermissions;
 use crate::node::io::remote_client::is_response_to_read;
 use crate::node::io::serve::submit_request;
 use crate::raft::Version;
-use crate::wire::client::{Refusal, Request, RequestBody, Response};
+use crate::wire::board::{BOARD_LAYOUT, Record};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::sharing::{
     GuestHello, HELLO_BYTES_MAX, HostWelcome, append_frame, decode_request, encode_answer,
 };
@@ -149,17 +151,9 @@ impl Host {
             Err(why) => return stream.send(&encode_answer(&Err(why))),
         };
 
-        // The era counts how often the map was restored from a backup. The directory's inode lets the guest check that
-        // it has reached the right map.
-        stream.send(&encode_answer(&Ok(HostWelcome {
-            wall_clock_ttls: self.wall_clock_ttls,
-            era: self.node.restore_epoch().unwrap_or(0),
-            cluster_id: self.node.cluster_id(),
-            directory: self.dir.device_and_inode(),
-        })));
-
-        // Wake up early for the guest's next request. If that cannot be arranged, the guest is only served more slowly.
-        let _only_slower = stream.socket.wake_when_peer_reads();
+        if self.welcome(&stream, hello, access).is_err() {
+            return;
+        }
 
         // Serve the guest until receiving or sending fails.
         let connection = GuestConnection::new(&self, stream, access);
@@ -170,6 +164,38 @@ impl Host {
 
         tracing::debug!(%error, "a guest has left");
         connection.release_holdings().await;
+    }
+
+    /// Sends the welcome, and with it the board if the guest wants and may have that.
+    fn welcome(&self, stream: &FrameStream, hello: GuestHello, access: Access) -> io::Result<()> {
+        // The era counts how often the map was restored from a backup. The directory's inode lets the guest check that
+        // it has reached the right map.
+        let welcome = HostWelcome {
+            wall_clock_ttls: self.wall_clock_ttls,
+            era: self.node.restore_epoch().unwrap_or(0),
+            cluster_id: self.node.cluster_id(),
+            directory: self.dir.device_and_inode(),
+            board_layout: None,
+        };
+
+        // The descriptor can write the board. A guest in this process would end the board's lock by closing it.
+        let gets_board = hello.board_layout.is_some_and(|newest| newest >= BOARD_LAYOUT)
+            && access == Access::Write
+            && stream.socket.with(|socket| Ok(is_peer_other_process(socket)))?;
+        let send_with_board = |file: BorrowedFd<'_>| {
+            let answer = encode_answer(&Ok(HostWelcome { board_layout: Some(BOARD_LAYOUT), ..welcome }));
+            stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &answer, file))
+        };
+
+        let board = self.node.board.get().filter(|_| gets_board);
+        match board.and_then(|board| board.share(&self.dir, send_with_board)) {
+            // A part of the welcome is out, so no other can follow.
+            Some(Err(error)) if error.kind() == io::ErrorKind::WriteZero => return Err(error),
+            Some(Ok(())) => {}
+            // The system may refuse to pass a descriptor.
+            Some(Err(_)) | None => stream.send(&encode_answer(&Ok(welcome))),
+        }
+        Ok(())
     }
 
     /// Decides whether to accept a guest. Returns what the guest may do, and its place, which is freed when the permit
@@ -352,6 +378,12 @@ impl GuestConnection {
             Ok(()) => node.shelf.serve(&request.body).map(Ok),
             Err(refusal) => Some(Err(refusal)),
         };
+        if let Some(Ok(ResponseBody::Got { index, found })) = &answer
+            && let Some(Query::Get { key }) = request.body.query()
+            && let Some(board) = node.board.get()
+        {
+            board.on_answered(Record::of_get(key, found.as_ref(), index.0));
+        }
 
         // Count the size in memory if that is larger, as it is for a transaction of many short parts.
         let length = length.max(request.approximate_len());

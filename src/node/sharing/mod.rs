@@ -27,14 +27,18 @@
 //! | `host` | the host's side of the socket |
 //! | `holdings` | counts and limits what each guest holds at the host |
 //! | `guest` | a guest's side of the socket |
+//! | `responses` | receives a guest's responses, on the connection's task or on the thread that waits for one |
+//! | `board` | reads the pairs that the host posts for its guests |
 //! | `stream` | sends and receives frames on the socket |
 
+mod board;
 mod guest;
 mod holdings;
 mod host;
 mod listener;
 mod obstacle;
 mod process;
+mod responses;
 mod seat;
 mod stand_in;
 mod stream;

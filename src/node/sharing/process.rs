@@ -68,6 +68,8 @@ use crate::node::core::stop::chain;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::local::LocalGateway;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, StopReason};
+use crate::wire::board::BOARD_LAYOUT;
+use crate::wire::sharing::GuestHello;
 
 /// How long a connecting process waits for the host's answer before it logs a warning.
 const SILENT_HOST_WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -449,6 +451,11 @@ impl SharingProcess {
         let access = proof.access;
         let may_host = self.options.role() == Role::Heir && proof.allows_hosting();
 
+        // A board is safe only for a guest that holds `LOCK`. The command reads too little to gain from one.
+        let wants_board = access == Access::Write && self.options.command_timeout.is_none();
+        let hello =
+            GuestHello { board_layout: wants_board.then_some(BOARD_LAYOUT), ..GuestHello::new(may_host) };
+
         let socket = match own_socket {
             Some(socket) => socket,
             None => self.connect()?,
@@ -456,7 +463,7 @@ impl SharingProcess {
 
         // Wait for the welcome. Giving up drops the handshake, and with it the socket.
         let connection = tokio::select! {
-            opened = HostConnection::open(socket, &self.dir, proof, may_host) => opened?,
+            opened = HostConnection::open(socket, &self.dir, proof, hello) => opened?,
             why = self.give_up_on_silent_host() => return Err(JoinError::Silent(why)),
         };
 
@@ -556,16 +563,17 @@ impl SharingProcess {
         self.succession.on_welcome();
 
         // Send the client's calls to this host, which completes the initial open.
-        let link = match gate {
-            Some(gate) => gate.in_front_of(connection.link()),
-            None => connection.link(),
+        let (link, _shortcuts) = match gate {
+            Some(gate) => (gate.in_front_of(connection.link()), None),
+            None => (connection.link(), Some(self.clerk.use_shortcuts(connection.shortcuts()))),
         };
         let events = self.clerk.attach_host(link);
         self.finish_open(Ok(()));
 
         // Deliver the host's responses until the connection ends. The client then waits for the next host.
+        let forwarder = events.clone();
         tokio::select! {
-            () = connection.run(|responses| events.deliver_responses(responses)) => {}
+            () = connection.run(move |responses| forwarder.deliver_responses(responses)) => {}
             _ = self.wait_for_ending() => {}
         }
         events.on_closed();

@@ -1,17 +1,17 @@
 //! Sends and receives length-prefixed frames on the Unix socket between two processes of a shared map.
 //!
 //! Any thread may send through a [`FrameStream`], and never blocks: bytes that the socket does not take at once go to a
-//! backlog, which the connection's task sends with [`FrameStream::send_backlog`]. That task is also the only receiver,
-//! and splits the incoming bytes with a [`FrameReader`].
+//! backlog, which the connection's task sends with [`FrameStream::send_backlog`]. The receiver splits the incoming
+//! bytes with a [`FrameReader`].
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
 
 use bytes::{Buf, BytesMut};
 use raftmap_process::socket::AsyncSocket;
-use raftmap_storage::os::socket;
+use raftmap_storage::os::{ParentOnly, socket};
 use tokio::sync::Notify;
 
 use crate::node::io::node_state::lock;
@@ -124,12 +124,39 @@ impl FrameReader {
     /// Waits until a whole frame has arrived. Cancel safe.
     pub(super) async fn wait_for_frame(&mut self, stream: &FrameStream) -> io::Result<()> {
         while self.whole_frame_length()?.is_none() {
-            self.prepare_buffer();
-            let free = &mut self.buffer[self.end..];
-            match stream.socket.read(|socket| Ok(rustix::io::read(socket, &mut *free)?)).await? {
-                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                length => self.end += length,
-            }
+            stream.socket.read(|socket| self.receive(socket)).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits as [`Self::wait_for_frame`] does, and returns the descriptor that has come with the frame, if any.
+    pub(super) async fn wait_for_frame_with_file(
+        &mut self,
+        stream: &FrameStream,
+    ) -> io::Result<Option<ParentOnly<OwnedFd>>> {
+        let mut file = None;
+        let mut receive = |socket: &UnixStream, free: &mut [u8]| {
+            let length;
+            (length, file) = socket::receive_with_file(socket.as_fd(), free)?;
+            Ok(length)
+        };
+        stream.socket.read(|socket| self.fill(|free| receive(socket, free))).await?;
+
+        self.wait_for_frame(stream).await?;
+        Ok(file)
+    }
+
+    /// Reads once from `socket`, without waiting. All whole frames must have been taken.
+    pub(super) fn receive(&mut self, socket: &UnixStream) -> io::Result<()> {
+        self.fill(|free| Ok(rustix::io::read(socket, free)?))
+    }
+
+    /// Adds the bytes that `read` puts into the buffer. No bytes mean that the connection has ended.
+    fn fill(&mut self, read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> io::Result<()> {
+        self.prepare_buffer();
+        match read(&mut self.buffer[self.end..])? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            length => self.end += length,
         }
         Ok(())
     }

@@ -41,6 +41,7 @@ use crate::node::core::membership::SiblingWait;
 use crate::node::core::replica::Replica;
 use crate::node::core::stop::StopReason;
 use crate::node::error::StartError;
+use crate::node::io::board::Board;
 use crate::node::io::cluster_name::ClusterName;
 use crate::node::io::driver::ReplicaDriver;
 use crate::node::io::effects::{self, ProductionEffects};
@@ -142,6 +143,8 @@ pub(in crate::node) fn start_node<F: Fs>(
     let tenure = fs.tenure();
     if let Some(tenure) = tenure.clone().filter(Tenure::can_lapse) {
         shared.shelf.tenure.get_or_init(|| tenure);
+    } else if options.private.as_ref().is_some_and(|private| private.is_shared) {
+        shared.board.get_or_init(|| Board::new(usable_memory));
     }
     let tokenless = tenure.filter(|tenure| !tenure.can_lapse() && network.is_some());
 

@@ -29,7 +29,7 @@ pub mod threads;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use fork::{ParentOnly, without_forks};
-pub use peer::peer_user;
+pub use peer::{is_peer_other_process, peer_user};
 pub use proc_files::read_proc_file;
 
 /// Locks `mutex`, ignoring poison. No code of this package leaves a value half changed when it panics.

@@ -1,4 +1,4 @@
-//! Finds the user at the other end of a Unix socket.
+//! Finds the user and the process at the other end of a Unix socket.
 //!
 //! A process that joins a shared map checks who listens on the map's socket before it sends an open file there. Tokio
 //! offers this information only for sockets of its own I/O driver, which the library avoids.
@@ -15,6 +15,24 @@ use std::os::unix::net::UnixStream;
 /// The socket is not connected.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 pub fn peer_user(socket: &UnixStream) -> io::Result<u32> {
+    Ok(credentials(socket)?.uid)
+}
+
+/// Returns whether the peer is known to be another process than this one.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+pub fn is_peer_other_process(socket: &UnixStream) -> bool {
+    // A peer in another PID namespace may have the id 0.
+    credentials(socket).is_ok_and(|peer| peer.pid.cast_unsigned() != std::process::id())
+}
+
+/// Returns `false`, because only Linux is asked for the peer's process.
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+pub fn is_peer_other_process(_socket: &UnixStream) -> bool {
+    false
+}
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn credentials(socket: &UnixStream) -> io::Result<libc::ucred> {
     let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
     let mut length = size_of_val(&peer) as libc::socklen_t;
 
@@ -29,7 +47,7 @@ pub fn peer_user(socket: &UnixStream) -> io::Result<u32> {
         )
     };
 
-    if code == 0 { Ok(peer.uid) } else { Err(io::Error::last_os_error()) }
+    if code == 0 { Ok(peer) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Returns the effective user id that the peer had when it called `listen` or `connect`.
@@ -53,5 +71,6 @@ mod tests {
     fn the_peer_within_one_process_is_its_user() {
         let (ours, _theirs) = UnixStream::pair().unwrap();
         assert_eq!(peer_user(&ours).unwrap(), rustix::process::geteuid().as_raw());
+        assert!(!is_peer_other_process(&ours));
     }
 }

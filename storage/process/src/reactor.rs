@@ -124,8 +124,23 @@ struct Registration {
     socket: Weak<dyn Close>,
     readiness: Arc<SocketReadiness>,
     /// Whether the queue also reports that the socket is writable. It would do so after nearly every send, so these
-    /// events come only once a send has found the buffer full, or the socket's owner has asked for them.
+    /// events come only once a send has found the buffer full.
     reports_writable: bool,
+    /// Whether the socket has been taken out of the queue for a while.
+    is_paused: bool,
+}
+
+impl Registration {
+    /// Returns the events that the queue is to report.
+    fn interest(&self) -> Interest {
+        if self.reports_writable { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE }
+    }
+
+    /// Wakes the waiting tasks, so that they find the socket closed. The reactor's lock must not be held.
+    fn wake_both_directions(&self) {
+        self.readiness.read.on_event();
+        self.readiness.write.on_event();
+    }
 }
 
 /// Watches the sockets of one runtime, and of the runtimes that inherit its event queue.
@@ -171,8 +186,13 @@ impl Reactor {
         }
 
         let readiness = Arc::<SocketReadiness>::default();
-        let registration =
-            Registration { descriptor, socket, readiness: readiness.clone(), reports_writable: false };
+        let registration = Registration {
+            descriptor,
+            socket,
+            readiness: readiness.clone(),
+            reports_writable: false,
+            is_paused: false,
+        };
         state.sockets.insert(token, registration);
         Ok((token, readiness))
     }
@@ -184,11 +204,41 @@ impl Reactor {
             && let Some(queue) = queue.as_ref()
             && !socket.reports_writable
         {
-            let both = Interest::READABLE | Interest::WRITABLE;
-            queue.registry.reregister(&mut SourceFd(&socket.descriptor), token, both)?;
+            if !socket.is_paused {
+                let both = Interest::READABLE | Interest::WRITABLE;
+                queue.registry.reregister(&mut SourceFd(&socket.descriptor), token, both)?;
+            }
             socket.reports_writable = true;
         }
         Ok(())
+    }
+
+    /// Takes a socket out of the queue until [`Self::resume`] is called. Returns whether it has.
+    pub(crate) fn pause(&self, token: Token) -> bool {
+        let ReactorState { sockets, queue: Some(queue), .. } = &mut *lock(&self.0) else { return false };
+        let Some(socket) = sockets.get_mut(&token).filter(|socket| !socket.is_paused) else { return false };
+        socket.is_paused = queue.registry.deregister(&mut SourceFd(&socket.descriptor)).is_ok();
+        socket.is_paused
+    }
+
+    /// Puts a paused socket back into the queue, which reports at once if it is ready. A socket that the queue refuses
+    /// is closed, or its tasks would wait for ever.
+    pub(crate) fn resume(&self, token: Token) {
+        let mut state = lock(&self.0);
+        let ReactorState { sockets, queue: Some(queue), .. } = &mut *state else { return };
+        let Some(socket) = sockets.get_mut(&token).filter(|socket| socket.is_paused) else { return };
+
+        socket.is_paused = false;
+        if queue.registry.register(&mut SourceFd(&socket.descriptor), token, socket.interest()).is_ok() {
+            return;
+        }
+
+        let Some(refused) = sockets.remove(&token) else { return };
+        if let Some(socket) = refused.socket.upgrade() {
+            socket.close();
+        }
+        drop(state);
+        refused.wake_both_directions();
     }
 
     /// Stops watching a socket, and closes it. After the last socket, the queue is closed too, and its thread exits.
@@ -224,11 +274,7 @@ impl Reactor {
         }
         drop(state);
 
-        // Wake the waiting tasks, so that they find their sockets closed.
-        for Registration { readiness, .. } in registrations.values() {
-            readiness.read.on_event();
-            readiness.write.on_event();
-        }
+        registrations.values().for_each(Registration::wake_both_directions);
     }
 
     /// Runs the reactor's thread: waits for events and wakes tasks, until the queue is closed.

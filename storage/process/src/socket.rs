@@ -163,8 +163,8 @@ impl<T: Send + Sync> AsyncSocket<T> {
         }
     }
 
-    /// The polling form of [`Self::read`]. Only one task at a time may use it, and that task must itself yield now and
-    /// then.
+    /// The polling form of [`Self::read`]. Only one task at a time may use it, and that task must itself call
+    /// [`Self::yield_if_busy`].
     ///
     /// # Errors
     /// The same as for [`Self::with`].
@@ -227,24 +227,25 @@ impl<T: Send + Sync> AsyncSocket<T> {
         }
     }
 
-    /// Makes the thread that watches this Unix socket wake up each time the peer has read from it. Tokio's driver always
-    /// does that.
-    ///
-    /// A peer that has read a response often sends its next request at once. Waking an idle processor takes several
-    /// microseconds, and this way they pass while the peer prepares that request.
-    ///
-    /// # Errors
-    /// The event queue has refused the change. The socket then works as before.
-    pub fn wake_when_peer_reads(&self) -> io::Result<()> {
+    /// Stops the events for this socket, so that a thread can wait on it directly without waking the reactor's thread.
+    /// Returns `false` if they are stopped already, or cannot be. After `true`, call [`Self::resume_events`] soon.
+    pub fn pause_events(&self) -> bool {
         match self.watcher() {
-            Watcher::Tokio(_) => Ok(()),
-            Watcher::Own { reactor, token, .. } => reactor.report_writable(*token),
+            Watcher::Own { reactor, token, .. } => !self.origin.is_ancestor() && reactor.pause(*token),
+            Watcher::Tokio(_) => false,
+        }
+    }
+
+    /// Ends the pause that [`Self::pause_events`] has begun. Tasks are woken for whatever the socket still holds.
+    pub fn resume_events(&self) {
+        if let Watcher::Own { reactor, token, .. } = self.watcher() {
+            reactor.resume(*token);
         }
     }
 
     /// Counts a call, and yields if there have been too many in a row. Tokio's own cooperative budget does not apply on
     /// the reactor's thread.
-    async fn yield_if_busy(&self) {
+    pub async fn yield_if_busy(&self) {
         let earlier_calls = self.calls_in_a_row.fetch_add(1, Ordering::Relaxed);
         if earlier_calls >= CALLS_WITHOUT_YIELD_MAX {
             self.calls_in_a_row.store(0, Ordering::Relaxed);
@@ -435,20 +436,21 @@ mod tests {
     }
 
     #[test]
-    fn on_request_each_read_of_the_peer_wakes_the_socket_thread() {
+    fn what_arrives_while_the_events_are_paused_is_reported_afterwards() {
         let runtime = start_runtime(IoDriver::Own);
         let (ours, mut theirs) = connect(&runtime);
         let Watcher::Own { readiness, .. } = ours.watcher() else { panic!("the runtime has a reactor") };
-        ours.wake_when_peer_reads().unwrap();
 
         for _ in 0..10 {
+            assert!(ours.pause_events() && !ours.pause_events());
             // Only an event clears this mark.
-            readiness.write.try_io::<()>(|| Err(io::ErrorKind::WouldBlock.into())).unwrap_err();
-            ours.with(|mut socket| socket.write_all(b"x")).unwrap();
-            theirs.read_exact(&mut [0]).unwrap();
+            readiness.read.try_io::<()>(|| Err(io::ErrorKind::WouldBlock.into())).unwrap_err();
+            theirs.write_all(b"x").unwrap();
+            ours.resume_events();
 
-            let event = async { tokio::time::timeout(Duration::from_secs(60), ours.writable()).await };
-            runtime.handle().block_on(event).expect("no event came").unwrap();
+            let read = ours.read(|mut socket| socket.read(&mut [0]));
+            let read = async { tokio::time::timeout(Duration::from_secs(60), read).await };
+            assert_eq!(runtime.handle().block_on(read).expect("no event came").unwrap(), 1);
         }
     }
 

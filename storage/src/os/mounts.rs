@@ -12,7 +12,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::num::NonZeroU64;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -52,6 +52,12 @@ const LOCAL_KINDS: [&str; 22] = [
 /// Returns whether a lock on `file` is known to keep out every other writer. Whatever cannot be found out is distrusted.
 pub(super) fn are_locks_trusted(file: &File) -> bool {
     is_local(file) == Some(true) || is_single_mount_promised()
+}
+
+/// Returns whether the kernel itself is known to keep the names and locks of `file`'s file system. An operator's promise
+/// does not count.
+pub(super) fn is_plainly_local(file: &File) -> bool {
+    is_local(file) == Some(true) && !may_be_mounted_twice(file.as_fd())
 }
 
 /// Returns whether `file` is on one of the [`LOCAL_KINDS`], or `None` if that is unknown.

@@ -63,6 +63,26 @@ pub(super) fn take_turns_under_load(release: Release) {
     map.close_and_verify(host);
 }
 
+/// The release knows nothing of the board from which the test's own guest has read. Python gives that board a process of its own.
+#[cfg(target_os = "linux")]
+pub(super) fn take_over_from_host_with_board(release: Release) {
+    for ending in [Ending::Kill, Ending::Close] {
+        let (mut map, host) =
+            SharedMap::open(release, |dir| RunningWorker::open_in_python(Build::Current, dir));
+        let heir = RunningWorker::open(Build::Released(release), "wall-clock", &map.dir);
+        eventually_blocking("a hit", || {
+            COUNTERS.repeat(2).into_iter().for_each(|key| drop(map.reader.get(key).unwrap()));
+            (map.reader.clerk().board_hits() > 0).then_some(())
+        });
+
+        end(host, ending);
+        let busy = map.put_to_work(heir);
+        let heir = map.finish_work(busy);
+        map.assert_all_rounds_count_once();
+        map.close_and_verify(heir);
+    }
+}
+
 /// Whichever build gets the directory first, the other one must become its guest: two hosts would count separately.
 pub(super) fn race_for_takeover(release: Release) {
     for build in Build::both(release) {

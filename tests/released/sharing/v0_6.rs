@@ -26,6 +26,12 @@ fn each_build_hosts_guests_of_both_and_takes_over_from_the_other_under_load() {
     scenarios::take_turns_under_load(V0_6);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_guest_that_has_read_a_board_misses_no_write_after_the_release_takes_over() {
+    scenarios::take_over_from_host_with_board(V0_6);
+}
+
 #[test]
 fn only_one_of_two_builds_takes_over_when_both_may() {
     scenarios::race_for_takeover(V0_6);

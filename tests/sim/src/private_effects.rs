@@ -79,6 +79,8 @@ impl ReplicaEffects for Effects {
             && self.files.store_clock_anchor(anchor).map_err(StopReason::Storage)?)
     }
 
+    fn announce_change(&mut self, _index: u64, _key: &[u8], _effect: raftmap::kv::KeyEffect<'_>) {}
+
     fn lend_map(&mut self, lent: Option<LentMap>) {
         self.lent = lent;
     }

@@ -297,6 +297,7 @@ impl Replica {
         let old_map = self.map.replace_with_later_clone(applied.map);
         for (index, key, effect) in applied.changes.changes_after(0) {
             self.watches.on_key_changed(index, key, effect);
+            effects.announce_change(index, key, effect);
         }
         self.count_span_transactions(applied.span_transactions);
         self.lend_map(effects);
@@ -427,6 +428,7 @@ fn holds_commands(entry: &Entry) -> bool {
 impl<E: ReplicaEnvironment> WriteObserver for WriteResultDispatcher<'_, E> {
     fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
         self.watches.on_key_changed(index, key, effect);
+        self.effects.announce_change(index, key, effect);
     }
 
     /// Queues a response for each request that waits for the write at `position`.

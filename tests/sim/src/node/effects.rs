@@ -88,6 +88,8 @@ impl ReplicaEffects for EffectBuffer {
         responses.into_iter().for_each(|(client, response)| self.reply(client, response));
     }
 
+    fn announce_change(&mut self, _index: u64, _key: &[u8], _effect: raftmap::kv::KeyEffect<'_>) {}
+
     fn lend_map(&mut self, lent: Option<LentMap>) {
         self.others.push(Effect::LendLinearizable(
             lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
