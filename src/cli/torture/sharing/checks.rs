@@ -4,7 +4,8 @@
 //! test runs in *cycles*, each with new workers that are all killed at its end. The map has three types of counters:
 //!
 //! - Each worker has its own counter, which is deleted after the cycle.
-//! - The *sum* is shared. Each transaction of a worker adds 1 both to the worker's counter and to the sum.
+//! - The *sum* is shared. Each transaction of a worker adds 1 to the worker's counter, to the sum, and to
+//!   the sum's *twin*. A read that finds one of the two must find at least as much in the other afterwards.
 //! - The *command counter* is raised only by `raftmap add` commands, one at a time.
 //!
 //! A write that is lost or applied twice therefore shows as a counter that does not rise by exactly 1, and a torn
@@ -17,7 +18,7 @@
 //! The workers report each [`Observation`] as a line of JSON. [`Checks`] checks most observations as they arrive, and
 //! the rest at the end of the cycle.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap::Clerk;
@@ -25,6 +26,8 @@ use serde::{Deserialize, Serialize};
 
 /// The key of the sum, to which all workers add.
 pub(super) const SUM_KEY: &str = "sum";
+/// The key that has the same value as the sum in every state.
+pub(super) const TWIN_KEY: &str = "twin";
 /// The key of the command counter, to which only `raftmap add` adds.
 pub(super) const COMMAND_COUNTER_KEY: &str = "commands";
 /// The prefix of each [`counter_key`].
@@ -46,9 +49,12 @@ pub(super) async fn read_counter(map: &Clerk, key: &str) -> raftmap::Result<i64>
 /// What a worker or its forked child reports. Each line of output has the worker's number and one observation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Observation {
-    /// A transaction has raised the sum to `sum`. Reads after the transaction have found `own` in the worker's counter,
-    /// and `read` in the sum.
-    Added { sum: i64, own: i64, read: i64 },
+    /// A transaction has raised the sum to `sum`, and was acknowledged before the time `at`. Reads after the transaction
+    /// have found `own` in the worker's counter, and `read` in the sum.
+    Added { sum: i64, at: u64, own: i64, read: i64 },
+    /// A read that began after the time `at` has found `sum`. `board_hits` reads since the last such report were answered
+    /// by the host's board.
+    Read { sum: i64, at: u64, board_hits: u64 },
     /// The lock was certainly held with the fencing `token` from `since` to `until`, in microseconds of a clock that
     /// all processes share. A later report for the same token extends the hold.
     Held { token: u64, since: u64, until: u64 },
@@ -126,8 +132,12 @@ struct Hold {
 pub(super) struct Checks {
     /// The latest value of its own counter that each worker of this cycle has reported, by worker number.
     pub(super) counters: BTreeMap<u64, i64>,
-    /// The sums that transactions have returned in this cycle. No sum may be returned twice.
-    sums: BTreeSet<i64>,
+    /// The sums that transactions have returned in this cycle, each with its time. No sum may be returned twice.
+    sums: BTreeMap<i64, u64>,
+    /// The sums that readers have found in this cycle, each with the time at which the last such read began.
+    read_sums: BTreeMap<i64, u64>,
+    /// The number of reads that a board has answered, in all cycles.
+    pub(super) board_hit_count: u64,
     /// The sum at the start of this cycle. Every sum that an earlier cycle has returned is at most this value.
     sum_before_cycle: i64,
     /// The highest sum that a write or a command has returned. No later read may find less.
@@ -159,16 +169,21 @@ impl Checks {
     /// Records and checks an observation of the worker with the number `worker`.
     pub(super) fn observe(&mut self, worker: u64, observation: Observation) {
         match observation {
-            Observation::Added { sum, own, read } => self.observe_transaction(worker, sum, own, read),
+            Observation::Added { sum, at, own, read } => self.observe_transaction(worker, sum, at, own, read),
+            Observation::Read { sum, at, board_hits } => {
+                let latest = self.read_sums.entry(sum).or_default();
+                *latest = at.max(*latest);
+                self.board_hit_count += board_hits;
+            }
             Observation::Held { token, since, until } => _ = self.holds.insert(token, Hold { since, until }),
             Observation::Forked { pid } => _ = self.forked_pids.insert(worker, pid),
             Observation::Problem(problem) => self.add_problem(format!("worker {worker}: {problem}")),
         }
     }
 
-    /// Checks a transaction of `worker` that has returned `sum`. Afterwards the worker has read `own` from its counter,
+    /// Checks a transaction of `worker` that has returned `sum` by the time `at`. Afterwards the worker has read `own` from its counter,
     /// and `read` from the sum.
-    fn observe_transaction(&mut self, worker: u64, sum: i64, own: i64, read: i64) {
+    fn observe_transaction(&mut self, worker: u64, sum: i64, at: u64, own: i64, read: i64) {
         self.write_count += 1;
         self.highest_sum = self.highest_sum.max(sum);
 
@@ -179,10 +194,10 @@ impl Checks {
             ));
         }
 
-        if sum <= self.sum_before_cycle || self.sums.contains(&sum) {
+        if sum <= self.sum_before_cycle || self.sums.contains_key(&sum) {
             self.add_problem(format!("the sum {sum} was returned twice"));
         } else {
-            self.sums.insert(sum);
+            self.sums.insert(sum, at);
         }
 
         if read < sum {
@@ -284,8 +299,24 @@ impl Checks {
 
         self.sum_before_cycle = sum;
         self.highest_sum = sum;
-        self.sums.clear();
+        self.check_reads();
         self.check_holds();
+    }
+
+    /// Checks that no read of this cycle began after a higher sum was acknowledged, and forgets the reads and the sums.
+    fn check_reads(&mut self) {
+        let mut sums = std::mem::take(&mut self.sums);
+        let mut first_higher_at = u64::MAX;
+
+        for (read, began) in std::mem::take(&mut self.read_sums).into_iter().rev() {
+            first_higher_at = sums.split_off(&(read + 1)).into_values().fold(first_higher_at, u64::min);
+            if first_higher_at < began {
+                let late = began - first_higher_at;
+                self.add_problem(format!(
+                    "a read found the sum {read}, {late} µs after a higher one was acknowledged"
+                ));
+            }
+        }
     }
 
     /// Counts and checks this cycle's holds of the lock, and forgets them. In the order of their fencing tokens, each
@@ -319,7 +350,8 @@ mod tests {
 
     #[test]
     fn each_broken_promise_is_reported_and_a_write_in_flight_is_not() {
-        let added = |sum, own, read| Observation::Added { sum, own, read };
+        let added = |sum, own, read| Observation::Added { sum, at: 10, own, read };
+        let read = |sum, at| Observation::Read { sum, at, board_hits: 0 };
         let held = |token, since, until| Observation::Held { token, since, until };
         assert_eq!(
             problems(&[(1, added(1, 1, 2)), (1, held(5, 0, 9)), (2, held(6, 9, 20))], &[(1, 2)], 2),
@@ -331,6 +363,9 @@ mod tests {
                 .contains("returned twice")
         );
         assert!(problems(&[(1, added(1, 1, 0))], &[(1, 1)], 1).contains("read the sum 0"));
+        let with_read = |read| problems(&[(1, added(1, 1, 1)), (2, read)], &[(1, 1)], 1);
+        assert_eq!([with_read(read(0, 10)), with_read(read(1, 11))], ["", ""]);
+        assert!(with_read(read(0, 11)).contains("after a higher one"));
         assert!(problems(&[(1, added(1, 1, 1))], &[], 0).contains("the map has 0"));
         assert!(problems(&[(1, added(1, 1, 1))], &[(1, 1)], 2).contains("add up to 1"));
         assert!(problems(&[(1, held(5, 0, 9)), (2, held(6, 8, 20))], &[], 0).contains("two holders"));

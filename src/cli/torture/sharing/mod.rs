@@ -557,10 +557,10 @@ impl SharingRun {
         let command_counter = read_counter(&map, COMMAND_COUNTER_KEY).await?;
         self.checks().check_command_counter(command_counter);
 
-        // A held lock is a key too. Once the workers' counters are gone, only the ballast, the sum and the commands'
-        // counter may be left.
+        // A held lock is a key too. Once the workers' counters are gone, only the ballast, the sum, its twin and the
+        // commands' counter may be left.
         map.delete_all(Keys::prefix(WORKER_PREFIX)).await?;
-        if map.len().await? != BALLAST_KEY_COUNT + 2 {
+        if map.len().await? != BALLAST_KEY_COUNT + 3 {
             self.checks().add_problem("a lock was still held after all processes were killed".into());
         }
         Ok(map.shutdown().await?)
@@ -573,13 +573,14 @@ impl SharingRun {
         let counts = self.faults.iter().map(|(fault, count)| (fault.name(), *count)).chain(events).chain([
             ("unshared opens refused", self.unshared_opens_refused),
             ("acknowledged writes", checks.write_count),
+            ("reads from the board", checks.board_hit_count),
             ("holds of the lock", checks.hold_count),
             ("cycles", self.cycles),
         ]);
 
         let text = || {
             let verdict: String = match checks.problem_count {
-                0 => "PASSED: every write took effect once, the lock never had two holders, and no fork kept a file".into(),
+                0 => "PASSED: every write took effect once, no read missed one, the lock never had two holders, and no fork kept a file".into(),
                 count => format!(
                     "FAILED with {count} problems; the same faults again: raftmap torture --shared --seed {seed}"
                 ),

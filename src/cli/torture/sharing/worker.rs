@@ -5,8 +5,8 @@
 //! fail because of a takeover.
 //!
 //! The supervising process, here called *the run*, starts each worker with the hidden option `--worker`. The worker
-//! opens the map and does two things concurrently. It adds 1 to its own counter and to a shared sum in one transaction,
-//! and it takes and releases a lock. It prints what it sees on its standard output, for the run to check. A failed call
+//! opens the map and does three things concurrently. It adds 1 to its own counter and to a shared sum in one transaction,
+//! it reads that sum and its twin, and it takes and releases a lock. It prints what it sees on its standard output, for the run to check. A failed call
 //! ends the worker, and so fails the run.
 //!
 //! Meanwhile a separate thread follows the run's [orders](Order) on the standard input. The worker closes the map when
@@ -29,7 +29,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::checks::{Observation, SUM_KEY, counter_key, read_counter};
+use super::checks::{Observation, SUM_KEY, TWIN_KEY, counter_key, read_counter};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 
 /// The name of the lock for which all workers compete.
@@ -41,6 +41,10 @@ const LEASE_TTL: Duration = Duration::from_secs(1);
 const CONFIRMATIONS_PER_HOLD: u32 = 10;
 /// The pause between two confirmations that the lock is held.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(10);
+/// The reads that a worker makes without a pause.
+const READS_PER_BURST: usize = 16;
+/// The pause between two bursts of reads.
+const BURST_INTERVAL: Duration = Duration::from_millis(1);
 /// The log size at which the map takes a snapshot. A short log keeps a change of host quick, and makes such changes
 /// coincide with snapshots.
 const LOG_BYTES_MAX: u64 = 1 << 20;
@@ -93,10 +97,11 @@ async fn open_map(dir: &Path) -> Result<Node, CliFailure> {
     Node::open_with(dir, options().shared()).await.map_err(|error| CliFailure::not_done(chain(&error)))
 }
 
-/// Counts and takes locks until a call fails, and returns that failure.
+/// Counts, reads and takes locks until a call fails, and returns that failure.
 async fn work(map: &Clerk, worker: u64) -> CliFailure {
     tokio::select! {
         Err(failure) = raise_counters(map, worker) => failure,
+        Err(failure) = read_twins(map, worker) => failure,
         Err(failure) = take_locks(map, worker) => failure,
     }
 }
@@ -212,7 +217,8 @@ async fn raise_counters(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
     let own_key = counter_key(worker);
     loop {
         // The result of a transaction includes the number that its last `add` has left, here the sum.
-        let added = map.commit(Transaction::new().add(&own_key, 1).add(SUM_KEY, 1)).await?;
+        let added = map.commit(Transaction::new().add(&own_key, 1).add(TWIN_KEY, 1).add(SUM_KEY, 1)).await?;
+        let at = now();
         let Transacted::Done { number: sum, .. } = added else {
             return Err(CliFailure::not_done(format!(
                 "a transaction without conditions has ended as {added:?}"
@@ -221,7 +227,32 @@ async fn raise_counters(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
 
         let own = read_counter(map, &own_key).await?;
         let read = read_counter(map, SUM_KEY).await?;
-        report(worker, Observation::Added { sum, own, read })?;
+        report(worker, Observation::Added { sum, at, own, read })?;
+    }
+}
+
+/// Reads the sum and its twin in turn, which shows a transaction that is seen in part. Reports the last read of each
+/// burst. Repeats until a call or that check fails.
+async fn read_twins(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
+    let mut sum = 0;
+    let mut reported_hits = 0;
+    loop {
+        let mut at = 0;
+        for key in [SUM_KEY, TWIN_KEY].into_iter().cycle().take(READS_PER_BURST) {
+            at = now();
+            let found = read_counter(map, key).await?;
+            if found < sum {
+                return Err(CliFailure::not_done(format!(
+                    "a read found {found} in {key}, after one had found {sum}"
+                )));
+            }
+            sum = found;
+        }
+
+        let hits = map.board_hits();
+        report(worker, Observation::Read { sum, at, board_hits: hits - reported_hits })?;
+        reported_hits = hits;
+        tokio::time::sleep(BURST_INTERVAL).await;
     }
 }
 
