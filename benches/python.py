@@ -5,6 +5,7 @@ Needs Linux, redis-server, and an interpreter with the packages: `pip install . 
 Prints Markdown. Progress goes to stderr."""
 
 import argparse
+import itertools
 import json
 import random
 import shutil
@@ -15,15 +16,21 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import python_worker
 from common import spread
+from python_loads import LOADS, Load
 from python_worker import KEY_BYTES, REDIS_SOCKET, VALUE_BYTES
 
 WRITERS = 8
+# The workers of a load take turns, each with this many steps.
+WORKERS, STEPS_PER_TURN = 8, 250
+# Of each steady writer.
+SETS_PER_SECOND = 200
 # A rewrite of the log or a snapshot would run in a child process, whose CPU time would be missed.
 REDIS_SETTINGS = f"""
 port 0
@@ -58,8 +65,9 @@ class Worker:
 class Run:
     """All processes of one measurement, in a directory of their own."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, released: Path | None) -> None:
         self.directory = directory
+        self.released = released
         self.processes: list[subprocess.Popen[str]] = []
 
     def start(self, *command: str) -> "subprocess.Popen[str]":
@@ -71,8 +79,23 @@ class Run:
     def open(self, engine: str) -> Worker:
         """Returns one more process that has the store open. Of raftmap's, the first is the host."""
         worker = Worker(self.start(sys.executable, python_worker.__file__))
-        worker.do("open", engine)
+        if engine == "released":
+            worker.do("import_from", str(self.released))
+        worker.do("open", "raftmap" if engine == "released" else engine)
         return worker
+
+    def open_filled(self, engine: str, pairs: int, processes: int) -> list[Worker]:
+        """Returns processes that have a store of `pairs` open. raftmap's are guests of an idle host."""
+        if engine == "redis-py":
+            self.start_redis()
+        self.open(engine).do("fill", pairs)
+        return [self.open(engine) for _ in range(processes)]
+
+    def cpu_micros_of(self, worker: Worker, step: str, *arguments: object) -> float:
+        """Returns the CPU time of all processes during a step of `worker`."""
+        before = self.cpu_micros()
+        worker.do(step, *arguments)
+        return self.cpu_micros() - before
 
     def start_redis(self) -> None:
         (self.directory / "redis.conf").write_text(REDIS_SETTINGS)
@@ -101,19 +124,70 @@ Workload = Callable[[Run, str, argparse.Namespace], Figures]
 
 
 def gets(run: Run, engine: str, options: argparse.Namespace) -> Figures:
-    """One process reads. The engine "guest" is raftmap in a second process."""
-    if engine == "redis-py":
-        run.start_redis()
-    reader = run.open("raftmap" if engine == "guest" else engine)
+    """The process that has filled the store reads."""
+    reader = run.open(engine)
     reader.do("fill", options.pairs)
-    if engine == "guest":
-        reader = run.open("raftmap")
     reader.do("prepare_gets", options.pairs)
     reader.do("get_for", options.seconds / 2)
 
     before = run.cpu_micros()
     count = reader.do("get_for", options.seconds)
     return {"µs of CPU": (run.cpu_micros() - before) / count}
+
+
+def web_load(load: Load, counts_writes: bool, run: Run, engine: str, options: argparse.Namespace) -> Figures:
+    """Workers take turns. Unless the writes count too, another worker makes a turn's writes before its gets."""
+    workers = run.open_filled(engine, load.keys, WORKERS)
+    for worker in workers:
+        worker.do("prepare_steps", [(False, key) for key in range(load.keys)])
+        worker.do("take_steps")
+
+    steps = load.steps(random.Random(0))
+    spent, counted, gets = 0.0, 0, 0
+    hits_before = sum(worker.do("board_hits") for worker in workers)
+    for turn in range(options.turns):
+        worker, taken = workers[turn % WORKERS], list(itertools.islice(steps, STEPS_PER_TURN))
+        if not counts_writes:
+            workers[turn % WORKERS - 1].do("prepare_steps", [step for step in taken if step[0]])
+            workers[turn % WORKERS - 1].do("take_steps")
+            taken = [step for step in taken if not step[0]]
+
+        worker.do("prepare_steps", taken)
+        spent += run.cpu_micros_of(worker, "take_steps")
+        counted += len(taken)
+        gets += sum(not writes for writes, _ in taken)
+
+    hits = sum(worker.do("board_hits") for worker in workers) - hits_before
+    return {"µs of CPU": spent / counted, "% hits": 100 * hits / gets}
+
+
+def gets_beside_writers(run: Run, engine: str, options: argparse.Namespace) -> Figures:
+    """What the steady writers cost in the same time without the reader is deducted."""
+    reader, *writers = run.open_filled(engine, options.pairs, 3)
+    reader.do("prepare_steps", [(False, key) for key in random.sample(range(options.pairs), options.pairs)])
+    reader.do("take_steps")
+    for writer in writers:
+        writer.send("set_steadily", options.pairs, SETS_PER_SECOND)
+
+    began = time.monotonic()
+    spent = sum(run.cpu_micros_of(reader, "take_steps") for _ in range(3))
+    before = run.cpu_micros()
+    time.sleep(time.monotonic() - began)
+    return {"µs of CPU": (spent - (run.cpu_micros() - before)) / (3 * options.pairs)}
+
+
+def first_gets(run: Run, engine: str, options: argparse.Namespace) -> Figures:
+    """A guest reads each key once, so every get goes to the host."""
+    (reader,) = run.open_filled(engine, options.pairs, 1)
+    reader.do("prepare_steps", [(False, key) for key in random.sample(range(options.pairs), options.pairs)])
+    return {"µs of CPU": run.cpu_micros_of(reader, "take_steps") / options.pairs}
+
+
+def single_calls(name: str, run: Run, engine: str, options: argparse.Namespace) -> Figures:
+    """One guest or client makes one call at a time."""
+    (caller,) = run.open_filled(engine, 1, 1)
+    caller.do("call", name, options.sets // 2)
+    return {"µs of CPU": run.cpu_micros_of(caller, "call", name, options.sets) / options.sets}
 
 
 def sets(run: Run, engine: str, options: argparse.Namespace) -> Figures:
@@ -145,7 +219,7 @@ def load(run: Run, engine: str, options: argparse.Namespace) -> Figures:
     loader.do("close")
     spent = run.cpu_micros() - before
 
-    loader.do("open", engine)
+    loader.do("open", "raftmap" if engine == "released" else engine)
     loader.do("check_prepared")
     return {"µs of CPU": spent / options.pairs}
 
@@ -170,14 +244,46 @@ class Row(NamedTuple):
     theirs: str
 
 
+ALL_LOGINS = partial(web_load, LOADS["logins"], True)
+CALLS = {
+    "set": "set",
+    "incr": "incr",
+    "lock": "lock and its release",
+    "transaction": "transaction of two keys",
+}
 ROWS = (
     Row("host-get", "the host's get", "µs of CPU", gets, "raftmap", "py-lmdb"),
     Row("host-get", "the host's get", "µs of CPU", gets, "raftmap", "sqlite3"),
-    Row("guest-get", "a guest's get", "µs of CPU", gets, "guest", "redis-py"),
-    Row("guest-get", "a guest's get", "µs of CPU", gets, "guest", "sqlite3"),
+    *(
+        Row(
+            name,
+            f"a guest's get: {load.text}",
+            "µs of CPU",
+            partial(web_load, load, False),
+            "raftmap",
+            "sqlite3",
+        )
+        for name, load in LOADS.items()
+    ),
+    Row(
+        "writers",
+        "a guest's get beside two steady writers",
+        "µs of CPU",
+        gets_beside_writers,
+        "raftmap",
+        "sqlite3",
+    ),
+    Row("miss", "a guest's get that misses the board", "µs of CPU", first_gets, "raftmap", "sqlite3"),
+    Row("miss", "a guest's get that misses the board", "µs of CPU", first_gets, "raftmap", "released"),
+    Row("all-logins", "a get or set of the login sessions", "µs of CPU", ALL_LOGINS, "raftmap", "sqlite3"),
+    *(
+        Row("calls", f"a guest's {text}", "µs of CPU", partial(single_calls, name), "raftmap", "redis-py")
+        for name, text in CALLS.items()
+    ),
     Row("set", "a set from one of eight processes", "µs of CPU", sets, "raftmap", "diskcache"),
     Row("wait", "the longest set of eight processes", "ms", sets, "raftmap", "sqlite3"),
     Row("load", "a pair of a bulk load", "µs of CPU", load, "raftmap", "sqlite3"),
+    Row("load", "a pair of a bulk load", "µs of CPU", load, "raftmap", "released"),
     Row("memory", "the host's peak resident memory", "MiB", memory, "raftmap", "keys and values"),
 )
 NAMES = list(dict.fromkeys(row.name for row in ROWS))
@@ -193,14 +299,18 @@ def shown(figure: float) -> str:
 def measure(rows: list[Row], options: argparse.Namespace) -> Results:
     """Runs what the rows need once a round, and every other round backwards."""
     results: Results = {(row.workload, engine): [] for row in rows for engine in (row.ours, row.theirs)}
+    texts = {row.workload: row.text for row in rows}
     for turn in range(options.rounds):
         for workload, engine in list(results)[:: -1 if turn % 2 else 1]:
-            with tempfile.TemporaryDirectory(dir=options.dir) as data, closing(Run(Path(data))) as run:
+            with (
+                tempfile.TemporaryDirectory(dir=options.dir) as data,
+                closing(Run(Path(data), options.released)) as run,
+            ):
                 figures = workload(run, engine, options)
             results[workload, engine].append(figures)
 
             told = ", ".join(f"{shown(figure)} {unit}" for unit, figure in figures.items())
-            print(f"round {turn + 1}, {workload.__name__}, {engine}: {told}", file=sys.stderr)
+            print(f"round {turn + 1}, {texts[workload]}, {engine}: {told}", file=sys.stderr)
     return results
 
 
@@ -223,13 +333,22 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--memory-pairs", type=int, default=1_000_000, help="in the row memory [1000000]")
     parser.add_argument("--sets", type=int, default=1000, help="of each writer [1000]")
     parser.add_argument("--seconds", type=float, default=1, help="of gets [1]")
+    parser.add_argument("--turns", type=int, default=160, help=f"of {STEPS_PER_TURN} steps in a load [160]")
+    parser.add_argument(
+        "--released",
+        type=lambda text: Path(text).resolve(),
+        help="the folder with an earlier release's package",
+    )
     options = parser.parse_args()
 
     if not options.dir.is_dir():
         parser.error(f"{options.dir} is no directory: name an existing one on the disk to be measured")
     if unknown := [name for name in options.rows if name not in NAMES]:
         parser.error(f"there is no row {unknown[0]!r}: choose among {','.join(NAMES)}")
-    if min(options.rounds, options.pairs, options.memory_pairs, options.sets, options.seconds) <= 0:
+    if (
+        min(options.rounds, options.pairs, options.memory_pairs, options.sets, options.seconds, options.turns)
+        <= 0
+    ):
         parser.error("all numbers must be positive")
     if {"set", "wait"} & set(options.rows) and WRITERS * options.sets > options.pairs:
         parser.error(f"no key is set twice, so --pairs must be at least {WRITERS} times --sets")
@@ -249,7 +368,9 @@ def main() -> None:
     options = parse_options()
     check_requirements()
 
-    rows = [row for row in ROWS if row.name in options.rows]
+    rows = [
+        row for row in ROWS if row.name in options.rows and (options.released or row.theirs != "released")
+    ]
     results = measure(rows, options)
 
     print("| | raftmap | against | | ratio |\n|---|---|---|---|---|")

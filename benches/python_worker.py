@@ -9,10 +9,11 @@ import itertools
 import json
 import random
 import re
+import select
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
@@ -23,6 +24,7 @@ REDIS_SOCKET = "redis.sock"
 # These two are raftmap's defaults: the pairs in a batch of `update`, and `memory`.
 BATCH_PAIRS, CACHE_BYTES = 16_384, 256 << 20
 BUSY_SECONDS = 600
+LOCK_SECONDS = 30
 
 # The key is a `str` or `bytes`, whichever the store takes without a conversion.
 Pair = tuple[Any, bytes]
@@ -57,6 +59,20 @@ class Store(ABC):
             if get(key) != value:
                 wrong(key)
 
+    def get_all(self, keys: Iterable[Any]) -> None:
+        """Gets each key, which must exist."""
+        get = self.handle.get
+        for key in keys:
+            if len(get(key)) != VALUE_BYTES:
+                wrong(key)
+
+    def board_hits(self) -> int:
+        return 0
+
+    def calls(self) -> dict[str, Callable[[], object]]:
+        """Returns single calls that write, by name."""
+        return {}
+
 
 class Raftmap(Store):
     def __init__(self) -> None:
@@ -64,6 +80,29 @@ class Raftmap(Store):
 
     def load(self, pairs: Iterable[Pair]) -> None:
         self.handle.update(pairs)
+
+    def board_hits(self) -> int:
+        return int(self.handle._client.handle.board_hits())
+
+    def calls(self) -> dict[str, Callable[[], object]]:
+        numbers = import_module("raftmap").open("map")
+        value = random.randbytes(VALUE_BYTES)
+
+        def lock() -> None:
+            with numbers.lock("lock", ttl=LOCK_SECONDS):
+                pass
+
+        def transfer(transaction: Any) -> None:
+            found = transaction.get_many(["from", "to"])
+            transaction["from"] = found.get("from", 0) - 1
+            transaction["to"] = found.get("to", 0) + 1
+
+        return {
+            "set": lambda: self.handle.set("key", value),
+            "incr": lambda: numbers.incr("counter"),
+            "lock": lock,
+            "transaction": lambda: numbers.transact(transfer),
+        }
 
 
 class Lmdb(Store):
@@ -116,6 +155,12 @@ class Sqlite(Store):
             if execute("SELECT value FROM pairs WHERE key = ?", (key,)).fetchone()[0] != value:
                 wrong(key)
 
+    def get_all(self, keys: Iterable[Any]) -> None:
+        execute = self.cursor.execute
+        for key in keys:
+            if len(execute("SELECT value FROM pairs WHERE key = ?", (key,)).fetchone()[0]) != VALUE_BYTES:
+                wrong(key)
+
 
 class Diskcache(Store):
     def __init__(self) -> None:
@@ -143,6 +188,25 @@ class Redis(Store):
         for batch in batches(pairs):
             self.handle.mset(dict(batch))
 
+    def calls(self) -> dict[str, Callable[[], object]]:
+        value = random.randbytes(VALUE_BYTES)
+
+        def lock() -> None:
+            with self.handle.lock("lock", timeout=LOCK_SECONDS):
+                pass
+
+        def transfer(pipeline: Any) -> None:
+            source, target = pipeline.mget("from", "to")
+            pipeline.multi()
+            pipeline.mset({"from": int(source or 0) - 1, "to": int(target or 0) + 1})
+
+        return {
+            "set": lambda: self.handle.set(b"key", value),
+            "incr": lambda: self.handle.incr(b"counter"),
+            "lock": lock,
+            "transaction": lambda: self.handle.transaction(transfer, "from", "to"),
+        }
+
 
 STORES: dict[str, type[Store]] = {
     "raftmap": Raftmap,
@@ -159,6 +223,9 @@ class Worker:
     store: Store
     prepared: list[Pair]
     gets: Iterator[list[Pair]]
+    # Runs of keys to get, or to set if the run has values.
+    steps: list[tuple[list[str], list[bytes]]]
+    calls: dict[str, Callable[[], object]] | None = None
 
     def pairs(self, numbers: Iterable[int], version: bytes = b"") -> Iterator[Pair]:
         """Generates pairs whose values follow from their keys, and do not compress."""
@@ -166,6 +233,9 @@ class Worker:
             key = b"%0*d" % (KEY_BYTES, number)
             value = hashlib.shake_128(key + version).digest(VALUE_BYTES)
             yield key if self.store.has_bytes_keys else key.decode(), value
+
+    def import_from(self, folder: str) -> None:
+        sys.path.insert(0, folder)
 
     def open(self, engine: str) -> None:
         self.store = STORES[engine]()
@@ -207,6 +277,37 @@ class Worker:
             self.store.set(key, value)
             longest = max(longest, time.perf_counter() - start)
         return longest
+
+    def set_steadily(self, keys: int, per_second: int) -> None:
+        """Overwrites random keys at this pace, until the next step arrives."""
+        due = time.monotonic()
+        while not select.select([sys.stdin], [], [], max(0, due - time.monotonic()))[0]:
+            self.prepare_steps([(True, random.randrange(keys))])
+            self.take_steps()
+            due += 1 / per_second
+
+    def prepare_steps(self, steps: list[tuple[bool, int]]) -> None:
+        self.steps = []
+        for writes, run in itertools.groupby(steps, key=lambda step: step[0]):
+            keys = [f"{number:0{KEY_BYTES}}" for _, number in run]
+            self.steps.append((keys, [random.randbytes(VALUE_BYTES) for _ in keys if writes]))
+
+    def take_steps(self) -> None:
+        for keys, values in self.steps:
+            if values:
+                for key, value in zip(keys, values, strict=True):
+                    self.store.set(key, value)
+            else:
+                self.store.get_all(keys)
+
+    def board_hits(self) -> int:
+        return self.store.board_hits()
+
+    def call(self, name: str, count: int) -> None:
+        self.calls = self.calls or self.store.calls()
+        call = self.calls[name]
+        for _ in range(count):
+            call()
 
     def check_prepared(self) -> None:
         self.store.check(self.prepared)
