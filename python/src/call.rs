@@ -116,6 +116,7 @@ fn poll_once<F: Future + ?Sized>(runtime: &Runtime, future: Pin<&mut F>, waker: 
 }
 
 /// Runs the first `poll` of a blocking call, with the GIL. A guest may wait in it for its response, without the GIL.
+/// So `poll` must start no request while it holds a lock for which another thread may wait with the GIL.
 pub(crate) fn poll_first<T>(poll: impl FnOnce() -> T) -> T {
     allow_short_wait(|wait| Python::attach(|py| without_gil(py, wait)), poll)
 }

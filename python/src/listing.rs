@@ -160,7 +160,10 @@ impl Census {
             self.hash_all(self.clerk.range(keys.clone())).await
         };
         let hashes = self.sorted_hashes.get_or_try_init(read).await?;
-        *locked(&self.snapshot) = None;
+
+        // Dropping a snapshot sends a request, so it must not happen under the lock.
+        let snapshot = locked(&self.snapshot).take();
+        drop(snapshot);
         Ok(hashes)
     }
 

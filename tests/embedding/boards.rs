@@ -162,9 +162,14 @@ fn a_hit_keeps_to_the_prefix_and_raises_what_the_client_has_seen() {
 fn an_expired_key_leaves_the_board_and_a_stopped_host_soon_gives_no_hit() {
     let host = Host::start(open);
     let guest = host.join(shared().guest());
-    hit(&guest, "short");
-    guest.put_for("short", "lived", Duration::from_millis(100)).unwrap();
-    eventually_blocking("the expiry", || hit(&guest, "short").is_none().then_some(()));
+    guest.put("short", "lived").unwrap();
+    assert!(hit(&guest, "short").is_some());
+
+    // A count posts nothing, and the hit of another key shows that the board is believed.
+    guest.commit(Transaction::new().touch("short", Duration::from_millis(10))).unwrap();
+    eventually_blocking("the expiry", || (guest.len().unwrap() == 0).then_some(()));
+    hit(&guest, "other");
+    assert_eq!(guest.get("short").unwrap(), None);
 
     let pid = Pid::from_child(&host.process);
     kill_process(pid, Signal::STOP).unwrap();

@@ -63,6 +63,8 @@ struct Pages {
     summaries: Vec<PageSummary>,
     /// The number of pages that were written, and so take memory.
     written_count: usize,
+    /// The page that was last erased to free memory. The pages take turns.
+    last_erased: usize,
     /// The buffer in which a page is encoded.
     encoded: Vec<u8>,
 }
@@ -88,7 +90,7 @@ impl Board {
         let pages_max = (memory / MEMORY_TO_BOARD_RATIO / PAGE_BYTES as u64).clamp(1, PAGES_MAX) as usize;
         let mut state = lock(&self.0);
         state.pages_max = pages_max;
-        state.change_pages(|pages| if pages.written_count > pages_max { pages.wipe() } else { Ok(()) });
+        state.change_pages(|pages| pages.erase_down_to(pages_max));
     }
 
     /// Calls `send` with the board's descriptor, and returns its result. Returns `None` if there can be no board in `dir`.
@@ -174,6 +176,7 @@ impl Pages {
             file,
             summaries: vec![PageSummary::default(); count],
             written_count: 0,
+            last_erased: 0,
             encoded: Vec::new(),
         })
     }
@@ -188,13 +191,11 @@ impl Pages {
         if self.summaries[number].may_have(hash) { self.rewrite(number, key, None) } else { Ok(()) }
     }
 
-    /// Puts `record` first on its page, unless more than `written_max` pages would then take memory.
+    /// Puts `record` first on its page, and keeps the pages that take memory within `written_max`.
     fn post(&mut self, record: Record<'_>, written_max: usize) -> io::Result<()> {
         let number = self.page_of(KeyHash::of(record.key));
         if !self.summaries[number].is_written {
-            if self.written_count >= written_max {
-                return Ok(());
-            }
+            self.erase_down_to(written_max.saturating_sub(1))?;
             self.written_count += 1;
         }
         self.rewrite(number, record.key, Some(record))
@@ -215,10 +216,16 @@ impl Pages {
         self.file.write_at(&self.encoded, offset)
     }
 
-    fn wipe(&mut self) -> io::Result<()> {
-        self.summaries.fill(PageSummary::default());
-        self.written_count = 0;
-        self.file.wipe()
+    /// Erases pages until at most `written_max` take memory.
+    fn erase_down_to(&mut self, written_max: usize) -> io::Result<()> {
+        while self.written_count > written_max {
+            self.last_erased = (self.last_erased + 1) % self.summaries.len();
+            if std::mem::take(&mut self.summaries[self.last_erased]).is_written {
+                self.written_count -= 1;
+                self.file.erase((self.last_erased * PAGE_BYTES) as u64, PAGE_BYTES as u64)?;
+            }
+        }
+        Ok(())
     }
 }
 

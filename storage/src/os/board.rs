@@ -117,14 +117,12 @@ impl BoardFile {
         self.0.get()?.write_all_at(bytes, offset)
     }
 
-    /// Sets all bytes to zero, and frees their memory.
+    /// Sets `length` bytes at `offset` to zero, and frees their memory.
     ///
     /// # Errors
-    /// A system call has failed.
-    pub fn wipe(&self) -> io::Result<()> {
-        let size = self.size()?;
-        self.0.set_len(0)?;
-        self.0.set_len(size)
+    /// The system call has failed.
+    pub fn erase(&self, offset: u64, length: u64) -> io::Result<()> {
+        punch_hole(self.0.get()?, offset, length)
     }
 }
 
@@ -143,6 +141,17 @@ fn create_in_memory() -> io::Result<File> {
 fn open_socket_file(base: &BaseDir) -> io::Result<ParentOnly<File>> {
     use rustix::fs::{Mode, OFlags};
     base.open_with(SOCKET.as_ref(), OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())
+}
+
+#[cfg(target_os = "linux")]
+fn punch_hole(file: &File, offset: u64, length: u64) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
+    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn punch_hole(_file: &File, _offset: u64, _length: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -75,8 +75,12 @@ pub(super) fn take_over_from_host_with_board(release: Release) {
             (map.reader.clerk().board_hits() > 0).then_some(())
         });
 
+        // A guest that has not noticed the end yet relies on this.
+        let socket = raftmap::storage::os::SharedDir::new(&map.dir).pin_socket().unwrap();
+        assert!(socket.has_its_name());
         end(host, ending);
         let busy = map.put_to_work(heir);
+        assert!(!socket.has_its_name());
         let heir = map.finish_work(busy);
         map.assert_all_rounds_count_once();
         map.close_and_verify(heir);

@@ -181,12 +181,15 @@ fn a_board_keeps_to_its_part_of_the_memory_also_when_that_shrinks() {
     let keys = Vec::from_iter((0..5_000).map(|number| format!("key/{number}")));
     for memory in [2 << 20, 1 << 20] {
         sharing.host.set_memory(memory);
-        keys.iter().for_each(|key| sharing.answer(key, &key.repeat(10), 1));
+        for key in &keys {
+            sharing.answer(key, &key.repeat(10), 1);
+            assert!(sharing.hit(key).is_some());
+        }
         assert_eq!(sharing.memory_bytes(), memory / 8);
     }
 
     let hits = Vec::from_iter(keys.iter().filter_map(|key| Some((key, sharing.hit(key)?))));
-    assert!(hits.len() > 500 && hits.iter().all(|(key, value)| *value == key.repeat(10)));
+    assert!(hits.len() > 32 && hits.iter().all(|(key, value)| *value == key.repeat(10)));
     keys.iter().for_each(|key| sharing.host.on_key_changed(2, key.as_bytes(), KeyEffect::Removed));
     assert!(keys.iter().all(|key| sharing.hit(key).is_none()));
 }
