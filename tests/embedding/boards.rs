@@ -166,7 +166,7 @@ fn an_expired_key_leaves_the_board_and_a_stopped_host_soon_gives_no_hit() {
     assert!(hit(&guest, "short").is_some());
 
     // A count posts nothing, and the hit of another key shows that the board is believed.
-    guest.commit(Transaction::new().touch("short", Duration::from_millis(10))).unwrap();
+    let _done = guest.commit(Transaction::new().touch("short", Duration::from_millis(10))).unwrap();
     eventually_blocking("the expiry", || (guest.len().unwrap() == 0).then_some(()));
     hit(&guest, "other");
     assert_eq!(guest.get("short").unwrap(), None);

@@ -1,5 +1,8 @@
 //! A host's board and a guest's view of it. A process never sees its own locks, so a child holds the host's lock.
 
+// Clippy knows test code only by this plain form.
+#![cfg(test)]
+
 use std::io::{BufRead, BufReader, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::process::{Child, Command, Stdio};
