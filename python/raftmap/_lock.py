@@ -4,11 +4,11 @@ import asyncio
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary, ref
 
 from . import _native
-from ._client import held_locks, log
+from ._client import held_locks
 from ._errors import from_rust
 from ._scope import MISSING, Scope
 from ._values import Seconds
@@ -24,6 +24,8 @@ _RELEASE_SECONDS_AFTER_INTERRUPT = 1.0
 _taken_in_context: ContextVar[tuple["ref[Lock]", ...]] = ContextVar("taken_locks", default=())
 _taken_by_tasks: "WeakValueDictionary[object, Lock]" = WeakValueDictionary()
 
+_KEEPING_METHODS = {"__enter__": "_enter_and_keep", "__aenter__": "_aenter_and_keep"}
+
 
 def _current_task() -> object:
     with suppress(RuntimeError):
@@ -38,35 +40,30 @@ def _held_in_context() -> list["Lock"]:
 class Lock:
     """One hold of a lock. It lasts until it is released or lost, or until its map is closed."""
 
-    def __init__(self, locking: "Locking", native: _native.Lock) -> None:
-        self._native: _native.Lock | None = native
-        self._name = locking._full_name
+    def __init__(self, locking: "Locking", token: int) -> None:
+        self._locking = ref(locking)
         self._identity = locking._identity()
-        # This keeps the map open.
-        self._scope = locking._scope
         self._origin = _native.Origin()
         self._thread = threading.get_ident()
         self._task = _current_task()
-        self.token = native.token
+        self.token = token
         """A number that is higher for each later holder. Other systems can refuse a stale holder by it."""
 
     @property
     def held(self) -> bool:
         """Whether the lock still seems to be held. Only `transact(..., holding=lock)` is sure of that."""
-        native = self._native
+        native = self._native_lock()
         return native is not None and native.is_held()
+
+    def _native_lock(self) -> _native.Lock | None:
+        """Returns the native lock, or `None` once it has been released."""
+        locking = self._locking()
+        return locking._holds.get(self) if locking else None
 
     def _is_callers(self) -> bool:
         # A task that has ended, such as that of a `wait_for`, has taken the lock for another.
         has_no_task = not isinstance(self._task, asyncio.Task) or self._task.done()
         return self._thread == threading.get_ident() and (has_no_task or self._task is _current_task())
-
-    def __del__(self) -> None:
-        # Ctrl-C can cut the beginning or the end of a block short. Dropping the native lock then releases it.
-        if self.held:
-            log.warning(
-                "the lock %r is released, because its block has not ended: `acquire` keeps one", self._name
-            )
 
     def _would_wait_for_caller(self, blocks_thread: bool) -> bool:
         """Returns whether this lock cannot be released while the caller waits."""
@@ -89,8 +86,16 @@ class Locking:
         self._timeout = timeout
         self._full_name = scope._longer_prefix(name)
         # The holds that await their release. There are several only if the earlier ones have been lost.
-        self._holds: list[Lock] = []
+        # Nothing else owns a native lock. If Ctrl-C cuts the beginning or the end of a `with` block short, this
+        # object is dropped, which releases the lock.
+        self._holds: dict[Lock, _native.Lock] = {}
         self._was_taken = False
+
+    if not TYPE_CHECKING:
+
+        def __getattribute__(self, name: str) -> Any:
+            # A `with` asks the type. A program that calls `__enter__` itself may keep only the result.
+            return object.__getattribute__(self, _KEEPING_METHODS.get(name, name))
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = MISSING) -> bool:
         """Takes the lock, or returns `False` if it is not free: at once, or else within `timeout`.
@@ -122,6 +127,14 @@ class Locking:
         request = self._request(True, MISSING, blocks_thread=False)
         return self._or_timeout(self._hold(await finish(request)))
 
+    def _enter_and_keep(self) -> Lock:
+        self._keep(lock := Locking.__enter__(self))
+        return lock
+
+    async def _aenter_and_keep(self) -> Lock:
+        self._keep(lock := await Locking.__aenter__(self))
+        return lock
+
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
         if release := self._release(raised):
             self._report(block(release), raised)
@@ -131,7 +144,7 @@ class Locking:
             self._report(await finish(release), raised)
 
     def _callers_hold(self) -> Lock | None:
-        return next(filter(Lock._is_callers, self._holds[::-1]), None)
+        return next(filter(Lock._is_callers, [*self._holds][::-1]), None)
 
     def _identity(self) -> object:
         return id(self._scope._client.connection()), self._full_name
@@ -159,19 +172,19 @@ class Locking:
         if native is None:
             return None
 
-        lock = Lock(self, native)
+        lock = Lock(self, native.token)
         if lock._task:
             _taken_by_tasks[lock._identity] = lock
         else:
             _taken_in_context.set(tuple(map(ref, [*_held_in_context(), lock])))
         self._was_taken = True
-        self._holds.append(lock)
+        self._holds[lock] = native
         return lock
 
     def _keep(self, lock: Lock | None) -> bool:
         """Keeps `lock` held, whatever the program keeps."""
         if lock:
-            held_locks[lock] = self._scope._client
+            held_locks[self, lock] = self._scope._client
         return lock is not None
 
     def _or_timeout(self, lock: Lock | None) -> Lock:
@@ -185,12 +198,11 @@ class Locking:
     def _release(self, raised: type[BaseException] | None) -> "_native.Call[bool] | None":
         """Returns the call that releases the lock, or `None` in a forked child, where the lock is the parent's."""
         # A lock may be released by another thread than the one that took it.
-        lock = self._callers_hold() or next(iter(self._holds[::-1]), None)
+        lock = self._callers_hold() or next(iter([*self._holds][::-1]), None)
         if lock is None:
             raise RuntimeError(f"the lock {self._full_name!r} has not been acquired through this object")
-        native, lock._native = lock._native, None
-        self._holds.remove(lock)
-        held_locks.pop(lock, None)
+        native = self._holds.pop(lock, None)
+        held_locks.pop((self, lock), None)
         if native is None or lock._origin.is_ancestor():
             return None
 

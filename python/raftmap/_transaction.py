@@ -131,7 +131,7 @@ class _Run:
             raise TypeError(
                 "holding takes the `lock` of `with m.lock(name) as lock`, or one that was acquired"
             )
-        native_lock = holding._native if holding else None
+        native_lock = holding._native_lock() if holding else None
         if holding and not native_lock:
             raise LockLost("the lock has been released, so nothing was written: take the lock again")
         scope._refuse_within_transaction()

@@ -122,10 +122,11 @@ def test_only_the_holder_commits_with_a_lock_that_threads_share(m):
     assert not m
 
 
-def test_a_block_that_is_cut_short_releases_its_lock_with_a_warning(m, caplog):
-    m.lock("job", ttl=LONG).__enter__()
+def test_a_block_that_is_cut_short_releases_its_lock_although_its_variable_lives(m):
+    # This is how `with` begins.
+    lock = raftmap.Locking.__enter__(m.lock("job", ttl=LONG))
     take(m, "job")
-    assert "its block has not ended" in caplog.text
+    assert not lock.held
 
 
 @pytest.mark.parametrize("call", ["acquire", "__enter__"])
