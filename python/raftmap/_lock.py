@@ -94,7 +94,8 @@ class Locking:
     if not TYPE_CHECKING:
 
         def __getattribute__(self, name: str) -> Any:
-            # A `with` asks the type. A program that calls `__enter__` itself may keep only the result.
+            # A program that calls `__enter__` itself may drop this object, so its lock is kept as by `acquire`.
+            # A `with` statement finds `__enter__` on the class, and does not come here.
             return object.__getattribute__(self, _KEEPING_METHODS.get(name, name))
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = MISSING) -> bool:

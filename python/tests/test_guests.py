@@ -4,22 +4,14 @@ import sys
 
 import pytest
 from conftest import in_thread, wait_until
-from programs import Program, pause, say
+from programs import hosting
 
 import raftmap
 
 
 @pytest.fixture
 def host(tmp_path):
-    """A program that hosts the map in `tmp_path`."""
-
-    def program(path):
-        with raftmap.open(path):
-            say("hosting")
-            pause()
-
-    with Program(program, tmp_path) as running:
-        running.hear()
+    with hosting(tmp_path):
         yield
 
 

@@ -301,6 +301,8 @@ impl Replica {
             map_loan: None,
             loan_contended_through: Index(0),
             read_stamp: None,
+
+            // These parts watch the members, the process and the disk.
             member_requests: MemberListRequests::default(),
             bounds: WriteBounds::new(config.tables),
             process: ProcessShareState::new(),
@@ -309,6 +311,8 @@ impl Replica {
             health_notes: HealthNotes::default(),
             evicted: EvictedLogReader::new(sealed),
             no_lead: LeaderTransferSchedule::default(),
+
+            // No request has arrived yet, and no job has begun.
             rounds: Rounds::default(),
             open_span: OpenSpan::default(),
             pending: PendingRequests::new(config.pending_max),
