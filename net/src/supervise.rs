@@ -18,6 +18,7 @@ use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use raftmap_process::ParentOnly;
+use raftmap_process::runtime::{Boxed, boxed};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -83,32 +84,27 @@ impl TransportTaskSupervisor {
     /// Runs `future` as a task that [`wait_for_all_tasks`](Self::wait_for_all_tasks) waits for. `name` identifies the
     /// task in the report of a panic.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_boxed(name, Box::pin(future));
-    }
-
-    /// Tokio's code for a task is compiled once for each type of future.
-    fn spawn_boxed(&self, name: &'static str, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.0.running.fetch_add(1, Ordering::SeqCst);
         let counted = RunningTaskGuard(self.0.clone());
 
         let guarded = self.with_panic_reporting(name, future);
-        self.0.handle.spawn(async move {
+        self.0.handle.spawn(boxed(async move {
             let _counted = counted;
             guarded.await;
-        });
+        }));
     }
 
     /// Wraps `future` so that a panic in it is reported.
-    pub(crate) fn with_panic_reporting<F: Future>(
+    pub(crate) fn with_panic_reporting<T>(
         &self,
         name: &'static str,
-        future: F,
-    ) -> impl Future<Output = F::Output> + use<F> {
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Boxed<'static, T> {
         let reporter = self.panic_reporter(name);
-        async move {
+        boxed(async move {
             let _reporter = reporter;
             future.await
-        }
+        })
     }
 
     /// Returns a guard that reports a panic of the task called `name`, if the panic unwinds through the guard.
@@ -197,7 +193,11 @@ impl Runtime for SupervisedRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.0.handle().spawn(self.0.with_panic_reporting("QUIC", future));
+        let reporter = self.0.panic_reporter("QUIC");
+        self.0.handle().spawn(async move {
+            let _reporter = reporter;
+            future.await;
+        });
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_process::error::{apply, debug_with_message};
+use raftmap_process::runtime::{Boxed, boxed};
 use tokio::time::Instant;
 
 use super::init_addresses::{self, ReportedAddresses};
@@ -172,7 +173,7 @@ pub async fn init_beside(
     let deadline = began.checked_add(timeout);
     let steps = async {
         loop {
-            if let Some(cluster_id) = run.poll_and_advance(members).await? {
+            if let Some(cluster_id) = run.poll_boxed(members).await? {
                 return Ok(cluster_id);
             }
             progress(&run.waits_for);
@@ -243,6 +244,15 @@ struct ClusterInitRun<'a> {
 }
 
 impl ClusterInitRun<'_> {
+    /// Keeps a poll from being compiled again in the caller's crate.
+    #[inline(never)]
+    fn poll_boxed<'a>(
+        &'a mut self,
+        members: &'a [(u64, Address)],
+    ) -> Boxed<'a, Result<Option<ClusterUuid>, InitError>> {
+        boxed(self.poll_and_advance(members))
+    }
+
     /// Polls all nodes and takes the next step. Returns the cluster id once the cluster serves.
     async fn poll_and_advance(
         &mut self,

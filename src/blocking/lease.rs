@@ -148,12 +148,14 @@ impl Lock {
     ///
     /// # Errors
     /// As [`crate::Lock::release`].
+    #[inline]
     pub fn release(self) -> Result<()> {
         self.runtime.wait_with_timers(self.inner.release_in_place())
     }
 }
 
 impl Drop for Lock {
+    #[inline]
     fn drop(&mut self) {
         // A drop cannot report an error. If the release fails, the lock expires after its TTL.
         let _expires_otherwise =
@@ -166,6 +168,7 @@ impl Registration {
     ///
     /// # Errors
     /// As [`results::Registration::end`].
+    #[inline]
     pub fn end(mut self) -> Result<()> {
         let Some(inner) = self.inner.take() else { return Ok(()) };
         self.runtime.wait_with_timers(inner.end())
@@ -179,6 +182,7 @@ impl BlockingWrapper<results::Registration> for Registration {
 }
 
 impl Drop for Registration {
+    #[inline]
     fn drop(&mut self) {
         let Some(inner) = self.inner.take() else { return };
 
@@ -199,6 +203,7 @@ impl Election {
     ///
     /// # Errors
     /// As [`results::Election::changed`].
+    #[inline]
     pub fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
         self.runtime.wait_with_timers(self.inner.changed_timeout(timeout))
     }
@@ -213,6 +218,7 @@ impl BlockingWrapper<results::Election> for Election {
 impl Iterator for Election {
     type Item = Result<Option<Versioned>>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.has_failed {
             return None;

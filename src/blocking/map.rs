@@ -64,6 +64,7 @@ impl Map {
     ///
     /// # Errors
     /// As [`Pending::resolve`].
+    #[inline]
     pub fn resolve(&self, pending: Pending, deadline: Duration) -> Result<Written> {
         self.runtime.wait_with_timers(pending.resolve(deadline))
     }

@@ -14,6 +14,8 @@
 //! # Ok(()) }
 //! ```
 
+// A method that waits for a future is `#[inline]`, so that the future is compiled only for programs that call it.
+
 #![deny(missing_docs)]
 
 /// Defines blocking methods that forward to the methods of the same name on `self.inner`, whose type is `$target`.
@@ -45,6 +47,7 @@ macro_rules! forward {
         $(#[$attribute])*
         #[doc = ""]
         #[doc = concat!(" See also the async type's [`", stringify!($name), "`](", stringify!($target), "::", stringify!($name), ").")]
+        #[inline]
         pub fn $name(&self, $($argument: $type),*) $(-> $result)? {
             forward!(@$how self.runtime, self.inner.$name($($argument),*))
         }

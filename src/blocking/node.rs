@@ -54,6 +54,7 @@ impl Map {
     ///
     /// # Errors
     /// As [`crate::Node::wait_ready`], whose message says what the member was still waiting for.
+    #[inline]
     pub fn wait_ready(&self, deadline: Duration) -> Result<()> {
         match self.node() {
             Some(node) => node.wait_ready(deadline),
@@ -78,6 +79,7 @@ impl Map {
     /// As [`Node::compact`](crate::Node::compact). Fails with [`Error::Protocol`](crate::Error::Protocol) for a map
     /// from [`connect`](Self::connect), which has no directory.
     #[doc(alias("vacuum", "shrink", "defragment"))]
+    #[inline]
     pub fn compact(&self) -> Result<()> {
         self.runtime.wait_with_timers(self.runtime.node()?.compact())
     }
@@ -88,17 +90,20 @@ impl Node {
     ///
     /// # Errors
     /// As [`crate::Node::wait_ready`].
+    #[inline]
     pub fn wait_ready(&self, deadline: Duration) -> Result<()> {
         self.runtime.wait_with_timers(self.runtime.node()?.wait_ready(deadline))
     }
 
     /// Waits until the node has stopped. Returns the reason if it stopped by itself, and `None` if the map was closed.
+    #[inline]
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.runtime.wait_with_timers(self.inner.stop_reason())
     }
 
     /// Waits up to `timeout` for the node to stop by itself, and returns the reason. Returns `None` if the node still
     /// runs or the map was closed; [`has_stopped`](Self::has_stopped) tells the two apart.
+    #[inline]
     pub fn stop_reason_timeout(&self, timeout: Duration) -> Option<StopReason> {
         self.runtime.wait_with_timeout(timeout, self.inner.stop_reason()).flatten()
     }
@@ -119,6 +124,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`crate::Node::node_status`].
+    #[inline]
     pub fn node_status(&self) -> Result<NodeStatus> {
         self.runtime.wait_with_timers(self.inner.status())
     }
@@ -127,6 +133,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`crate::Node::metrics`].
+    #[inline]
     pub fn metrics(&self) -> Result<Metrics> {
         self.runtime.wait_with_timers(self.runtime.node()?.metrics())
     }
@@ -136,6 +143,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`crate::Node::digest`].
+    #[inline]
     pub fn digest(&self) -> Result<(u64, [u8; 32])> {
         self.runtime.wait_with_timers(self.runtime.node()?.digest())
     }
@@ -145,6 +153,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`crate::Node::reload_identity`].
+    #[inline]
     pub fn reload_identity(&self) -> Result<bool, IdentityError> {
         let Ok(node) = self.runtime.node() else { return Ok(false) };
         self.runtime.wait_with_timers(node.reload_identity())
@@ -177,6 +186,7 @@ impl Node {
 impl Iterator for ClusterChanges {
     type Item = ClusterView;
 
+    #[inline]
     fn next(&mut self) -> Option<ClusterView> {
         // A forked child has no node that could report a change.
         if self.runtime.clerk().is_forked() {

@@ -120,6 +120,7 @@ impl Map {
     ///
     /// # Errors
     /// As [`Node::init_cluster`]. [`InitError::Refused`] if the map is closed.
+    #[inline]
     pub fn init_cluster(&self, timeout: Duration) -> Result<Initialized, InitError> {
         // A map from `connect` has no node, and therefore no list of members.
         if self.runtime.monitor().is_none() {
@@ -154,6 +155,7 @@ impl Map {
     /// # Errors
     /// As [`Clerk::connect_by_name`]. Fails with [`ConnectError::Runtime`] if the system is out of threads or file
     /// descriptors.
+    #[inline]
     pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let connect = async { Clerk::connect_by_name(servers, options).map(|clerk| (clerk, None)) };
         let started = BlockingRuntime::start(pin!(connect)).map_err(ConnectError::Runtime)?;

@@ -112,6 +112,7 @@ impl Pairs {
 impl Iterator for Pairs {
     type Item = Result<Pair>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         self.runtime.wait_may_run_replica(self.inner.next())
     }
@@ -122,6 +123,7 @@ impl Watch {
     ///
     /// # Errors
     /// As [`crate::Watch::next`].
+    #[inline]
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Event>> {
         self.runtime.wait_with_timeout(timeout, self.inner.next()).transpose()
     }
@@ -130,6 +132,7 @@ impl Watch {
 impl Iterator for Watch {
     type Item = Result<Event>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         self.runtime.wait_for_next(&mut self.inner)
     }
@@ -151,6 +154,7 @@ impl Mirror {
     ///
     /// # Errors
     /// As [`crate::Mirror::changed`].
+    #[inline]
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Update>> {
         self.runtime.wait_with_timeout(timeout, self.inner.changed()).transpose()
     }
@@ -159,6 +163,7 @@ impl Mirror {
 impl Iterator for Mirror {
     type Item = Result<Update>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         self.runtime.wait_for_next(&mut self.inner)
     }

@@ -143,6 +143,7 @@ impl BlockingRuntime {
 
     /// Drives the async transaction to its end, and runs `body` on this thread for each attempt. `body` returns whether
     /// it succeeded.
+    #[inline]
     fn run_body_here(
         &self,
         clerk: &Clerk,

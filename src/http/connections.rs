@@ -19,6 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raftmap_process::ParentOnly;
+use raftmap_process::runtime::boxed;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -91,7 +92,8 @@ pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, state: A
             }
 
             let activity = Arc::new(ConnectionActivity::default());
-            let task = tasks.spawn(serve_connection(stream, state.clone(), queue.clone(), activity.clone()));
+            let task =
+                tasks.spawn(boxed(serve_connection(stream, state.clone(), queue.clone(), activity.clone())));
             open.push_back(OpenConnection { task, activity });
         }
 

@@ -39,6 +39,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap_process::ParentOnly;
+use raftmap_process::runtime::boxed;
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use self::routes::{HttpState, Rewording};
@@ -60,12 +62,17 @@ pub struct Listener {
 /// The address cannot be bound.
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
     let socket = ParentOnly::open_async(raftmap_net::listen::listen_tcp(address)).await?;
+    serve_on(socket)
+}
+
+/// Starts the listener's tasks. This is not part of `listen`, which is compiled again in each crate that awaits it.
+fn serve_on(socket: ParentOnly<TcpListener>) -> io::Result<Listener> {
     let address = socket.local_addr()?;
 
     let site = Arc::new(HttpState::default());
     let mut tasks = JoinSet::new();
-    tasks.spawn(connections::accept_connections(socket, site.clone()));
-    tasks.spawn(site.clone().sample_periodically());
+    tasks.spawn(boxed(connections::accept_connections(socket, site.clone())));
+    tasks.spawn(boxed(site.clone().sample_periodically()));
 
     Ok(Listener { address, site, _tasks: tasks })
 }

@@ -43,7 +43,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftmap_net::{IdentityError, PeerTransport};
-use raftmap_process::runtime::spawn_blocking;
+use raftmap_process::runtime::{boxed, spawn_blocking};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::ClusterId;
 use tokio::runtime::Handle;
@@ -176,6 +176,13 @@ impl Node {
             drop(node);
             directory::start_in_directory(options, Self::start_on).await
         })
+    }
+
+    /// Starts a node whose disk seems full once its directory has `bytes`.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn start_with_disk_quota(options: NodeOptions, bytes: u64) -> StartFuture {
+        directory::start_in_directory(options, move |dir, options| Self::start_on(dir.quota(bytes), options))
     }
 
     /// Starts a node like [`start`](Self::start), on the file system `fs`.
@@ -363,7 +370,7 @@ impl Node {
         if let Some(peers) = peers
             && let Some(reloader) = self.identity_reloader.clone()
         {
-            self._runtime.handle().spawn(reloader.follow_files(peers));
+            self._runtime.handle().spawn(boxed(reloader.follow_files(peers)));
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_net::PeerTransport;
+use raftmap_process::runtime::boxed;
 use raftmap_storage::fs::Fs;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle as Task};
@@ -68,7 +69,7 @@ pub(super) fn supervise_threads<F: Fs>(
         }
     };
     let (stopper, _detached) = worker::start_worker("raftmap-stop", threading, run)?;
-    handle.spawn(async move { stopper.send(replica.await) });
+    handle.spawn(boxed(async move { _ = stopper.send(replica.await) }));
     Ok(receiver)
 }
 

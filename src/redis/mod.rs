@@ -184,6 +184,7 @@ use std::time::Duration;
 
 use raftmap_net::identity::tcp::keep_alive;
 use raftmap_process::ParentOnly;
+use raftmap_process::runtime::{Boxed, boxed};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -236,6 +237,16 @@ struct RedisServerState {
 /// # Errors
 /// See [`ListenError`].
 pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, ListenError> {
+    listen_boxed(clerk, options).await
+}
+
+/// Keeps the listener from being compiled again in the caller's crate.
+#[inline(never)]
+fn listen_boxed<'a>(clerk: &'a Clerk, options: &'a Options) -> Boxed<'a, Result<Listener, ListenError>> {
+    boxed(start_listener(clerk, options))
+}
+
+async fn start_listener(clerk: &Clerk, options: &Options) -> Result<Listener, ListenError> {
     let options = &Options { deadline: options.deadline.min(COMMAND_DEADLINE_MAX), ..options.clone() };
     let scripts = LuaScriptEngine::new(options).map(Arc::new);
     let databases = RedisDatabase::from_prefixes(&options.prefixes)?.into_iter();
@@ -258,12 +269,12 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
 
     // One task accepts connections and monitors the quorum. It owns the connections' tasks, so they end with it.
     let deadline = options.deadline;
-    let task = tokio::spawn(async move {
+    let task = tokio::spawn(boxed(async move {
         tokio::select! {
             () = accept_connections(socket, server.clone()) => {}
             never = server.health.monitor_quorum(&server.stores[0].database.subscriber_counts, deadline) => match never {},
         }
-    });
+    }));
     Ok(Listener { address, task })
 }
 
@@ -298,7 +309,7 @@ async fn accept_connections(socket: ParentOnly<TcpListener>, server: Arc<RedisSe
                     limiter.evict_oldest_unauthenticated();
                     connections.join_next().await;
                 }
-                connections.spawn(serve_connection(stream, server.clone(), id, limiter.admit(id)));
+                connections.spawn(boxed(serve_connection(stream, server.clone(), id, limiter.admit(id))));
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a Redis connection");

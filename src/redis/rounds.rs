@@ -44,6 +44,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_process::runtime::boxed;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -205,12 +206,12 @@ impl RoundRunner {
         let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
 
         let runner = self.clone();
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             while let Some(jobs) = runner.take_next_jobs(queue) {
                 let clerk = runner.root.with_one_cluster();
                 runner.run_rounds_until_done(&clerk, jobs.into(), Some(queue)).await;
             }
-        });
+        }));
     }
 
     /// Takes the jobs that wait in `queue`. Returns `None` if there are none, which ends the queue.

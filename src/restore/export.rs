@@ -8,11 +8,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use raftmap_storage::os::OsFs;
 use raftmap_storage::table::TableRecord;
 
 use super::snapshot::{SourceReadOptions, table_read_error};
-use super::{Found, RestoreError, recovered};
+use super::{Found, RestoreError};
 use crate::kv::{Limits, Pair, Scan};
 use crate::progress::{Progress, ProgressReporter};
 
@@ -109,7 +108,7 @@ pub fn look_past_damage_with_progress(
         passes_damage: true,
         ..SourceReadOptions::new(ProgressReporter::from_callback(progress))
     };
-    Ok(Remains(Found(recovered::recover_from_sources(&OsFs, &[dir.into()], &reading)?, OsFs)))
+    super::read_sources(&[dir.into()], &reading).map(Remains)
 }
 
 impl Remains {

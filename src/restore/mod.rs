@@ -163,9 +163,13 @@ pub fn look_with_progress(
     sources: &[PathBuf],
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
-    let options = SourceReadOptions::new(ProgressReporter::from_callback(progress));
-    let state = recovered::recover_from_sources(&OsFs, sources, &options)?;
-    Ok(Found(state, OsFs))
+    read_sources(sources, &SourceReadOptions::new(ProgressReporter::from_callback(progress)))
+}
+
+/// Reads `sources` from the real file system. This is not generic, so the recovery is compiled only in this crate.
+#[inline(never)]
+fn read_sources(sources: &[PathBuf], options: &SourceReadOptions) -> Result<Found, RestoreError> {
+    Ok(Found(recovered::recover_from_sources(&OsFs, sources, options)?, OsFs))
 }
 
 /// Like [`look`], but on the given file system.

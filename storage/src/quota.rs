@@ -57,6 +57,28 @@ impl<F: Fs> QuotaFs<F> {
         Ok(taken)
     }
 
+    /// Writes the part of `buf` that fits to a `file` in `dir`, and fails only if nothing fits, as a real disk does.
+    pub(crate) fn write_within(
+        &self,
+        dir: &Path,
+        file: &dyn File,
+        buf: &[u8],
+        offset: u64,
+    ) -> io::Result<usize> {
+        let length = file.len()?;
+        let end = offset.saturating_add(buf.len() as u64);
+        if end <= length {
+            return file.write_at(buf, offset);
+        }
+
+        let limit = length.saturating_add(self.bytes_left(dir)?);
+        let allowed = usize::try_from(limit.saturating_sub(offset)).unwrap_or(usize::MAX);
+        if allowed == 0 && !buf.is_empty() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        file.write_at(&buf[..allowed.min(buf.len())], offset)
+    }
+
     /// Wraps the `file` at `path`, so that the quota of its directory applies to it.
     fn limit_file<T>(&self, file: T, path: &Path) -> QuotaFile<T, F> {
         let dir = path.parent().unwrap_or(Path::new(".")).to_owned();
@@ -82,20 +104,8 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
         self.file.read_at(buf, offset)
     }
 
-    /// Writes the part of `buf` that fits, and fails only if nothing fits, as a real disk does.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        let length = self.file.len()?;
-        let end = offset.saturating_add(buf.len() as u64);
-        if end <= length {
-            return self.file.write_at(buf, offset);
-        }
-
-        let limit = length.saturating_add(self.fs.bytes_left(&self.dir)?);
-        let allowed = usize::try_from(limit.saturating_sub(offset)).unwrap_or(usize::MAX);
-        if allowed == 0 && !buf.is_empty() {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        self.file.write_at(&buf[..allowed.min(buf.len())], offset)
+        self.fs.write_within(&self.dir, &self.file, buf, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -25,6 +25,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use raftmap_process::runtime::boxed;
 use tokio::net::UdpSocket;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -75,7 +76,7 @@ impl Relay {
             sources: BTreeMap::new(),
             tasks: JoinSet::new(),
         };
-        let task = tokio::spawn(relay_task.run());
+        let task = tokio::spawn(boxed(relay_task.run()));
 
         Ok(Self { address, target, routes, task })
     }
@@ -202,7 +203,7 @@ struct RelaySourceState {
 impl RelayTask {
     /// Forwards datagrams to the target until the task is aborted.
     async fn run(mut self) {
-        self.tasks.spawn(self.queue.clone().run());
+        self.tasks.spawn(boxed(self.queue.clone().run()));
 
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
@@ -239,7 +240,7 @@ impl RelayTask {
             routes: self.routes.clone(),
             queue: self.queue.clone(),
         };
-        let returning = self.tasks.spawn(return_path.run());
+        let returning = self.tasks.spawn(boxed(return_path.run()));
 
         self.sources
             .insert(from, RelaySourceState { upstream: upstream.clone(), heard: Instant::now(), returning });

@@ -50,6 +50,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use raftmap_process::fork::Origin;
+use raftmap_process::runtime::boxed;
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -172,7 +173,7 @@ impl ClientCore {
             replica: OnceLock::new(),
         });
 
-        tokio::spawn(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&core)), timer));
+        tokio::spawn(boxed(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&core)), timer)));
         core
     }
 
@@ -347,7 +348,7 @@ impl ClientCore {
         let weak = Arc::downgrade(self);
         let connector = self.connector.clone();
 
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             let events = ConnectionEventForwarder { core: weak.clone(), server, generation };
             let link = connector.connect_by_name(&address, timeout, events).await;
 
@@ -365,7 +366,7 @@ impl ClientCore {
                 }
                 Err(error) => state.machine.on_connect_failed(now, server, error),
             });
-        });
+        }));
     }
 
     /// Forgets a call whose caller no longer waits for it.
@@ -751,10 +752,10 @@ impl Drop for ClientCore {
             && was_sent
         {
             let kept = (connection, self.connector.clone());
-            self.runtime.spawn(async move {
+            self.runtime.spawn(boxed(async move {
                 tokio::time::sleep(CONNECTION_LINGER_AFTER_CLOSE).await;
                 drop(kept);
-            });
+            }));
         }
     }
 }

@@ -9,6 +9,7 @@
 
 use std::sync::{Arc, Weak};
 
+use raftmap_process::runtime::boxed;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
@@ -75,7 +76,7 @@ pub(in crate::clerk) fn start_flush_task(
         state.flushers.0[destination as usize] = Some(Flusher { wake: wake.clone(), is_woken: false });
         state.machine.set_batching(true);
     });
-    runtime.spawn(BatchFlushTask { shared: Arc::downgrade(shared), destination }.run(wake));
+    runtime.spawn(boxed(BatchFlushTask { shared: Arc::downgrade(shared), destination }.run(wake)));
 }
 
 /// A flush task. It is dropped when its client or its runtime has ended, and then unregisters itself.

@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raftmap_process::fork::ForkGuarded;
+use raftmap_process::runtime::boxed;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -185,7 +186,7 @@ impl LeasedKeyGuard {
 
         // Start the watch, unless an earlier call has done so.
         let watch = || self.shared_validity.clone().watch_for_removal(self.clerk.clone(), self.entry.clone());
-        self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(watch())));
+        self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(boxed(watch()))));
         self.wait_until_expired().await;
     }
 

@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use raftmap_process::fork::ForkGuarded;
+use raftmap_process::runtime::boxed;
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, oneshot};
 
@@ -134,9 +135,9 @@ impl Clerk {
         });
 
         // The task holds only a weak reference, so that it does not keep the lease alive.
-        keeper
-            .renewal
-            .get_or_init(|| AbortOnDrop(tokio::spawn(renew_periodically(Arc::downgrade(&keeper), ttl))));
+        keeper.renewal.get_or_init(|| {
+            AbortOnDrop(tokio::spawn(boxed(renew_periodically(Arc::downgrade(&keeper), ttl))))
+        });
         Ok(Lease { keeper })
     }
 

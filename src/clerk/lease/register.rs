@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_process::fork::ForkGuarded;
+use raftmap_process::runtime::boxed;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -86,7 +87,7 @@ impl Clerk {
         let (keep_alive, dropped) = oneshot::channel();
         // The task also does the first put, so that it can remove the key if the caller's future is dropped. Otherwise
         // the key would stay until it expires.
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(boxed(async move {
             let version = match clerk.store_registration(&key, &value, ttl).await {
                 Ok(version) => version,
                 Err(error) => {
@@ -98,7 +99,7 @@ impl Clerk {
             RegistrationRenewer { clerk, entry: LeasedKey { key, version }, value, ttl }
                 .renew_until_dropped(dropped)
                 .await
-        });
+        }));
 
         storing.await.unwrap_or_else(|_| Err(self.shutdown_error()))?;
         Ok(Registration { clerk: self.clone(), keeper: ForkGuarded::new(Some((keep_alive, task))) })

@@ -19,6 +19,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_core::Stream;
+use raftmap_process::runtime::boxed;
 use tokio::sync::mpsc;
 
 use super::cursor::{MirrorState, Update, View};
@@ -184,7 +185,7 @@ impl Clerk {
 
         // Keep the copy up to date from now on.
         let (sender, updates) = mpsc::channel(1);
-        let task = tokio::spawn(state.clone().poll_until_error(self.clone(), sender));
+        let task = tokio::spawn(boxed(state.clone().poll_until_error(self.clone(), sender)));
         Ok(Mirror {
             clerk: self.with_reads(Reads::Newest),
             state,

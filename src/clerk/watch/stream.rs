@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
+use raftmap_process::runtime::boxed;
 use tokio::sync::{Notify, mpsc};
 
 use super::cursor::{Event, WatchCursor};
@@ -101,7 +102,7 @@ impl Clerk {
         let reached = cursor.after;
         let hurry = Arc::new(Notify::new());
         let task = WatchTask { clerk: self.clone(), bound, cursor, hurry: hurry.clone(), sender };
-        let task = tokio::spawn(task.run());
+        let task = tokio::spawn(boxed(task.run()));
 
         Ok(Watch {
             events,

@@ -28,16 +28,20 @@ pub(crate) fn open_text_file(file: &Path) -> io::Result<TextReader> {
 
 /// Returns the text in `bytes`: decompressed if it is gzip, and then converted to UTF-8 if it is UTF-16.
 pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
-    let (head, bytes) = read_first_two_bytes(bytes)?;
+    let (head, bytes) = read_first_two_bytes::<Box<dyn Read + Send>>(Box::new(bytes))?;
     let is_gzip = head == GZIP_MAGIC;
 
     let bytes = io::Cursor::new(head).chain(bytes);
-    if is_gzip { decode_utf16_if_marked(GzipReader::new(bytes)) } else { decode_utf16_if_marked(bytes) }
+    if is_gzip {
+        decode_utf16_if_marked(Box::new(GzipReader::new(bytes)))
+    } else {
+        decode_utf16_if_marked(Box::new(bytes))
+    }
 }
 
 /// Converts the input to UTF-8 if it begins with a byte order mark of UTF-16, and drops that mark. Any other input
 /// passes through unchanged.
-fn decode_utf16_if_marked(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
+fn decode_utf16_if_marked(bytes: Box<dyn Read + Send>) -> io::Result<TextReader> {
     let (head, bytes) = read_first_two_bytes(BufReader::new(bytes))?;
     Ok(match head[..] {
         [0xff, 0xfe] => Box::new(BufReader::new(Utf16Reader::new(bytes, u16::from_le_bytes))),

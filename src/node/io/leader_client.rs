@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap_process::runtime::boxed;
 use tokio::sync::mpsc;
 
 use super::inbox::InboxLane;
@@ -26,7 +27,7 @@ pub(in crate::node) fn spawn_leader_request_task(
     shared: Arc<SharedNodeState>,
 ) -> mpsc::Sender<RequestToLeader> {
     let (sender, mut leader_requests) = mpsc::channel(1);
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         while let Some(request) = leader_requests.recv().await {
             let response = send_leader_request(&clerk.with_deadline(LEADER_REQUEST_TIMEOUT), request).await;
             // A request that was queued in the meantime is out of date.
@@ -37,7 +38,7 @@ pub(in crate::node) fn spawn_leader_request_task(
                     shared.inbox.push(InboxLane::Internal, ReplicaInput::LeaderResponded(response));
             }
         }
-    });
+    }));
     sender
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftmap_net::ClientEndpoint;
+use raftmap_process::runtime::boxed;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 
@@ -59,7 +60,7 @@ impl AddressProber {
         }
 
         let this = self.clone();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             let responder = reach_by_name(&address, |socket| probe_socket(this.endpoint.clone(), socket))
                 .await
                 .unwrap_or_else(|unreached| AddressProbeResult::Unreachable(unreached.describe("no answer")));
@@ -68,7 +69,7 @@ impl AddressProber {
             let _stopping =
                 this.shared.inbox.push(InboxLane::Internal, ReplicaInput::ProbeFinished(address, responder));
             then();
-        });
+        }));
     }
 
     /// Marks `address` as being probed. Returns `false` if it already is, or if too many probes are running.

@@ -31,7 +31,7 @@ use raftmap_net::identity::MemberCertificate;
 use raftmap_net::{
     ClientEndpoint, Fingerprint, Identity, IdentityError, PeerTransport, RenewError, TransportLimits,
 };
-use raftmap_process::runtime::spawn_blocking;
+use raftmap_process::runtime::{boxed, spawn_blocking};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -141,7 +141,7 @@ impl IdentityReloader {
         if let Err(why) = self.take_step(&mut progress, &peers).await {
             if !progress.has_task {
                 progress.has_task = true;
-                self.runtime.spawn(self.clone().take_remaining_steps(peers));
+                self.runtime.spawn(boxed(self.clone().take_remaining_steps(peers)));
             }
 
             let source = io::Error::other(why);

@@ -25,6 +25,7 @@ mod restarts;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raftmap_process::runtime::boxed;
 use raftmap_storage::os::absolute_path_if_accessible;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
@@ -110,11 +111,11 @@ pub(super) fn start(mut options: NodeOptions) -> StartFuture {
         };
 
         let keeper = Keeper::new(options, cluster, clerk, access, published, ending);
-        runtime.clone().handle().spawn(async move {
+        runtime.clone().handle().spawn(boxed(async move {
             keeper.run(started_sender).await;
             // The member finishes closing even after the application has dropped its handle.
             drop(runtime);
-        });
+        }));
 
         started.await.map_err(|_| StartError::NotReady("its task has ended unexpectedly".into()))??;
         Ok(node)

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftmap_process::peer_user;
+use raftmap_process::runtime::boxed;
 use raftmap_process::socket::AsyncSocket;
 use raftmap_storage::os::{Access, AccessProof, BoardFile, ParentOnly, SharedDir, socket};
 use raftmap_storage::types::Index;
@@ -241,7 +242,7 @@ impl LocalServer for HostLink {
     /// Opens a separate connection for a backup in the background. Its responses go to `responses`.
     fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
         let (requests, queued) = mpsc::unbounded_channel();
-        self.runtime.spawn(relay(self.dir.clone(), queued, responses));
+        self.runtime.spawn(boxed(relay(self.dir.clone(), queued, responses)));
         Some(Arc::new(BackupLink(requests)))
     }
 }

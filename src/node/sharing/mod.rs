@@ -48,6 +48,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raftmap_process::runtime::boxed;
 use raftmap_process::socket::run_on_socket_thread;
 use raftmap_storage::os::absolute_path_if_accessible;
 use raftmap_storage::types::NodeId;
@@ -120,10 +121,10 @@ impl SharingHandle {
     pub(super) fn close(&self) {
         self.clerk.refuse_new_calls();
         let handle = self.clone();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             handle.clerk.close_gracefully(handle.writes_timeout).await;
             handle.end(Ending::Close);
-        });
+        }));
     }
 
     /// Leaves the map at once. Returns without waiting for the task to end.

@@ -21,6 +21,7 @@ use raftmap_net::{
     BoundPort, CertificateName, CertificateRole, ClientEndpoint, ClusterId, Identity, PeerConfig,
     PeerTransport,
 };
+use raftmap_process::runtime::boxed;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{Tenure, copies_on_write};
@@ -152,7 +153,7 @@ pub(in crate::node) fn start_node<F: Fs>(
     let node =
         assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())?;
     if let Some(tenure) = tokenless {
-        node._runtime.handle().spawn(answer_challenges(tenure, shared));
+        node._runtime.handle().spawn(boxed(answer_challenges(tenure, shared)));
     }
     Ok(node)
 }
@@ -202,11 +203,11 @@ fn assemble_node<F: Fs>(
     let runtime = connectivity.runtime.clone();
     let has_stopped = supervise_threads(threads, peers, shared.clone(), runtime, options.thread_policy())
         .map_err(|source| StartError::Io { path: options.config.dir.clone(), source })?;
-    tokio::spawn(stop_node_with_runtime(shared.clone(), has_stopped.clone()));
+    tokio::spawn(boxed(stop_node_with_runtime(shared.clone(), has_stopped.clone())));
 
     let node = gather_handles(options, connectivity, views, has_stopped, shared);
     if node.options.private.is_none() {
-        node._runtime.handle().spawn(fall_silent_after_fault(&node));
+        node._runtime.handle().spawn(boxed(fall_silent_after_fault(&node)));
     }
     Ok(node)
 }

@@ -10,6 +10,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::runtime::{Builder, Handle, Id};
@@ -144,6 +145,18 @@ pub fn uses_tokio_io_driver() -> bool {
 /// program's work, so its threads keep the program's mask.
 pub fn with_pool_signal_mask<T>(start: impl FnOnce() -> T) -> T {
     if current_info().is_some() { threads::with_signals_blocked(start) } else { start() }
+}
+
+/// A future whose type is hidden.
+pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Hides the type of `future`, which shortens the build in two ways:
+///
+/// - Tokio's code for a task is compiled once for each type of future that is spawned.
+/// - An `async fn` is compiled again in each crate that awaits it, unless a function that is neither generic nor inlined
+///   returns it boxed.
+pub fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> Boxed<'a, T> {
+    Box::pin(future)
 }
 
 /// Calls [`tokio::task::spawn_blocking`] under [`with_pool_signal_mask`].

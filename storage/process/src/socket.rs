@@ -21,7 +21,6 @@
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::{Context, Poll, Wake, Waker, ready};
@@ -33,6 +32,7 @@ use tokio::runtime::Handle;
 
 use crate::fork::Origin;
 use crate::reactor::{Close, MAY_RUN_WOKEN_TASK, Reactor, SocketReadiness, is_would_block};
+use crate::runtime::{Boxed, boxed};
 use crate::{ParentOnly, lock, runtime};
 
 /// After this many calls in a row without a wait, a task yields, so that one busy socket cannot starve the others.
@@ -273,7 +273,11 @@ impl<T: Send + Sync> Drop for AsyncSocket<T> {
 /// Runs `task` like any future, except that the reactor's thread polls it directly when one of its sockets becomes
 /// ready. That saves a thread switch for each message. The task must not block for long, because it delays all other
 /// sockets meanwhile.
-pub async fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'static) {
+pub fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'static) -> Boxed<'static, ()> {
+    boxed(poll_on_either_thread(boxed(task)))
+}
+
+async fn poll_on_either_thread(task: Boxed<'static, ()>) {
     /// Drops the task when this future is dropped, although wakers may still refer to the task.
     struct Owner(Arc<SocketTask>);
 
@@ -287,7 +291,7 @@ pub async fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'stati
 
     // The first poll below replaces the waker that does nothing.
     let owner = Owner(Arc::new(SocketTask {
-        progress: Mutex::new(Progress::Running(Box::pin(task))),
+        progress: Mutex::new(Progress::Running(task)),
         outer_waker: Mutex::new(Waker::noop().clone()),
         runtime: Handle::current(),
     }));
@@ -329,7 +333,7 @@ struct SocketTask {
 
 /// The state of a [`SocketTask`].
 enum Progress {
-    Running(Pin<Box<dyn Future<Output = ()> + Send>>),
+    Running(Boxed<'static, ()>),
     Finished,
     /// The task has panicked. The outer future resumes the panic, because the reactor's thread must carry on for the
     /// other sockets.

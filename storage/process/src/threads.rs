@@ -35,6 +35,14 @@ pub fn spawn<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
+    spawn_boxed(name, Box::new(work))
+}
+
+/// The standard library's code for a thread is compiled once for each type of closure.
+fn spawn_boxed<T: Send + 'static>(
+    name: &str,
+    work: Box<dyn FnOnce() -> T + Send>,
+) -> io::Result<JoinHandle<T>> {
     with_signals_blocked(|| {
         Builder::new().name(name.into()).spawn(|| {
             mark_library_thread();

@@ -6,11 +6,12 @@
 //! every path inside the data directory relative to the descriptor. For example, with `/data/map` pinned, opening
 //! `/data/map/NODE` calls `openat(descriptor, "NODE")`. Paths outside the directory are resolved as usual.
 //!
-//! Three options change the behaviour further:
+//! Four options change the behaviour further:
 //!
 //! - A read-only directory has an *overlay*, which keeps all writes in memory ([`WriteOverlay`]).
 //! - [`Locking`] determines how a *claim*, a call of [`Fs::claim`], locks the directory.
 //! - An [`Interruption`] is a switch that makes all later calls fail, and so cancels a long recovery.
+//! - A quota makes the directory behave like a small disk.
 //!
 //! Once a writer has claimed the directory, each change and each sync checks the writer's [`Tenure`].
 //!
@@ -36,6 +37,7 @@ use super::unlocked::UnlockedReading;
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
+use crate::quota::QuotaFs;
 
 /// The operating system's file system, like [`OsFs`], but with one directory held open.
 ///
@@ -59,6 +61,14 @@ pub struct PinnedDirFs {
     tenure: Arc<Mutex<Option<Tenure>>>,
     /// The switch that cancels a recovery by making calls fail. `Some` only for the host of a shared map.
     interruption: Option<Interruption>,
+    quota: Option<Arc<DirectoryQuota>>,
+}
+
+/// A limit on the size of the pinned directory.
+#[derive(Debug)]
+struct DirectoryQuota {
+    fs: QuotaFs<PinnedDirFs>,
+    dir: Arc<Path>,
 }
 
 /// How [`Fs::claim`] locks the directory.
@@ -99,6 +109,7 @@ impl PinnedDirFs {
             locking: Locking::Wait,
             tenure: Arc::default(),
             interruption: None,
+            quota: None,
         }
     }
 
@@ -106,6 +117,15 @@ impl PinnedDirFs {
     #[must_use]
     pub fn lock_timeout(self, timeout: Duration) -> Self {
         Self { lock_timeout: Some(timeout), ..self }
+    }
+
+    /// Limits the directory to `bytes`, as a [`QuotaFs`] around it would. That is another type, for which a whole node
+    /// would be compiled again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn quota(self, bytes: u64) -> Self {
+        let quota = DirectoryQuota { fs: QuotaFs::new(self.clone(), bytes), dir: self.path.clone() };
+        Self { quota: Some(Arc::new(quota)), ..self }
     }
 
     /// Makes the directory read-only. It is never created or changed: writes to it succeed, but stay in memory. Its
@@ -192,7 +212,12 @@ impl PinnedDirFs {
 
     /// Wraps an open file, and attaches this file system's interruption and tenure.
     fn wrap<T>(&self, backing: Backing<T>) -> PinnedDirFile<T> {
-        PinnedDirFile { backing, interruption: self.interruption.clone(), tenure: self.tenure() }
+        PinnedDirFile {
+            backing,
+            interruption: self.interruption.clone(),
+            tenure: self.tenure(),
+            quota: self.quota.clone(),
+        }
     }
 
     /// Fails if another writer has taken the directory over.
@@ -471,6 +496,10 @@ impl Fs for PinnedDirFs {
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        if let Some(quota) = &self.quota {
+            return quota.fs.available_space(dir);
+        }
+
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         match overlay {
             Some(_) => Ok(u64::MAX),
@@ -479,6 +508,10 @@ impl Fs for PinnedDirFs {
     }
 
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
+        if let Some(quota) = &self.quota {
+            return quota.fs.unused_space(dir, growing);
+        }
+
         // A read-only directory writes to memory, but reports on its real disk.
         let ResolvedPath { base, path, .. } = self.resolve(dir)?;
         base.unused_space(path, growing)
@@ -503,6 +536,7 @@ pub struct PinnedDirFile<T> {
     tenure: Option<Tenure>,
     /// The switch that makes reads of the mapped file fail, if the file system has one.
     interruption: Option<Interruption>,
+    quota: Option<Arc<DirectoryQuota>>,
 }
 
 /// Where a file's writes go: to the disk, or to the overlay of a read-only directory.
@@ -532,7 +566,10 @@ impl<T: File> File for PinnedDirFile<T> {
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         self.tenure.as_ref().map_or(Ok(()), Tenure::check_write)?;
-        self.file().write_at(buf, offset)
+        match &self.quota {
+            Some(quota) => quota.fs.write_within(&quota.dir, self.file(), buf, offset),
+            None => self.file().write_at(buf, offset),
+        }
     }
 
     fn sync_data(&self) -> io::Result<()> {

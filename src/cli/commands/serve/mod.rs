@@ -20,8 +20,7 @@ use std::time::Duration;
 
 use raftmap::net::listen::ListenAddress;
 use raftmap::net::{IdentityError, RenewError};
-use raftmap::storage::os::{OsFs, PinnedDirFs};
-use raftmap::storage::quota::QuotaFs;
+use raftmap::storage::os::OsFs;
 use raftmap::{Fault, Node, NodeOptions, StartError, StopReason, http, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -94,7 +93,7 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
             http.show(None);
         }
         let node = tokio::select! {
-            node = start_node(options.clone(), &config.dir, disk_quota) => node.map_err(to_failure)?,
+            node = start_node(options.clone(), disk_quota) => node.map_err(to_failure)?,
             // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
             signal = &mut stop_signal => {
                 report(&format!("stops at {signal}, before it served"));
@@ -209,9 +208,9 @@ async fn shut_down_node(node: Node, report: impl Fn(&str)) -> CliCommandResult {
 }
 
 /// Starts the node. With a `disk_quota`, it runs on a file system that reports a full disk at that many bytes.
-async fn start_node(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Result<Node, StartError> {
+async fn start_node(options: NodeOptions, disk_quota: Option<u64>) -> Result<Node, StartError> {
     match disk_quota {
-        Some(bytes) => Node::start_on(QuotaFs::new(PinnedDirFs::new(dir), bytes), options).await,
+        Some(bytes) => Node::start_with_disk_quota(options, bytes).await,
         None => Node::start(options).await,
     }
 }
