@@ -66,7 +66,7 @@ impl Lease {
     /// # Errors
     /// As [`crate::Lease::try_lock`].
     pub fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let acquired = self.runtime.wait_with_timers(self.inner.try_lock(name.as_ref()))?;
+        let acquired = self.runtime.wait_with_timers_may_run_replica(self.inner.try_lock(name.as_ref()))?;
         Ok(acquired.map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
@@ -106,7 +106,8 @@ impl Lease {
     /// # Errors
     /// As [`crate::Lease::claim`].
     pub fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let acquired = self.runtime.wait_with_timers(self.inner.claim(key.as_ref(), value.as_ref()))?;
+        let acquired =
+            self.runtime.wait_with_timers_may_run_replica(self.inner.claim(key.as_ref(), value.as_ref()))?;
         Ok(acquired.map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
@@ -141,7 +142,7 @@ impl Lock {
     /// # Errors
     /// As [`crate::Lock::set_value`].
     pub fn set_value(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
-        self.runtime.wait_with_timers(self.inner.set_value(value.as_ref()))
+        self.runtime.wait_with_timers_may_run_replica(self.inner.set_value(value.as_ref()))
     }
 
     /// Releases the lock, and returns once other clients can acquire it.
@@ -150,7 +151,7 @@ impl Lock {
     /// As [`crate::Lock::release`].
     #[inline]
     pub fn release(self) -> Result<()> {
-        self.runtime.wait_with_timers(self.inner.release_in_place())
+        self.runtime.wait_with_timers_may_run_replica(self.inner.release_in_place())
     }
 }
 

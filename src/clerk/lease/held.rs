@@ -20,12 +20,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raftmap_process::fork::ForkGuarded;
-use raftmap_process::runtime::boxed;
+use raftmap_process::runtime::{Boxed, boxed};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::sync::{oneshot, watch};
 
-use super::keeper::LeaseKeeper;
+use super::keeper::{LeaseKeeper, start_here};
 use super::queue::{LeasedKey, lease_valid_until};
 use crate::clerk::Clerk;
 use crate::clerk::clock;
@@ -215,20 +214,24 @@ impl LeasedKeyGuard {
         self.clerk.check_usable()?;
 
         let runtime = Handle::try_current().unwrap_or_else(|_| self.keeper.runtime.clone());
-        self.spawn_removal(&runtime).await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
+        let (outcome, removed) = oneshot::channel();
+        start_here(&runtime, self.removal_task(Some(outcome)));
+        removed.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 
-    /// Starts the removal of the key as a task on `runtime`. The task holds the keeper's `in_flight` lock for reading,
-    /// so that the lease can wait for it. If the lease is waiting already, the task runs without the lock.
-    fn spawn_removal(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
+    /// Returns the task that removes the key, and reports to `outcome`. The task holds the keeper's `in_flight` lock for
+    /// reading, so that the lease can wait for it. If the lease is waiting already, the task runs without the lock.
+    fn removal_task(&self, outcome: Option<oneshot::Sender<Result<()>>>) -> Boxed<'static, ()> {
         let removal = self.remove();
         // Every insert and removal in the background holds a read guard. The lease waits for all of them by taking the
         // write lock.
         let in_flight = self.keeper.in_flight.clone().try_read_owned();
-        runtime.spawn(async move {
+        boxed(async move {
             let removed = removal.await;
             drop(in_flight);
-            removed
+            if let Some(outcome) = outcome {
+                let _caller_gone = outcome.send(removed);
+            }
         })
     }
 
@@ -279,7 +282,7 @@ impl Drop for LeasedKeyGuard {
         if self.stop_renewing() {
             // No caller waits, so the removal may take up to one TTL. After that the key has expired anyway.
             self.clerk = self.clerk.with_retry_deadline(self.keeper.ttl);
-            drop(self.spawn_removal(&self.keeper.runtime));
+            self.keeper.runtime.spawn(self.removal_task(None));
         }
     }
 }

@@ -26,10 +26,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use raftmap_process::fork::ForkGuarded;
-use raftmap_process::runtime::boxed;
+use raftmap_process::runtime::{Boxed, boxed};
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, oneshot};
 
@@ -182,6 +183,18 @@ pub(in crate::clerk) fn check_lease_ttl(ttl: Duration) -> Result<()> {
     )))
 }
 
+/// Runs `task` on this thread until it first has to wait, and from then on as a task of `runtime`.
+///
+/// A blocking caller may [finish a request within one poll](crate::clerk::connection::inline). A free lock and a release
+/// then involve no other thread.
+pub(super) fn start_here(runtime: &Handle, mut task: Boxed<'static, ()>) {
+    let _context = runtime.enter();
+    let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    if polled.is_pending() {
+        runtime.spawn(task);
+    }
+}
+
 /// Renews the keys of `keeper` every quarter of `ttl`, which is often enough to tolerate a failed attempt. Runs until
 /// the lease is dropped or its client is closed.
 async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
@@ -301,15 +314,18 @@ impl LeaseKeeper {
         let keeper = self.clone();
         let in_flight = self.in_flight.clone().read_owned().await;
         let (sender, receiver) = oneshot::channel();
-        self.runtime.spawn(async move {
-            let stored = keeper.commit_and_track(insert, entry_at_version).await;
-            // If the caller is gone, `send` hands `stored` back in an `Err`. `Ok(Some(_))` within it means that a key
-            // was stored, which now has no owner.
-            if let Err(Ok(Some(unwanted))) = sender.send(stored) {
-                let _expires_otherwise = unwanted.remove().await;
-            }
-            drop(in_flight);
-        });
+        start_here(
+            &self.runtime,
+            boxed(async move {
+                let stored = keeper.commit_and_track(insert, entry_at_version).await;
+                // If the caller is gone, `send` hands `stored` back in an `Err`. `Ok(Some(_))` within it means that a key
+                // was stored, which now has no owner.
+                if let Err(Ok(Some(unwanted))) = sender.send(stored) {
+                    let _expires_otherwise = unwanted.remove().await;
+                }
+                drop(in_flight);
+            }),
+        );
 
         receiver.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
