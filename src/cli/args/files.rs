@@ -79,7 +79,7 @@ mod tests {
         let sample = "{\"key\":\"größe €\"}\r\n";
         let read = |bytes: Vec<u8>| {
             let mut found = Vec::new();
-            decode_utf16_if_marked(io::Cursor::new(bytes))
+            decode_utf16_if_marked(Box::new(io::Cursor::new(bytes)))
                 .unwrap()
                 .read_to_end(&mut found)
                 .map(|_| found)
