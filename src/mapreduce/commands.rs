@@ -385,10 +385,8 @@ mod tests {
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("exec 3<&0; {{ {daemon}; }} <&3 > /dev/null 2>&1 &");
         let feed = |mut stdin: CommandStdin<'_>| {
-            assert_eq!(
-                stdin.write_all(&vec![0; 4 * PIPE_CAPACITY_BYTES]).unwrap_err().kind(),
-                io::ErrorKind::BrokenPipe
-            );
+            // A pipe holds 16 pages, which is 1 MiB with the largest pages.
+            assert_eq!(stdin.write_all(&vec![0; 4 << 20]).unwrap_err().kind(), io::ErrorKind::BrokenPipe);
             Ok(())
         };
         run_with_pipes(shell_command(&command, dir.path()), &control, feed, |stdout| {

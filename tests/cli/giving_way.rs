@@ -1,6 +1,7 @@
 //! The command on a private map that no program has open: it keeps no program out, and shows what a guest would see.
 
 use std::io::{Read, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -109,13 +110,24 @@ fn a_dump_that_is_not_read_keeps_no_program_out_and_says_that_one_has_come() {
         map.put(format!("key/{number}"), "value").unwrap();
     }
     map.crash();
-    let mut dump = start_unread(raftmap_command(&["log", "dump", "--json", "--dir"]).arg(dir.path()));
+
+    // A pipe holds 16 pages, which with large pages is the whole dump. The capacity of a socket can be set on every system.
+    let (mut reader, writer) = UnixStream::pair().unwrap();
+    rustix::net::sockopt::set_socket_send_buffer_size(&writer, 8_192).unwrap();
+    let mut dump = raftmap_command(&["log", "dump", "--json", "--dir"])
+        .arg(dir.path())
+        .stdout(OwnedFd::from(writer))
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    reader.read_exact(&mut [0]).unwrap();
 
     let program = Map::open_with(dir.path(), OpenOptions::new().lock_timeout(Duration::ZERO)).unwrap();
     assert_eq!(program.len().unwrap(), 700);
     assert!(dump.try_wait().unwrap().is_none());
+    let printed = std::io::read_to_string(reader).unwrap();
     let output = finish(dump).expect_code(5);
-    assert!(format!("{}{}", output.stdout_text(), output.stderr).contains("a program has opened"));
+    assert!(format!("{printed}{}", output.stderr).contains("a program has opened"));
 }
 
 /// Each command either reads the files by itself, or is overtaken and asks the program, or finds the program at once.

@@ -371,6 +371,10 @@ fn the_error_for_an_incomplete_identity_names_what_its_reader_lacks() {
 
 #[test]
 fn git_takes_no_file_of_a_secret_or_a_certificate() {
+    if support::skips_without("git") {
+        return;
+    }
+
     let folder = Folder::new();
     let git = |args: &[&str]| {
         let mut git = Command::new("git");

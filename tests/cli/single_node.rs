@@ -161,8 +161,13 @@ fn serve_without_a_home_directory_fails_and_asks_for_dir() {
 
 #[test]
 fn a_shell_completion_script_completes_a_partly_typed_command() {
+    if support::skips_without("bash") {
+        return;
+    }
+
+    // The bash 3.2 of macOS cannot `source` a pipe.
     let complete = r#"
-        source <("$0" completions bash)
+        eval "$("$0" completions bash)"
         COMP_WORDS=(raftmap "$@") COMP_CWORD=$#
         _raftmap raftmap "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"
         echo "${COMPREPLY[@]}""#;
@@ -176,6 +181,10 @@ fn a_shell_completion_script_completes_a_partly_typed_command() {
         expected.sort_unstable();
         assert_eq!(expected.join(" "), completed, "{ended:?}");
     }
+}
+
+#[test]
+fn zsh_and_fish_get_completion_scripts_of_their_own() {
     for (shell, expected) in [("zsh", "#compdef raftmap"), ("fish", "complete -c raftmap")] {
         let script = raftmap_command(&["completions", shell]).output().unwrap();
         assert!(

@@ -1,7 +1,10 @@
 //! The commands of `docs/tutorial.md`, run as one script with loopback addresses in place of its machines.
 
+use std::os::unix::process::CommandExt;
+
 use raftmap::OpenOptions;
 use raftmap::blocking::Map;
+use rustix::process::{Pid, Signal, kill_process_group};
 use support::{
     Program, RunningProcess, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap_command, with_environment_of,
 };
@@ -13,7 +16,7 @@ fn shell_prelude() -> String {
     let (min, max, waits) =
         (TIMING.election_min.as_millis(), TIMING.election_max.as_millis(), SHORT_WAITS.join(" "));
     format!(
-        r#"trap 'kill -9 $(jobs -p) || true' EXIT
+        r#"trap 'kill -9 $node1 $node2 $node3 || true' EXIT
         raftmap() {{
             case $* in
                 serve*) exec "$0" "$@" --election-min {min}ms --election-max {max}ms {waits} ;;
@@ -43,7 +46,7 @@ fn tutorial_script() -> String {
         } else if let Some((_, expected)) =
             comment.strip_prefix("prints").and_then(|rest| rest.split_once(": "))
         {
-            format!("output=$({command}); echo \"$output\"; grep -qF -- '{expected}' <<<\"$output\"\n")
+            format!("output=$({command}); echo \"$output\"; echo \"$output\" | grep -qF -- '{expected}'\n")
         } else {
             format!("{command}\n")
         }
@@ -51,15 +54,28 @@ fn tutorial_script() -> String {
     shell_prelude() + &text.lines().map(line).collect::<String>()
 }
 
+/// The process group of the script and its servers, which is killed if the test fails, as it does on a hang.
+struct ScriptGroup(Pid);
+
+impl Drop for ScriptGroup {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let _ended_already = kill_process_group(self.0, Signal::KILL);
+        }
+    }
+}
+
 #[test]
 fn the_commands_of_the_tutorial_give_the_documented_output() {
     let (dir, script) = (tempfile::tempdir().unwrap(), tutorial_script());
-    assert!(script.contains("kill -9 $node") && script.matches("grep -qF").count() >= 2, "{script}");
+    assert!(script.contains("\nkill -9 $node") && script.matches("grep -qF").count() >= 2, "{script}");
     // The tutorial's programs have stored this, and still run beside its first commands.
     let map = Map::open_with(dir.path().join("data/map"), OpenOptions::new().shared()).unwrap();
     map.put("color", "green").unwrap();
-    // On a hang, `timeout` ends the script together with its servers.
-    let mut bash = with_environment_of("timeout", &raftmap_command(&[]));
-    bash.args(["240", "bash", "-exc", &script]).arg(Program::current().path()).current_dir(&dir);
-    RunningProcess::start(&mut bash).wait_output().expect_code(0);
+
+    let mut shell = with_environment_of("sh", &raftmap_command(&[]));
+    shell.args(["-exc", &script]).arg(Program::current().path()).current_dir(&dir).process_group(0);
+    let running = RunningProcess::start(&mut shell);
+    let _group = ScriptGroup(Pid::from_raw(running.pid().cast_signed()).unwrap());
+    running.wait_output().expect_code(0);
 }

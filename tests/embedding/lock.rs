@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use raftmap::blocking::Map;
 use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
 use raftmap::{Node, NodeConfig, OpenOptions};
@@ -58,7 +57,7 @@ async fn an_open_waits_for_another_holder_of_the_directory_lock_up_to_the_lock_t
 #[test]
 fn a_child_process_inherits_no_file_descriptor_of_the_map() {
     let dir = tempfile::tempdir().unwrap();
-    let _map = Map::open(dir.path()).unwrap();
+    let _map = raftmap::blocking::Map::open(dir.path()).unwrap();
     let listed = std::process::Command::new("ls").args(["-l", "/proc/self/fd"]).output().unwrap();
     let listed = String::from_utf8_lossy(&listed.stdout);
     assert!(listed.contains("->") && !listed.contains(dir.path().to_str().unwrap()), "{listed}");

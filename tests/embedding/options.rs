@@ -54,8 +54,8 @@ fn locks_semaphores_elections_and_claims_work_beyond_the_quota() {
     assert!(matches!(map.put_for("cached", "", DEADLINE), Err(Error::QuotaExceeded { .. })));
 }
 
-/// A library cannot keep the allocator from reserving address space for each thread.
-#[cfg(target_os = "linux")]
+/// A library cannot keep glibc's allocator from reserving address space for each thread.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[test]
 fn a_map_moves_to_tables_early_under_a_limit_on_address_space() {
     use rustix::process::{Resource, Rlimit, setrlimit};

@@ -8,8 +8,6 @@ use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions};
 use raftmap_storage::model::ModelFs;
 use support::{DEADLINE, Nodes, eventually, within_deadline};
 
-use crate::child;
-
 const SMALL_DIRECTORY_BYTES: u64 = 64 << 10;
 
 fn directory_bytes(dir: &Path) -> u64 {
@@ -36,7 +34,7 @@ fn many_runs_with_one_write_each_keep_the_directory_small() {
         let io = std::fs::read_to_string("/proc/self/io").unwrap();
         io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
     };
-    child::run_in_own_process(|dir| {
+    crate::child::run_in_own_process(|dir| {
         for run in 0..120 {
             let before = written();
             let map = Map::open(dir).unwrap();

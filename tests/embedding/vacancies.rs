@@ -9,9 +9,8 @@ use std::time::Duration;
 use raftmap::blocking::Map;
 use raftmap::storage::os::SharedDir;
 use raftmap::{Error, OpenOptions};
-use support::{DEADLINE, RunningProcess, eventually_blocking, pause_blocking};
+use support::{DEADLINE, eventually_blocking, pause_blocking};
 
-use crate::child::{child_dir, rerun_test_command};
 use crate::handles::HOUR;
 use crate::shared_maps::{open, shared};
 
@@ -95,13 +94,15 @@ fn a_close_during_a_takeover_ends_it_without_a_loss() {
 #[cfg(target_os = "linux")]
 #[test]
 fn beside_a_stopped_host_an_open_fails_by_its_timeout_and_a_guest_closes() {
+    use crate::child::{child_dir, rerun_test_command};
+
     if let Some(dir) = child_dir() {
         let _host = open(&dir);
         println!("hosting");
         return pause_blocking(10 * DEADLINE);
     }
     let dir = tempfile::tempdir().unwrap();
-    let host = RunningProcess::start(&mut rerun_test_command(dir.path()));
+    let host = support::RunningProcess::start(&mut rerun_test_command(dir.path()));
     host.wait_for_line("hosting");
     let guest = open(dir.path());
     guest.put("key", "value").unwrap();

@@ -139,6 +139,7 @@ fn write_queued_ledger_lines(
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::OwnedFd;
     use std::time::Duration;
 
     use raftmap::{Clerk, ConnectOptions};
@@ -161,38 +162,39 @@ mod tests {
         assert!(HistoryLedger::create(&path).is_err(), "an older run's ledger is not written over");
     }
 
-    /// Asserts that two appends and the writer thread all fail, on a device that refuses writes or syncs.
-    async fn assert_write_fails(device: &str) {
-        let file = OpenOptions::new().append(true).open(device).expect("a device");
+    /// Asserts that two appends and the writer thread all fail, on a file that refuses writes or syncs.
+    async fn assert_write_fails(file: File) {
         let (sender, receiver) = mpsc::channel(8);
         let ledger = HistoryLedger(Some(sender));
         let thread =
             HistoryLedgerThread(Some(std::thread::spawn(move || run_ledger_writer(file, true, receiver))));
-        assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(LedgerError), "{device}");
-        assert_eq!(ledger.append(|| "two".into()).await, Err(LedgerError), "{device}");
-        assert!(thread.finish().is_err(), "{device}");
+        assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(LedgerError));
+        assert_eq!(ledger.append(|| "two".into()).await, Err(LedgerError));
+        assert!(thread.finish().is_err());
     }
 
     #[tokio::test]
-    async fn a_ledger_on_a_device_skips_the_sync_and_fails_if_the_device_is_full() {
-        for (device, takes) in [("/dev/null", true), ("/dev/full", false)] {
-            let file = OpenOptions::new().append(true).open(device).expect("a device");
+    async fn a_ledger_on_a_device_skips_the_sync_and_fails_if_the_device_refuses_the_write() {
+        for is_writable in [true, false] {
+            let file = OpenOptions::new().read(true).append(is_writable).open("/dev/null").expect("a device");
             let (ledger, thread) = HistoryLedger::in_file(file).expect("a ledger");
-            assert_eq!(ledger.append_and_sync(|| "one".into()).await.is_ok(), takes, "{device}");
+            assert_eq!(ledger.append_and_sync(|| "one".into()).await.is_ok(), is_writable);
             drop(ledger);
-            assert_eq!(thread.finish().is_ok(), takes, "{device}");
+            assert_eq!(thread.finish().is_ok(), is_writable);
         }
     }
 
     #[tokio::test]
     async fn a_failed_ledger_write_returns_an_error() {
-        assert_write_fails("/dev/full").await;
+        let read_only = File::open("/dev/null").expect("a device");
+        assert_write_fails(read_only).await;
     }
 
-    /// Linux refuses to sync this device, which takes every write.
+    /// A pipe takes the write, and cannot be synced.
     #[tokio::test]
     async fn a_failed_ledger_sync_returns_an_error() {
-        assert_write_fails("/dev/null").await;
+        let (_reader, writer) = io::pipe().expect("a pipe");
+        assert_write_fails(OwnedFd::from(writer).into()).await;
     }
 
     /// The test delays the sync. No datagram may reach the server before the sync is done.

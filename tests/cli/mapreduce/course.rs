@@ -7,13 +7,15 @@ use super::job::{
 };
 use support::{RunningProcess, eventually_blocking};
 
+/// Not every `sed` knows the escape for a tab, so the commands contain the character itself.
+const TAB: char = '\t';
 const SPLIT_WORDS_COMMAND: &str = r#"tr -cs A-Za-z "\n""#;
 
 #[test]
 fn wc_job_counts_words_like_a_sequential_run() {
     let job = TestJob::new(
         "wc",
-        format!(r#"{SPLIT_WORDS_COMMAND} | sed "s/$/\t1/""#),
+        format!(r#"{SPLIT_WORDS_COMMAND} | sed "s/$/{TAB}1/""#),
         r#"awk -F"\t" '{n[$1]++} END {for (w in n) print w, n[w]}' | LC_ALL=C sort"#,
     );
     assert_all_succeed(job.start(shared_server_address(), 3));
@@ -23,7 +25,7 @@ fn wc_job_counts_words_like_a_sequential_run() {
 /// For each word the number of files that have it, and which.
 #[test]
 fn indexer_job_lists_the_files_of_each_word_like_a_sequential_run() {
-    let map = format!(r#"{SPLIT_WORDS_COMMAND} | LC_ALL=C sort -u | sed "s/$/\t$RAFTMAP_FILE/""#);
+    let map = format!(r#"{SPLIT_WORDS_COMMAND} | LC_ALL=C sort -u | sed "s/$/{TAB}$RAFTMAP_FILE/""#);
     let reduce = r#"awk -F"\t" '
         function put() { if (n) print word, n, files }
         $1 != word { put(); word = $1; n = 0; files = "" }

@@ -129,6 +129,7 @@ mod tests {
         assert!(directory_bytes(&dir.path().join("gone")).is_err(), "a missing directory is an error");
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn the_peak_memory_of_the_test_process_is_read_as_above_a_mebibyte() {
         assert!(peak_resident_bytes(std::process::id()).is_some_and(|bytes| bytes > 1 << 20));

@@ -1,12 +1,9 @@
 //! The metrics, the counters and the fields of `status` that 0.4.0 added, from members with tables, and the messages to a service
 //! manager.
 
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use support::eventually_blocking;
 
-use support::{DEADLINE, eventually_blocking};
-
-use super::fixtures::v0_4::{self, ALONE, IN_TABLES};
+use super::fixtures::v0_4::{self, IN_TABLES};
 use super::http::request;
 use super::json::assert_json_fields;
 use super::resp::logged_address;
@@ -78,8 +75,16 @@ async fn a_member_with_tables_has_every_released_metric_and_status_field() {
     assert_json_fields("/status/cluster", &eventually_blocking("a history", with_history), CLUSTER_FIELDS);
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn a_node_feeds_the_watchdog_of_a_service_manager_at_an_abstract_socket() {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+    use support::DEADLINE;
+
+    use super::fixtures::v0_4::ALONE;
+
     let folder = v0_4::unpack();
     // The folder's name is unique.
     let name = folder.path().display().to_string();
