@@ -13,12 +13,13 @@ use std::os::unix::net::UnixStream;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
 use raftmap::{Error, allow_short_wait};
 use raftmap_process::fork::ForkGuarded;
+use raftmap_process::wait;
 
 use crate::exit::{to_python, without_gil};
 use crate::failure::Failure;
@@ -133,15 +134,18 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
             .map_err(|failure| failure.into_exception(py));
     }
 
-    let mut poll = || THREAD_WAKER.with(|waker| poll_once(runtime, future.as_mut(), waker));
-    if let Some(ended) = poll_first(&mut poll) {
+    if let Some(ended) = poll_first(|| poll_once(runtime, future.as_mut(), Waker::noop())) {
         return ended.map_err(|failure| failure.after(Duration::ZERO).into_exception(py));
     }
 
     let began = Instant::now();
     let mut may_warn = length == Length::Short;
     loop {
-        if let Some(ended) = without_gil(py, || poll_for(SIGNAL_CHECK_INTERVAL, &mut poll)) {
+        let wait_briefly = || {
+            let _context = runtime.enter();
+            wait::block_on_for(SIGNAL_CHECK_INTERVAL, future.as_mut())
+        };
+        if let Some(ended) = without_gil(py, wait_briefly) {
             return ended.map_err(|failure| failure.after(began.elapsed()).into_exception(py));
         }
 
@@ -161,50 +165,23 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
 /// Returns whether this thread can no longer poll. uWSGI ends Python from an exit handler of C, and those run after the
 /// thread's locals have been dropped.
 fn has_lost_thread_locals() -> bool {
-    THREAD_WAKER.try_with(|_| ()).is_err()
-        || tokio::runtime::Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed())
+    tokio::runtime::Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed())
 }
 
 /// Has another thread poll `future` to its end.
 #[cold]
 fn block_on_new_thread<T: Send, F: Future<Output = Result<T, Failure>> + Send + ?Sized>(
     runtime: &Runtime,
-    mut future: Pin<&mut F>,
+    future: Pin<&mut F>,
 ) -> Result<T, Failure> {
-    let run = move || loop {
-        match THREAD_WAKER.with(|waker| poll_once(runtime, future.as_mut(), waker)) {
-            Some(ended) => return ended,
-            None => thread::park(),
-        }
+    let run = move || {
+        let _context = runtime.enter();
+        wait::block_on(future)
     };
     thread::scope(|scope| {
         let poller = thread::Builder::new().name("raftmap-exit".into()).spawn_scoped(scope, run)?;
         poller.join().unwrap_or_else(|_| Err(Error::Stopped.into()))
     })
-}
-
-/// Calls `poll` whenever this thread is woken, until it returns a result or `time` has passed.
-fn poll_for<T>(time: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
-    let until = Instant::now() + time;
-    loop {
-        thread::park_timeout(until.checked_duration_since(Instant::now())?);
-        if let Some(result) = poll() {
-            return Some(result);
-        }
-    }
-}
-
-thread_local! {
-    static THREAD_WAKER: Waker = Arc::new(ThreadWaker(thread::current())).into();
-}
-
-/// Wakes a thread that blocks on a call.
-struct ThreadWaker(Thread);
-
-impl Wake for ThreadWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
 }
 
 /// The tokens of the calls that one event loop should poll again. The loop watches [`Self::fileno`].

@@ -59,7 +59,7 @@ impl Drop for Pass {
 fn sleep_for_ever() -> ! {
     PASSES_IN_USE.get().fetch_sub(OWN_PASSES.get(), Ordering::Relaxed);
     loop {
-        thread::park();
+        thread::sleep(Duration::MAX);
     }
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use raftmap_process::runtime::{IoDriver, Runtime};
 use raftmap_process::threads::with_signals_blocked;
+use raftmap_process::wait::block_on;
 use tokio::runtime::{Builder, Handle};
 
 /// How long an idle thread of the executor's blocking pool stays. Opening a map and looking up a name start such
@@ -80,7 +81,7 @@ impl TokioExecutor {
     pub(super) fn block_on_reentrant<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         // An enclosing task's cooperative budget is never refilled while the task blocks, so the budget must not apply
         // to the future.
-        let wait = || pollster::block_on(tokio::task::unconstrained(future));
+        let wait = || block_on(tokio::task::unconstrained(future));
 
         let Some(runtime) = &self.runtime else { return wait() };
         if !has_tokio_context() {
@@ -126,13 +127,15 @@ fn run_on_live_thread(work: &mut (dyn FnMut() + Send)) {
         return;
     }
 
-    // The scope waits for the new thread to finish.
+    // Join the new thread by hand, because the scope would park this one.
     let has_run_elsewhere = std::thread::scope(|scope| {
         let work = &mut *work;
         let spawned = with_signals_blocked(|| {
             std::thread::Builder::new().name("raftmap-exit".into()).spawn_scoped(scope, work)
         });
-        spawned.is_ok()
+        let Ok(thread) = spawned else { return false };
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        true
     });
     if !has_run_elsewhere {
         work();

@@ -71,10 +71,39 @@ const HIDING_IMPORTS: &[&str] = &[
     "tokio::fs",
 ];
 
+/// These park the calling thread, which crashes a forked child on macOS. `raftmap_process::wait` explains that.
+const PARKING_CALLS: &[&[&str]] = &[&["thread", "::", "park"], &["park_timeout"], &["pollster"]];
+const PARKING_PATHS: &[&str] = &["std::sync::mpsc", "std::sync::RwLock", "std::thread::park"];
+/// Only threads that the library has started wait in these files, apart from the safe waits themselves.
+const PARKING_FILES: &[&str] = &[
+    "src/node/io/log_threads.rs",
+    "src/node/io/snapshot/backup.rs",
+    "src/redis/scripts/threads.rs",
+    "storage/process/src/wait.rs",
+];
+
+fn has_only_tests(source: &Source) -> bool {
+    source.path.contains("/tests") || source.path.ends_with("_tests.rs")
+}
+
+pub(crate) fn find_parked_callers(source: &Source) -> Vec<String> {
+    let is_within = |places: &[&str]| places.iter().any(|place| source.path.starts_with(place));
+    let is_library = is_within(LIBRARY_DIRS) || is_within(&["storage/process/src/", "python/src/"]);
+    if !is_library || is_within(PROGRAM_PATHS) || is_within(PARKING_FILES) || has_only_tests(source) {
+        return Vec::new();
+    }
+
+    let tests_line = source.line_of_tokens(&["mod", "tests", "{"]).unwrap_or(usize::MAX);
+    let calls = PARKING_CALLS.iter().filter_map(|call| source.line_of_tokens(call));
+    let paths = source.paths.iter().filter(|path| PARKING_PATHS.iter().any(|parking| path.is_below(parking)));
+    let lines = calls.chain(paths.map(|path| path.line));
+    let report = |line| format!("{}:{line}: this parks its thread: use raftmap_process::wait", source.path);
+    lines.filter(|line| *line < tests_line).map(report).collect()
+}
+
 pub(crate) fn find_unguarded_descriptors_and_threads(source: &Source) -> Vec<String> {
     let is_within = |places: &[&str]| places.iter().any(|place| source.path.starts_with(place));
-    let has_only_tests = source.path.contains("/tests") || source.path.ends_with("_tests.rs");
-    if !is_within(LIBRARY_DIRS) || is_within(PROGRAM_PATHS) || has_only_tests {
+    if !is_within(LIBRARY_DIRS) || is_within(PROGRAM_PATHS) || has_only_tests(source) {
         return Vec::new();
     }
 
@@ -123,6 +152,21 @@ pub(crate) fn find_unguarded_descriptors_and_threads(source: &Source) -> Vec<Str
 mod tests {
     use super::*;
     use crate::rules::tests::{assert_flagged, assert_not_flagged};
+
+    #[test]
+    fn planted_waits_that_park_are_found() {
+        for code in [
+            "fn f() { thread::park() }",
+            "fn f() { thread::park_timeout(time) }",
+            "fn f() { pollster::block_on(future) }",
+            "use std::sync::{Mutex, RwLock};",
+            "use std::sync::mpsc::sync_channel;",
+        ] {
+            assert_flagged(find_parked_callers, "python/src/call.rs", code);
+            assert_flagged(find_parked_callers, "src/blocking/executor.rs", code);
+            assert_not_flagged(find_parked_callers, "src/cli/mod.rs", code);
+        }
+    }
 
     #[test]
     fn planted_descriptors_threads_and_runtimes_are_found_unless_they_are_guarded() {

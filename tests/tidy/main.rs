@@ -11,6 +11,9 @@ mod figures;
 mod guest;
 mod messages;
 mod pages;
+#[allow(unreachable_pub, reason = "the crate `support` exports it")]
+#[path = "../support/src/prerequisites.rs"]
+mod prerequisites;
 mod rules;
 mod scan;
 mod tiers;
@@ -139,6 +142,11 @@ fn the_library_makes_descriptors_threads_and_runtimes_in_one_place() {
 }
 
 #[test]
+fn the_library_parks_no_thread_of_the_program() {
+    assert_rule_holds(guest::find_parked_callers);
+}
+
+#[test]
 fn no_code_enables_tls_early_data() {
     assert_rule_holds(absent::find_early_data);
 }
@@ -208,6 +216,10 @@ fn text_files_are_within_the_line_limit_and_have_no_leftover_markers() {
 /// hears of it here.
 #[test]
 fn the_patch_of_reintroduced_bugs_applies_to_the_code() {
+    if prerequisites::skips_without("git") {
+        return;
+    }
+
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut git = std::process::Command::new("git");
     git.current_dir(root).args(["apply", "--check", "-C1", "tests/reintroduced/switches.patch"]);

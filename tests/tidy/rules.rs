@@ -32,7 +32,7 @@ impl Source {
         })
     }
 
-    fn line_of_tokens(&self, words: &[&str]) -> Option<usize> {
+    pub(crate) fn line_of_tokens(&self, words: &[&str]) -> Option<usize> {
         (0..self.tokens.len()).find(|at| self.has_tokens_at(*at, words)).map(|at| self.tokens[at].line)
     }
 }

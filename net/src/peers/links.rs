@@ -12,7 +12,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
+
+use raftmap_process::wait::PollingRwLock;
 
 use super::greet::EstablishedPeerConnection;
 use super::link::{self, DesiredLinkState, LinkToPeer, PeerConnectionReceiver};
@@ -25,12 +27,12 @@ const PEER_LINKS_MAX: usize = 64;
 
 /// The links by node id. A link stays in the map while its task runs, so a peer has at most one.
 #[derive(Debug, Default)]
-pub(super) struct PeerLinks(RwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
+pub(super) struct PeerLinks(PollingRwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
 
 impl PeerLinks {
     /// Locks the set for reading.
     pub(super) fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     /// Returns all links, so that the caller can use them without holding the lock.
@@ -56,7 +58,7 @@ impl PeerLinks {
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }
 

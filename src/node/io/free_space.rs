@@ -5,8 +5,12 @@
 //! one at a later call.
 
 use std::cell::Cell;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::pin::pin;
 use std::time::{Duration, Instant};
+
+use raftmap_process::wait::block_on_for;
+use tokio::sync::oneshot::{self, Receiver};
+use tokio::task::unconstrained;
 
 /// How long the replica waits for a new measurement.
 const FREE_SPACE_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(10);
@@ -76,20 +80,21 @@ impl FreeSpaceCache {
 
     /// Runs `measure` on a new thread. If no thread can be started, the channel closes, and a later call tries again.
     fn start_measurement(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static) {
-        let (sender, receiver) = sync_channel(1);
+        let (sender, receiver) = oneshot::channel();
         let _detached = raftmap_process::threads::spawn("raftmap-statfs", move || {
-            sender.send(FreeSpaceMeasurement::now(measure()))
+            let _node_gone = sender.send(FreeSpaceMeasurement::now(measure()));
         });
         self.in_progress.set(Some(receiver));
     }
 
     /// Waits at most `wait` for the running measurement, if there is any, and stores its result.
     fn wait_for_running_measurement(&self, wait: Duration) {
-        let Some(receiver) = self.in_progress.take() else { return };
-        match receiver.recv_timeout(wait) {
-            Ok(measured) => self.latest.set(measured),
-            Err(RecvTimeoutError::Timeout) => self.in_progress.set(Some(receiver)),
-            Err(RecvTimeoutError::Disconnected) => {}
+        let Some(mut receiver) = self.in_progress.take() else { return };
+        let received = block_on_for(wait, pin!(unconstrained(&mut receiver)));
+        match received {
+            Some(Ok(measured)) => self.latest.set(measured),
+            Some(Err(_)) => {}
+            None => self.in_progress.set(Some(receiver)),
         }
     }
 }
@@ -101,7 +106,7 @@ mod tests {
     #[test]
     fn a_hanging_free_space_measurement_is_started_once_and_blocks_no_caller() {
         let free = FreeSpaceCache::new(None);
-        let (response, disk) = sync_channel(0);
+        let (response, disk) = std::sync::mpsc::sync_channel(0);
         free.latest.set(FreeSpaceMeasurement {
             at: Instant::now() - FREE_SPACE_MEASUREMENT_INTERVAL,
             bytes: Some(7),

@@ -36,11 +36,12 @@ use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{Mutex, MutexGuard, RwLockWriteGuard};
 
 use rustix::fs::{FileType, Mode, OFlags, fstat};
 
 use crate::lock;
+use crate::wait::PollingRwLock;
 
 /// How many forks lie between the process that installed the handlers and this one.
 static FORK_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -173,7 +174,7 @@ impl<T: Default + Send + Sync> Default for PerProcess<T> {
 #[derive(Default)]
 struct Registry {
     /// Held shared during [`without_forks`], and exclusively during a fork.
-    gate: RwLock<()>,
+    gate: PollingRwLock<()>,
     /// The descriptors of all open [`ParentOnly`] values. Changed only while the gate is held.
     descriptors: Mutex<BTreeSet<RawFd>>,
 }
@@ -196,7 +197,7 @@ thread_local! {
 extern "C" fn before_fork() {
     let lock_registry = || {
         let registry = REGISTRY.get();
-        let gate = registry.gate.write().unwrap_or_else(PoisonError::into_inner);
+        let gate = registry.gate.write();
         ManuallyDrop::new((gate, lock(&registry.descriptors)))
     };
     FORK_GUARDS.set(Some(FORK_GUARDS.take().unwrap_or_else(lock_registry)));
@@ -277,7 +278,7 @@ fn holding_gate<T>(work: impl FnOnce() -> T) -> T {
     }
 
     let _mark = GateMark;
-    let _gate = REGISTRY.get().gate.read().unwrap_or_else(PoisonError::into_inner);
+    let _gate = REGISTRY.get().gate.read();
     work()
 }
 
@@ -497,7 +498,7 @@ mod tests {
         std::thread::scope(|scope| {
             without_forks(|| {
                 scope.spawn(|| (before_fork(), after_fork_in_parent()));
-                while REGISTRY.get().gate.try_read().is_ok() {
+                while !REGISTRY.get().gate.has_waiting_writer() {
                     std::thread::yield_now();
                 }
                 ParentOnly::open(tempfile::tempfile).unwrap();

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`fork`] | a forked child has none of the library's descriptors, and none of them is a standard stream |
 //! | [`threads`] | a thread of the library takes none of the program's signals |
+//! | [`wait`] | a forked child waits only on what it has made itself |
 //! | `runtime`, `socket` | a runtime of the library needs no descriptor that outlives it |
 //!
 //! In addition, [`error`] ensures that an error of the library shows its message when `main` returns it.
@@ -25,6 +26,7 @@ pub mod runtime;
 #[cfg(feature = "runtime")]
 pub mod socket;
 pub mod threads;
+pub mod wait;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

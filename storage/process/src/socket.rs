@@ -22,7 +22,7 @@ use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use mio::Token;
@@ -33,6 +33,7 @@ use tokio::runtime::Handle;
 use crate::fork::Origin;
 use crate::reactor::{Close, MAY_RUN_WOKEN_TASK, Reactor, SocketReadiness, is_would_block};
 use crate::runtime::{Boxed, boxed};
+use crate::wait::PollingRwLock;
 use crate::{ParentOnly, lock, runtime};
 
 /// After this many calls in a row without a wait, a task yields, so that one busy socket cannot starve the others.
@@ -56,11 +57,11 @@ pub struct AsyncSocket<T: Send + Sync> {
 /// A socket that the reactor can close when its runtime ends. Calls on the socket hold the lock for reading, so closing
 /// waits for them. The content is `None` once the socket is closed.
 #[derive(Debug)]
-struct Closable<T>(RwLock<Option<ParentOnly<T>>>);
+struct Closable<T>(PollingRwLock<Option<ParentOnly<T>>>);
 
 impl<T: Send + Sync> Close for Closable<T> {
     fn close(&self) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.write() = None;
     }
 }
 
@@ -104,7 +105,7 @@ impl<T: AsRawFd + Send + Sync + 'static> AsyncSocket<T> {
     /// Panics in the same cases as [`check_runtime_can_watch`].
     pub fn new(socket: ParentOnly<T>) -> io::Result<Self> {
         let descriptor = socket.get()?.as_raw_fd();
-        let socket = Arc::new(Closable(RwLock::new(Some(socket))));
+        let socket = Arc::new(Closable(PollingRwLock::new(Some(socket))));
 
         let watcher = match runtime::current_reactor() {
             Some(reactor) => {
@@ -132,7 +133,7 @@ impl<T: Send + Sync> AsyncSocket<T> {
     /// ended. Also fails in a forked child.
     pub fn with<R>(&self, call: impl FnOnce(&T) -> io::Result<R>) -> io::Result<R> {
         self.origin.check_is_current()?;
-        let socket = self.socket.0.read().unwrap_or_else(PoisonError::into_inner);
+        let socket = self.socket.0.read();
         call(socket.as_ref().ok_or(io::ErrorKind::NotConnected)?)
     }
 

@@ -6,11 +6,13 @@
 
 use std::hint::black_box;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
+use raftmap_process::wait::block_on;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::types::{ClusterId, Position};
+use tokio::sync::mpsc::{Sender, channel};
+use tokio::task::unconstrained;
 
 use crate::kv::{SnapshotDecodeError, SnapshotDecoder, StateMachine};
 use crate::node::core::tables::memory::MemoryShortage;
@@ -26,7 +28,7 @@ pub(in crate::node) enum SnapshotMapBuilder {
     /// Decodes each chunk on the calling thread.
     Inline(Box<SnapshotDecoder>),
     /// Sends each chunk to a thread, which returns the map once the channel is closed.
-    OnThread(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, SnapshotDecodeError>>),
+    OnThread(Sender<Vec<u8>>, JoinHandle<Result<StateMachine, SnapshotDecodeError>>),
 }
 
 impl SnapshotMapBuilder {
@@ -43,10 +45,10 @@ impl SnapshotMapBuilder {
 
     /// Starts the decoding thread. Returns `None` if the system refuses another thread.
     fn spawn_thread() -> Option<Self> {
-        let (sender, chunks) = sync_channel::<Vec<u8>>(MAP_BUILDER_QUEUED_CHUNKS_MAX);
+        let (sender, mut chunks) = channel::<Vec<u8>>(MAP_BUILDER_QUEUED_CHUNKS_MAX);
         let thread = raftmap_process::threads::spawn("raftmap-load", move || {
             let mut decoder = SnapshotDecoder::new();
-            for chunk in chunks {
+            while let Some(chunk) = chunks.blocking_recv() {
                 // Grow the thread's heap in one step. glibc grows it only by the requested size, which would otherwise
                 // cost a system call for each page of the map.
                 drop(black_box(Vec::<u8>::with_capacity(chunk.len() * 3 / 2)));
@@ -61,7 +63,7 @@ impl SnapshotMapBuilder {
     pub(in crate::node) fn feed(&mut self, content: &[u8]) {
         match self {
             Self::Inline(decoder) => drop(decoder.feed(content)),
-            Self::OnThread(chunks, _) => drop(chunks.send(content.to_vec())),
+            Self::OnThread(chunks, _) => drop(block_on(unconstrained(chunks.send(content.to_vec())))),
         }
     }
 
