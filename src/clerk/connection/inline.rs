@@ -17,6 +17,10 @@ pub(crate) trait CallerThreadReplica: Send + Sync + RefUnwindSafe {
     /// Calls `submit`, which sends a request to the replica. If the replica is idle, then runs it on this thread to
     /// serve that request.
     fn submit_and_serve(&self, submit: &mut dyn FnMut());
+
+    /// Runs the replica on this thread for the requests that are queued, if it is idle. This is for the thread on which
+    /// a host has received a guest's request.
+    fn serve_queued(&self);
 }
 
 /// A function that calls the short wait that it is given. It may release a lock meanwhile, such as Python's GIL.

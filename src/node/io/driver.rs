@@ -11,7 +11,8 @@
 //! task shares the node's runtime with the network's tasks, so that a request needs no thread switch.
 //!
 //! While the task sleeps, a blocking caller of a *private map* (a map without a network) may run a few iterations
-//! *inline*, in the task's place. A lone write is then proposed, synced and applied on its caller's thread.
+//! *inline*, in the task's place. A lone write is then proposed, synced and applied on its caller's thread. The
+//! host of a shared map does the same on the thread that has received a guest's request.
 
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -103,13 +104,13 @@ impl<E: ReplicaEnvironment> ReplicaDriver<E> {
     }
 
     /// Runs a few iterations on the calling thread. Returns `true` if the task may sleep on, and `false` if the task
-    /// must be woken up.
-    fn run_inline(&self) -> bool {
+    /// must be woken up. `is_caller` says that the thread waits for its own write, however slow the disk is.
+    fn run_inline(&self, is_caller: bool) -> bool {
         let Ok(mut guard) = self.state.try_lock() else { return false };
         let Some(state) = guard.as_mut() else { return false };
 
         // Propose and sync the caller's write. If it is the client's first, one iteration only opens the session.
-        self.shared.is_run_by_caller.store(true, Ordering::Relaxed);
+        self.shared.is_run_by_caller.store(is_caller, Ordering::Relaxed);
         state.run_iteration_for_inputs(&self.shared);
         if matches!(state.next, ReplicaDriverAction::RunAgain) {
             state.run_iteration_for_inputs(&self.shared);
@@ -140,7 +141,13 @@ impl<E: ReplicaEnvironment + Send> CallerThreadReplica for ReplicaDriver<E> {
         };
 
         submit();
-        claim.is_done = self.run_inline();
+        claim.is_done = self.run_inline(true);
+    }
+
+    fn serve_queued(&self) {
+        if let Some(mut claim) = self.shared.inbox.try_claim_replica() {
+            claim.is_done = self.run_inline(false);
+        }
     }
 }
 

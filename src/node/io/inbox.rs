@@ -192,6 +192,14 @@ impl Inbox {
         if was_sleeping { Some(InlineReplicaGuard { inbox: self, is_done: false }) } else { None }
     }
 
+    /// Calls `push`, whose inputs do not wake the replica's task. The caller must try to claim the replica soon afterwards.
+    pub fn without_waking<T>(&self, push: impl FnOnce() -> T) -> T {
+        let was_sleeping = std::mem::take(&mut self.lock().sleeping);
+        let pushed = push();
+        self.lock().sleeping |= was_sleeping;
+        pushed
+    }
+
     /// Returns whether any input is queued.
     pub fn has_inputs(&self) -> bool {
         !self.lock().inputs.is_empty()

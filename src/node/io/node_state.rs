@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use raftmap_storage::types::{DiskId, NodeId};
 
 use crate::clerk::NodeFailure;
+use crate::clerk::connection::inline::CallerThreadReplica;
 use crate::clerk::connection::shelf::LentMapCell;
 use crate::node::core::membership::PeerAdmission;
 use crate::node::core::stop::StopReason;
@@ -38,6 +39,8 @@ pub struct SharedNodeState {
     pub crashed: AtomicBool,
     /// Whether a blocking caller is running the replica on its own thread, to propose its own write.
     pub(in crate::node) is_run_by_caller: AtomicBool,
+    /// The replica of a private map, for the threads that may run it in place of its task.
+    pub(in crate::node) inline_replica: std::sync::OnceLock<std::sync::Weak<dyn CallerThreadReplica>>,
     /// Whether a graceful stop has begun.
     pub is_stopping: AtomicBool,
     /// The part of the node's description that its start has found: why the old log was set aside, if it was.

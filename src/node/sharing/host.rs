@@ -394,7 +394,7 @@ impl GuestConnection {
 
         match verdict {
             Verdict::Forward => {
-                let submitted = submit_request(&node.inbox, self.client, SESSION_OWNER, request, length);
+                let submitted = self.forward(request, length);
                 if let Err(refusal) = submitted {
                     node.clients.refuse(self.client, ids, &refusal);
                 }
@@ -411,6 +411,17 @@ impl GuestConnection {
             Verdict::RepeatedId => return Err(io::Error::other("two requests have one id")),
         }
         Ok(())
+    }
+
+    /// Queues a request for the replica. If the request has come alone, this thread will run the replica for it, so that
+    /// the host wakes no other.
+    fn forward(&self, request: Request, length: usize) -> Result<(), Refusal> {
+        let Guest { node, stream, .. } = &*self.guest;
+        let submit = || submit_request(&node.inbox, self.client, SESSION_OWNER, request, length);
+
+        let Some(replica) = node.inline_replica.get().and_then(Weak::upgrade) else { return submit() };
+        let is_served_here = stream.socket.run_after_events(move || replica.serve_queued());
+        if is_served_here { node.inbox.without_waking(submit) } else { submit() }
     }
 
     /// Releases what a guest that has left was holding. This must not run when the host closes, because the guest then

@@ -425,6 +425,7 @@ fn spawn_replica<F: Fs>(
     // A blocking caller of a private map may run the replica on its own thread.
     if options.private.is_some() {
         clerk.set_inline_replica(Arc::downgrade(&driver) as _);
+        let _set_once = shared.inline_replica.set(Arc::downgrade(&driver) as _);
     }
 
     // The guard stops the whole node when the task ends, even by a panic.

@@ -22,6 +22,8 @@ mod proc_files;
 #[cfg(feature = "runtime")]
 mod reactor;
 #[cfg(feature = "runtime")]
+mod relief;
+#[cfg(feature = "runtime")]
 pub mod runtime;
 #[cfg(feature = "runtime")]
 pub mod socket;

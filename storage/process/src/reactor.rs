@@ -25,16 +25,17 @@ use mio::event::Event;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Token};
 
+use crate::relief::{self, Relief};
 use crate::{ParentOnly, lock, threads, without_forks};
 
 /// The token of the event that tells the thread to exit. Sockets get their tokens from 0 upwards.
-const STOP_TOKEN: Token = Token(usize::MAX);
+pub(crate) const STOP_TOKEN: Token = Token(usize::MAX);
 /// How many events the thread takes from the queue at once. Further events stay queued for its next wait.
-const EVENTS_MAX: usize = 256;
+pub(crate) const EVENTS_MAX: usize = 256;
 
 thread_local! {
-    /// Whether a task that is woken on this thread may be polled right here. Set on a reactor's thread, except while
-    /// that thread polls a task. See [`run_on_socket_thread`](crate::socket::run_on_socket_thread).
+    /// Whether a task that is woken on this thread may be polled right here. Set while a reactor's thread passes on
+    /// events, except while it polls a task. See [`run_on_socket_thread`](crate::socket::run_on_socket_thread).
     pub(crate) static MAY_RUN_WOKEN_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -279,7 +280,6 @@ impl Reactor {
 
     /// Runs the reactor's thread: waits for events and wakes tasks, until the queue is closed.
     fn run(&self, poller: &SharedPoller) {
-        MAY_RUN_WOKEN_TASK.set(true);
         let mut events = Events::with_capacity(EVENTS_MAX);
 
         loop {
@@ -294,25 +294,52 @@ impl Reactor {
             if events.iter().any(|event| event.token() == STOP_TOKEN) {
                 return;
             }
-            for event in &events {
-                self.dispatch(event);
-            }
+            self.dispatch(events.iter().map(SocketEvent::from));
         }
     }
 
-    /// Wakes the tasks that wait for `event`, unless its socket has been deregistered meanwhile.
-    #[inline]
-    fn dispatch(&self, event: &Event) {
-        // The lock is released before any task is woken.
-        let found = lock(&self.0).sockets.get(&event.token()).map(|socket| socket.readiness.clone());
-        let Some(readiness) = found else { return };
+    /// Wakes the tasks that wait for `events`, and then does the work that one of them has left for this thread.
+    pub(crate) fn dispatch(&self, events: impl Iterator<Item = SocketEvent>) {
+        relief::dispatch_and_work(|| {
+            for event in events {
+                // The lock is released before any task is woken. The socket may have been deregistered meanwhile.
+                let found = lock(&self.0).sockets.get(&event.token).map(|socket| socket.readiness.clone());
+                let Some(readiness) = found else { continue };
 
-        // A connection that has failed or ended wakes both directions, whose next calls then report the reason.
-        if event.is_readable() || event.is_read_closed() || event.is_error() {
-            readiness.read.on_event();
+                if event.may_read {
+                    readiness.read.on_event();
+                }
+                if event.may_write {
+                    readiness.write.on_event();
+                }
+            }
+        });
+    }
+
+    /// Starts the [relief] unless it runs already, and returns whether there is one.
+    pub(crate) fn ensure_relief(self: &Arc<Self>) -> bool {
+        let Some(queue) = &mut lock(&self.0).queue else { return false };
+        if queue.relief.is_none() {
+            queue.relief = Relief::start(self.clone(), &queue.registry, &queue.stop[1]).ok();
         }
-        if event.is_writable() || event.is_write_closed() || event.is_error() {
-            readiness.write.on_event();
+        queue.relief.is_some()
+    }
+}
+
+/// What the queue has reported of one socket. A connection that has failed or ended wakes both directions, whose next
+/// calls then report the reason.
+pub(crate) struct SocketEvent {
+    pub(crate) token: Token,
+    pub(crate) may_read: bool,
+    pub(crate) may_write: bool,
+}
+
+impl From<&Event> for SocketEvent {
+    fn from(event: &Event) -> Self {
+        Self {
+            token: event.token(),
+            may_read: event.is_readable() || event.is_read_closed() || event.is_error(),
+            may_write: event.is_writable() || event.is_write_closed() || event.is_error(),
         }
     }
 }
@@ -333,6 +360,7 @@ struct EventQueue {
     /// The two ends of a socket pair. Shutting down the first wakes the thread, which watches the second. Mio's own
     /// waker does not expose its descriptor, so it could not be closed in a forked child.
     stop: [ParentOnly<UnixStream>; 2],
+    relief: Option<Relief>,
 }
 
 impl EventQueue {
@@ -349,7 +377,7 @@ impl EventQueue {
         let poller = Arc::new(Mutex::new(Some(poller)));
         let thread_poller = poller.clone();
         let _detached = threads::spawn("raftmap-io", move || reactor.run(&thread_poller))?;
-        Ok(Self { poller, registry, stop })
+        Ok(Self { poller, registry, stop, relief: None })
     }
 
     /// Makes the queue report, under `token`, when `descriptor` becomes readable.
@@ -363,5 +391,6 @@ impl Drop for EventQueue {
         // The thread holds the poller's lock while it waits. Wake it first, and then close the queue.
         let _is_connected = self.stop[0].shutdown(Shutdown::Write);
         *lock(&self.poller) = None;
+        self.relief = None;
     }
 }

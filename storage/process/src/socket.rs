@@ -34,7 +34,7 @@ use crate::fork::Origin;
 use crate::reactor::{Close, MAY_RUN_WOKEN_TASK, Reactor, SocketReadiness, is_would_block};
 use crate::runtime::{Boxed, boxed};
 use crate::wait::PollingRwLock;
-use crate::{ParentOnly, lock, runtime};
+use crate::{ParentOnly, lock, relief, runtime};
 
 /// After this many calls in a row without a wait, a task yields, so that one busy socket cannot starve the others.
 const CALLS_WITHOUT_YIELD_MAX: u32 = 32;
@@ -244,6 +244,20 @@ impl<T: Send + Sync> AsyncSocket<T> {
         }
     }
 
+    /// Has this thread do `work` once it has passed on its present events. Returns `false`, and drops `work`, unless this
+    /// is the reactor's thread and has no other work.
+    ///
+    /// Another thread serves the sockets meanwhile, so `work` may block, but only on one thread at a time.
+    pub fn run_after_events(&self, work: impl FnOnce() + 'static) -> bool {
+        let Watcher::Own { reactor, .. } = self.watcher() else { return false };
+        if !relief::takes_work() || !reactor.ensure_relief() {
+            return false;
+        }
+
+        relief::leave_work(Box::new(work));
+        true
+    }
+
     /// Counts a call, and yields if there have been too many in a row. Tokio's own cooperative budget does not apply on
     /// the reactor's thread.
     pub async fn yield_if_busy(&self) {
@@ -438,6 +452,44 @@ mod tests {
             });
             assert!(received == sent, "{driver:?}");
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_socket_is_served_while_the_work_that_its_task_has_left_blocks() {
+        let runtime = start_runtime(IoDriver::Own);
+        let (ours, mut theirs) = connect(&runtime);
+        theirs.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        let (begun, has_begun) = std::sync::mpsc::channel();
+
+        // The work blocks for as long as the test keeps the sender that it is given.
+        runtime.handle().spawn(run_on_socket_thread(async move {
+            let mut is_left = false;
+            while !is_left {
+                ours.read(|mut socket| socket.read(&mut [0])).await.unwrap();
+                let begun = begun.clone();
+                is_left = ours.run_after_events(move || {
+                    let (release, released) = std::sync::mpsc::channel::<()>();
+                    begun.send(release).unwrap();
+                    released.recv().unwrap_err();
+                });
+                ours.with(|mut socket| socket.write(&[is_left.into()])).unwrap();
+            }
+            assert!(!ours.run_after_events(|| ()), "one piece of work at a time");
+            echo(ours).await;
+        }));
+
+        let mut exchange = |byte| {
+            let mut bytes = [byte];
+            theirs.write_all(&bytes).unwrap();
+            theirs.read_exact(&mut bytes).unwrap();
+            bytes[0]
+        };
+        // The runtime's own thread may find the first bytes.
+        while exchange(0) == 0 {}
+        let _release = has_begun.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert_eq!([exchange(7), exchange(8)], [7, 8]);
+        drop(runtime);
     }
 
     #[test]

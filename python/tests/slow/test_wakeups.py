@@ -1,0 +1,68 @@
+"""Which threads a guest's writes wake. A stall of the disk wakes more, so each test repeats until there is none."""
+
+import re
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from support import Programs, wait_for
+
+import raftmap
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+
+CALLS = 100
+
+
+def host():
+    with raftmap.open("map"):
+        print("open")
+        time.sleep(3600)
+
+
+def sleeps(pid, thread):
+    """Returns how often the threads of this name have gone to sleep."""
+    states = [status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status")]
+    named = [state for state in states if state.startswith(f"Name:\t{thread}\n")]
+    assert named
+    return sum(int(re.search(r"\nvoluntary_ctxt_switches:\s*(\d+)", state)[1]) for state in named)
+
+
+def hardly_wakes(pid, thread, call):
+    try:
+        before = sleeps(pid, thread)
+        for _ in range(CALLS):
+            call()
+        return 0 <= sleeps(pid, thread) - before < CALLS / 2
+    except (FileNotFoundError, ProcessLookupError):
+        return False  # A thread has just ended.
+
+
+@pytest.fixture
+def shared(tmp_path):
+    with Programs(tmp_path) as programs:
+        process = programs.call(host)
+        process.wait_for_lines(1)
+        with raftmap.open(tmp_path / "map") as guest:
+            yield process.pid, guest
+
+
+def test_a_lone_write_is_served_by_the_thread_that_has_received_it(shared):
+    pid, guest = shared
+
+    def write():
+        guest.incr("n")
+        time.sleep(0.001)
+
+    wait_for(lambda: hardly_wakes(pid, "raftmap-node", write), "the host's node to sleep on")
+
+
+def test_a_free_lock_needs_no_background_task(shared):
+    _, guest = shared
+
+    def lock():
+        with guest.lock("lock", ttl=600):
+            pass
+
+    wait_for(lambda: hardly_wakes("self", "raftmap-python", lock), "the guest's runtime to sleep on")
