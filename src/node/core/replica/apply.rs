@@ -145,7 +145,9 @@ impl Replica {
         let Some(last) = committed.last() else { return Ok(()) };
         self.write_latencies.on_committed(last.position.index, now);
 
-        if self.backlog.is_empty() && self.tables.may_apply_in_place(&self.map, self.view()) {
+        let is_in_place =
+            self.tables.are_unneeded(&self.map) || self.tables.may_apply_in_place(&self.map, self.view());
+        if self.backlog.is_empty() && is_in_place {
             return self.apply_in_place(now, &committed, effects);
         }
 

@@ -148,6 +148,13 @@ impl Tables {
         map.has_tables() || self.is_move_due(map, view)
     }
 
+    /// Returns whether the map is in memory and within its memory share, so that no rule for tables applies. Each write
+    /// asks this first, because it needs no [`ReplicaView`].
+    #[inline]
+    pub fn are_unneeded(&self, map: &StateMachine) -> bool {
+        !map.has_tables() && map.footprint() <= self.sizes().map_bytes
+    }
+
     /// Returns whether the map is in memory, has outgrown that memory, and can move to tables.
     #[inline]
     pub fn is_move_due(&self, map: &StateMachine, view: ReplicaView) -> bool {

@@ -1,5 +1,6 @@
 //! The calls on the owner's record: the folder `RAFTMAP-OWNER`, and the [token](super) in it.
 
+use std::ffi::CString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -32,15 +33,20 @@ pub(super) struct OwnerRecord {
     pub(super) dir: PathBuf,
     /// The record's folder, relative to `base`.
     folder: PathBuf,
+    /// The same path, ready for the system call that each write makes.
+    c_folder: CString,
 }
 
 impl OwnerRecord {
     pub(super) fn of(base: &BaseDir, dir: &Path) -> Self {
-        Self { base: base.clone(), dir: dir.into(), folder: dir.join(OWNER_RECORD_DIR) }
+        let folder = dir.join(OWNER_RECORD_DIR);
+        // No directory has a NUL in its path, and the empty path finds nothing either.
+        let c_folder = CString::new(folder.as_os_str().as_encoded_bytes()).unwrap_or_default();
+        Self { base: base.clone(), dir: dir.into(), folder, c_folder }
     }
 
     pub(super) fn exists(&self) -> bool {
-        statat(self.base.fd(), &self.folder, AtFlags::SYMLINK_NOFOLLOW)
+        statat(self.base.fd(), self.c_folder.as_c_str(), AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Directory)
     }
 

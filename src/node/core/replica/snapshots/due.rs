@@ -68,7 +68,7 @@ impl Replica {
 
         // A snapshot flushes if the map has tables or is about to get its first. `view` supplies the facts about this
         // replica that the rules for tables need.
-        if self.tables.snapshot_flushes(&self.map, self.view()) {
+        if !self.tables.are_unneeded(&self.map) && self.tables.snapshot_flushes(&self.map, self.view()) {
             self.is_table_snapshot_due()
         } else {
             self.is_whole_map_snapshot_due()
