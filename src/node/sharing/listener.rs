@@ -1,7 +1,9 @@
-//! Accepts the connections to a shared map's host, also on a disk that is too full for the socket's file.
+//! Accepts the connections to a shared map's host, also where the socket's file cannot be made: on a full disk, and on
+//! a file system without sockets.
 //!
 //! On Linux such a host listens on an abstract address, which takes no file. That does not reach the processes of
-//! earlier releases or of other network namespaces, so the host keeps trying to make the file.
+//! earlier releases or of other network namespaces, so on a full disk the host keeps trying to make the file. On other
+//! systems, a host without the file serves only itself.
 
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -11,32 +13,51 @@ use std::time::Duration;
 use raftmap_process::socket::AsyncSocket;
 use raftmap_process::{ParentOnly, peer_user};
 use raftmap_storage::os::{Access, SharedDir};
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
 /// The pause between two attempts to make the socket's file.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The errors with which file systems refuse a socket, such as FAT, SMB, and the shared folders of virtual machines.
+const REFUSALS_OF_SOCKETS: [Errno; 7] =
+    [Errno::PERM, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::IO, Errno::NAMETOOLONG];
+
 /// The listening sockets of a host.
 pub(super) struct Listener {
     dir: SharedDir,
+    /// Whether the file system refuses sockets, so that no further attempt is made.
+    is_file_refused: bool,
     /// The socket in the directory, once there was space for it.
     in_directory: OnceLock<AsyncSocket<UnixListener>>,
-    /// The abstract socket, if the disk was full at the start and the system has such sockets.
+    /// The abstract socket, if the file could not be made at the start and the system has such sockets.
     without_file: Option<AsyncSocket<UnixListener>>,
 }
 
 impl Listener {
     /// Starts to listen. The caller must hold the directory's lock for as long as it accepts connections.
     pub(super) fn open(dir: &SharedDir) -> io::Result<Self> {
-        let (in_directory, without_file) = match dir.listen().and_then(AsyncSocket::new) {
-            Err(error)
-                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
-            {
-                (OnceLock::new(), dir.listen_without_file().and_then(AsyncSocket::new).ok())
-            }
-            socket => (OnceLock::from(socket?), None),
+        let listener = Self {
+            dir: dir.clone(),
+            is_file_refused: false,
+            in_directory: OnceLock::new(),
+            without_file: None,
         };
-        Ok(Self { dir: dir.clone(), in_directory, without_file })
+        let error = match dir.listen().and_then(AsyncSocket::new) {
+            Ok(socket) => return Ok(Self { in_directory: socket.into(), ..listener }),
+            Err(error) => error,
+        };
+
+        let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        let is_file_refused =
+            Errno::from_io_error(&error).is_some_and(|code| REFUSALS_OF_SOCKETS.contains(&code));
+        if !is_full && !is_file_refused {
+            return Err(error);
+        }
+
+        tracing::debug!(%error, "a shared map's host has no socket in its directory");
+        let without_file = dir.listen_without_file().and_then(AsyncSocket::new).ok();
+        Ok(Self { is_file_refused, without_file, ..listener })
     }
 
     /// Accepts one connection, and makes it non-blocking. Cancel safe.
@@ -50,6 +71,10 @@ impl Listener {
     }
 
     async fn accept_in_directory(&self) -> io::Result<ParentOnly<UnixStream>> {
+        if self.is_file_refused {
+            return std::future::pending().await;
+        }
+
         loop {
             if let Some(listener) = self.in_directory.get() {
                 return accept_on(listener).await;

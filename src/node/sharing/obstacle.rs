@@ -144,6 +144,10 @@ impl Obstacle<'_> {
             (Occupant::Host, JoinError::NoHost) => {
                 let deleted_file = [SOCKET, LOCK].into_iter().find(|name| !self.path.join(name).exists());
                 Some(match deleted_file {
+                    Some(SOCKET) => format!(
+                        "{host} hosts it, but `{SOCKET}` was deleted or could not be made: restart that process, and if this \
+                         file system takes no sockets, move the map to a local disk or a container's volume"
+                    ),
                     Some(name) => format!("{host} hosts it, but `{name}` was deleted: restart that process"),
                     None => format!("{host} is taking it over, or hosts it {OTHER_PATH}"),
                 })

@@ -53,13 +53,19 @@ impl SharedDir {
         let socket = ParentOnly::open(new_socket)?;
         let base = self.0.base()?;
 
-        // Restrict the socket to its owner. This leaves no gap, because no process can connect before `listen`. In
-        // another user's directory, root must not set the mode by the path, which that user could make a symbolic link.
+        // Restrict the socket to its owner. This leaves no gap, because no process can connect before `listen`. Linux
+        // gives the file the mode of the descriptor, and other systems only change it by the path.
         let mode = Mode::RUSR | Mode::WUSR;
-        let has_mode = base.is_foreign_to_root() && rustix::fs::fchmod(&socket, mode).is_ok();
+        let has_mode = rustix::fs::fchmod(&socket, mode).is_ok();
         with_socket_address(base, self.0.path(), |address| rustix::net::bind(&socket, address))?;
+
+        let set_mode_by_path = || chmodat(base.fd(), SOCKET, mode, AtFlags::empty());
         if !has_mode {
-            chmodat(base.fd(), SOCKET, mode, AtFlags::empty())?;
+            set_mode_by_path().inspect_err(|_| self.remove_socket())?;
+        } else if !base.is_foreign_to_root() {
+            // This overrides the umask. A folder that a Mac shares with a container refuses it. Root must not do it in
+            // another user's directory, where the path may have become a symbolic link.
+            let _restricted_already = set_mode_by_path();
         }
         base.give_to_represented_user(Path::new(SOCKET));
         rustix::net::listen(&socket, BACKLOG)?;
@@ -139,7 +145,7 @@ fn connect_to(directory: &BaseDir, named: &Path) -> io::Result<ParentOnly<UnixSt
     }
 }
 
-/// Connects `socket` to a host that had no disk space for the socket's file, if there is one.
+/// Connects `socket` to a host that could not make the socket's file, if there is one.
 fn connect_without_file(directory: &BaseDir, socket: ParentOnly<OwnedFd>) -> Option<ParentOnly<UnixStream>> {
     rustix::net::connect(&socket, &abstract_address(directory).ok()?).ok()?;
     let stream = socket.convert(|socket| Ok(UnixStream::from(socket))).ok()?;
