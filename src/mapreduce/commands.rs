@@ -36,8 +36,8 @@ use super::sorter::MapOutputSorter;
 const COMMAND_IO_BUFFER_BYTES: usize = 256 * 1024;
 /// The number of bytes that are kept from the end of a command's standard error, for the failure message.
 const COMMAND_STDERR_TAIL_BYTES_MAX: usize = 2_000;
-/// The default capacity of a pipe in bytes. One read into a buffer of this size drains the pipe.
-const PIPE_CAPACITY_BYTES: usize = 64 * 1024;
+/// The default capacity of a pipe in bytes: 16 pages of up to 64 KiB. One read into a buffer of this size drains the pipe.
+const PIPE_CAPACITY_BYTES: usize = 16 * 64 * 1024;
 
 /// Runs the map command in the directory `dir`, feeds it `lines`, and adds each line that it prints to `sorter`. `part`
 /// is the part of an input file from which `lines` reads.

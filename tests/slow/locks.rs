@@ -92,6 +92,21 @@ fn a_lost_lock_kills_every_descendant_of_its_command() {
     assert_eq!(exit_code_and_child_state(&node, holder), (Some(3), None));
 }
 
+#[test]
+fn a_killed_lock_kills_its_descendants_with_busybox_as_grep() {
+    let node = SingleNode::start(&[]);
+    let path = std::env::var("PATH").unwrap();
+    let busybox = std::env::split_paths(&path).map(|dir| dir.join("busybox")).find(|file| file.exists());
+    let tools = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(busybox.expect("busybox is installed"), tools.path().join("grep")).unwrap();
+
+    let mut lock = lock_command(&node, &["job", "--", "sh", "-c", OWN_PROCESS_GROUP_SCRIPT]);
+    let holder = RunningProcess::start(lock.env("PATH", format!("{}:{path}", tools.path().display())));
+    holder.wait_for_line("up");
+    holder.signal("KILL");
+    eventually_blocking("the step to end", || matches!(state_of_step(&node), None | Some('Z')));
+}
+
 /// Deleting the holder's key stands for the expiry of its lease.
 #[test]
 fn a_suspended_job_does_not_run_beside_the_next_holder() {

@@ -9,7 +9,7 @@ use crate::cli::terminal::output::OutputStyle;
 
 const COMPLETIONS_HELP: &str = "\
 To enable completions in every new shell, add a line to its startup file:
-  bash  ~/.bashrc                     source <(raftmap completions bash)
+  bash  ~/.bashrc                     eval \"$(raftmap completions bash)\"
   zsh   ~/.zshrc, after compinit      source <(raftmap completions zsh)
   fish  ~/.config/fish/config.fish    raftmap completions fish | source";
 

@@ -236,13 +236,14 @@ mod tests {
     /// Touching the truncated range of the map would kill this process.
     #[test]
     fn reading_a_truncated_mapped_file_is_an_error_instead_of_sigbus() {
-        let (file, maps) = both(20_000);
-        let earlier: Vec<Bytes> = maps.iter().map(|map| map.read(16_384, 2).unwrap()).collect();
+        // The rest of the file's last page reads as zeros, and a page may have 64 KiB.
+        let (file, maps) = both(200_000);
+        let earlier: Vec<Bytes> = maps.iter().map(|map| map.read(131_072, 2).unwrap()).collect();
         file.set_len(5_000).unwrap();
         assert_eq!(earlier, [[0, 1].as_slice(); 2], "bytes that were read before stay readable");
         for map in maps {
             assert_eq!(map.read(0, 100).unwrap().len(), 100);
-            assert!(map.read(10_000, 100).is_err());
+            assert!(map.read(100_000, 100).is_err());
         }
     }
 

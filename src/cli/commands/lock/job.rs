@@ -39,9 +39,12 @@ const PROCESS_SUSPEND_DELAY: Duration = Duration::from_millis(100);
 /// The watchdog's script. It waits for EOF on stdin, which means that this process has died without stopping the
 /// watchdog. It then kills the command (`$0`), and every process that inherited the environment variable `$1`. It
 /// searches several times, because a process may fork meanwhile.
+///
+/// The variables end with NULs. Some builds of busybox's grep read past those only with `-z`, and others lack that flag.
 const WATCHDOG_SHELL_SCRIPT: &str = r#"read -r _; kill -s KILL "$0"
+nul=; echo a | grep -qz a && nul=-z
 for round in 1 2 3 4 5; do
-    for file in $(grep -lF "$1" /proc/[0-9]*/environ); do id=${file#/proc/}; kill -s KILL "${id%/*}"; done
+    for file in $(grep -lF $nul "$1" /proc/[0-9]*/environ); do id=${file#/proc/}; kill -s KILL "${id%/*}"; done
 done"#;
 
 /// The running command with all its descendants.

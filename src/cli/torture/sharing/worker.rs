@@ -158,7 +158,10 @@ impl Forker {
         // Wait until the run closes the standard input. The child stays alive even after a failure, so that no other
         // process has its id when the run kills it.
         let stdin = io::stdin();
-        while poll(&mut [PollFd::new(&stdin, PollFlags::HUP)], None).is_err() {}
+        let mut watched = [PollFd::new(&stdin, PollFlags::HUP)];
+        while watched[0].revents().is_empty() {
+            let _tried_again = poll(&mut watched, None);
+        }
 
         // End by SIGKILL, because a normal exit would run the parent's exit handlers.
         let _aborts_instead = kill_process(getpid(), Signal::KILL);
