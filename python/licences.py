@@ -1,7 +1,8 @@
-"""Prints the licences of the crates that the native module contains, for the wheel."""
+"""Prints the licences of the crates that the native module contains on the given target, for a release."""
 
 import json
 import subprocess
+import sys
 from pathlib import Path
 
 NOTICE_PREFIXES = ("licen", "copying", "copyright", "notice", "unlicense")
@@ -12,7 +13,8 @@ def cargo(*arguments: str) -> str:
 
 
 def main() -> None:
-    tree = cargo("tree", "--package=raftmap-python", "--edges=normal,no-proc-macro", "--prefix=none")
+    target = f"--target={sys.argv[1]}"
+    tree = cargo("tree", target, "--package=raftmap-python", "--edges=normal,no-proc-macro", "--prefix=none")
     linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
 
     # Many crates have the same text, which is then printed once.

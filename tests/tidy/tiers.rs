@@ -33,7 +33,9 @@ pub(crate) fn find_scripts_without_tier(files: &[File]) -> Vec<String> {
             || tool.is_some_and(|tool| lines.contains(&format!("{tool}() {{ with_tools {tool}; }}").as_str()))
     };
     let is_script = |path: &str| {
-        let is_part = path.strip_prefix(".ci/").is_some_and(|name| !["run", "full", "steps"].contains(&name));
+        let is_part = path
+            .strip_prefix(".ci/")
+            .is_some_and(|name| !["run", "full", "steps", "toolchains"].contains(&name));
         is_part || path.starts_with("tests/") && path.ends_with("/run")
     };
     let lost = files.iter().map(|(path, _)| path).filter(|path| is_script(path) && !is_run(path));

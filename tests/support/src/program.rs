@@ -67,6 +67,11 @@ fn profile_dir() -> PathBuf {
 fn built_programs_dir() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
+        // Tests for another processor set this. The build below would replace their programs with this machine's.
+        if std::env::var_os("PROGRAMS_ARE_BUILT").is_some() {
+            return profile_dir();
+        }
+
         // `--examples` also selects the features of the dev-dependencies, which the test was built with.
         let output = cargo_build().args(["--bins", "--examples"]).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
