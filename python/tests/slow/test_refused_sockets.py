@@ -4,6 +4,7 @@ strace stands in for them, by failing the host's calls of one kind.
 """
 
 import shutil
+import socket
 import stat
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 from support import PATIENCE, Programs
+from test_mounts import mounted
 
 import raftmap
 
@@ -20,9 +22,9 @@ HOST = "import raftmap, time; m = raftmap.open('map'); print(m.incr('n'), flush=
 
 
 @contextmanager
-def host_with(directory, call, fault):
+def host_with(directory, call, fault, *filters):
     trace = directory / "trace"
-    options = ["-f", "-o", trace, "-e", f"trace={call}", "-e", f"inject={call}:{fault}"]
+    options = [*filters, "-f", "-o", trace, "-e", f"trace={call}", "-e", f"inject={call}:{fault}"]
     with Programs(directory) as programs:
         programs.start("strace", *options, sys.executable, "-c", HOST).wait_for_lines(1)
         assert "INJECTED" in trace.read_text()
@@ -45,6 +47,20 @@ def test_workers_share_a_map_in_a_folder_without_sockets(tmp_path, error):
     with host_with(tmp_path, "bind", f"error={error}:when=1") as path, raftmap.open(path) as guest:
         assert guest.incr("n") == 2
         assert not (path / "SOCKET").exists()
+
+
+def test_workers_share_a_map_in_a_folder_that_keeps_a_dead_hosts_socket(tmp_path, monkeypatch):
+    raftmap.open(tmp_path / "volume/map").close()
+    monkeypatch.chdir(tmp_path / "volume/map")
+    with socket.socket(socket.AF_UNIX) as dead:
+        dead.bind("SOCKET")
+
+    with (
+        mounted(tmp_path / "folder", "bindfs", tmp_path / "volume") as folder,
+        host_with(folder, "unlinkat", "error=EOPNOTSUPP", "-P", "SOCKET") as path,
+        raftmap.open(path) as guest,
+    ):
+        assert guest.incr("n") == 2
 
 
 def test_a_lone_process_needs_no_socket_and_a_second_is_told_what_to_do(tmp_path):

@@ -20,8 +20,11 @@ use rustix::process::geteuid;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The errors with which file systems refuse a socket, such as FAT, SMB, and the shared folders of virtual machines.
-const REFUSALS_OF_SOCKETS: [Errno; 7] =
-    [Errno::PERM, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::IO, Errno::NAMETOOLONG];
+const REFUSALS_OF_SOCKETS: [Errno; 6] =
+    [Errno::PERM, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::NAMETOOLONG];
+
+/// The errors that may be temporary.
+const TEMPORARY_ERRORS: [Errno; 3] = [Errno::NOSPC, Errno::DQUOT, Errno::IO];
 
 /// The listening sockets of a host.
 pub(super) struct Listener {
@@ -48,14 +51,13 @@ impl Listener {
             Err(error) => error,
         };
 
-        let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-        let is_file_refused =
-            Errno::from_io_error(&error).is_some_and(|code| REFUSALS_OF_SOCKETS.contains(&code));
-        if !is_full && !is_file_refused {
+        let Some(code) = Errno::from_io_error(&error) else { return Err(error) };
+        let is_file_refused = REFUSALS_OF_SOCKETS.contains(&code);
+        if !is_file_refused && !TEMPORARY_ERRORS.contains(&code) {
             return Err(error);
         }
 
-        tracing::debug!(%error, "a shared map's host has no socket in its directory");
+        tracing::info!(%error, "a shared map's host has no socket in its directory");
         let without_file = dir.listen_without_file().and_then(AsyncSocket::new).ok();
         Ok(Self { is_file_refused, without_file, ..listener })
     }

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap_process::{ParentOnly, peer_user, without_forks};
 use rustix::fs::{AtFlags, FileType, Mode, chmodat, fstat, statat};
+use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketType,
@@ -24,6 +25,7 @@ use rustix::net::{
 
 use super::base::{self, BaseDir};
 use super::file_lock::{LockMode, is_blocked};
+use super::mounts;
 use super::occupant::is_host_file_locked;
 use super::shared::SharedDir;
 use crate::node_file::NODE_FILE_NAME;
@@ -52,6 +54,7 @@ impl SharedDir {
 
         let socket = ParentOnly::open(new_socket)?;
         let base = self.0.base()?;
+        check_old_socket_is_gone(base)?;
 
         // Restrict the socket to its owner. This leaves no gap, because no process can connect before `listen`. Linux
         // gives the file the mode of the descriptor, and other systems only change it by the path.
@@ -117,6 +120,20 @@ impl SharedDir {
     }
 }
 
+/// Fails with `ENOTSUP` if the file system keeps the socket of a dead host, as the shared folders of a virtual machine may.
+///
+/// A host may then go on without the file. It must not on a local disk, where guests trust a board until the file changes.
+fn check_old_socket_is_gone(base: &BaseDir) -> io::Result<()> {
+    let is_left = match statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW) {
+        Ok(found) => FileType::from_raw_mode(found.st_mode) == FileType::Socket,
+        Err(error) => error == Errno::NOTSUP,
+    };
+    if is_left && !mounts::is_plainly_local(&*base.open_dir(Path::new("."))?) {
+        return Err(Errno::NOTSUP.into());
+    }
+    Ok(())
+}
+
 /// Sends [`KNOCK`] to the directory's host, if it has one. `dir` is the directory's path relative to `base`, and
 /// `named` is the path by which it was opened.
 pub(super) fn knock(base: &BaseDir, named: &Path, dir: &Path) {
@@ -138,10 +155,7 @@ fn connect_to(directory: &BaseDir, named: &Path) -> io::Result<ParentOnly<UnixSt
     let socket = ParentOnly::open(new_socket)?;
     match with_socket_address(directory, named, |address| rustix::net::connect(&socket, address)) {
         Ok(()) => socket.convert(|socket| Ok(socket.into())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            connect_without_file(directory, socket).ok_or(error)
-        }
-        Err(error) => Err(error),
+        Err(error) => connect_without_file(directory, socket).ok_or(error),
     }
 }
 
