@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use super::runtime::{BlockingRuntime, BlockingWrapper};
+use crate::clerk::connection::inline::allow_short_wait;
 use crate::results;
 use crate::settings::DEFAULT_DEADLINE;
 use crate::{Condition, Result, Versioned};
@@ -76,7 +77,8 @@ impl Lease {
     /// # Errors
     /// As [`crate::Lease::lock_timeout`].
     pub fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
-        let acquired = self.runtime.wait_with_timers(self.inner.lock_timeout(name.as_ref(), timeout))?;
+        let acquire = || self.runtime.wait_with_timers(self.inner.lock_timeout(name.as_ref(), timeout));
+        let acquired = allow_short_wait(|wait| wait(), acquire)?;
         Ok(acquired.map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
@@ -159,8 +161,8 @@ impl Drop for Lock {
     #[inline]
     fn drop(&mut self) {
         // A drop cannot report an error. If the release fails, the lock expires after its TTL.
-        let _expires_otherwise =
-            self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.release_if_held());
+        let release = || self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.release_if_held());
+        let _expires_otherwise = allow_short_wait(|wait| wait(), release);
     }
 }
 

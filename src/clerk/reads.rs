@@ -24,7 +24,9 @@ use tokio::task::coop::consume_budget;
 use super::connection::shelf::Loan;
 use super::error::Result;
 use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
-use crate::kv::{KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSelection, Scan, Versioned};
+use crate::kv::{
+    KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSelection, Scan, StateMachine, Versioned,
+};
 use crate::wire::client::{Query, ResponseBody};
 
 impl Clerk {
@@ -264,16 +266,27 @@ impl Clerk {
             return None;
         }
 
-        self.read_from_lent_map(reads, |loan| {
-            let map = &loan.lent.map;
-            let found = match map.get(key) {
-                Ok(found) => found,
-                // The block may be missing from the cache. Read again, and wait for the disk.
-                Err(_) if self.may_block_on_tables() => map.clone_allowing_blocking_reads().get(key).ok()?,
-                Err(_) => return None,
-            };
-            Some((map.applied_index().0, found))
-        })
+        self.read_from_lent_map(
+            reads,
+            #[inline(always)]
+            |loan| {
+                let map = &loan.lent.map;
+                let found = match map.get(key) {
+                    Ok(found) => found,
+                    Err(_) => self.get_from_disk(map, key)?,
+                };
+                Some((map.applied_index().0, found))
+            },
+        )
+    }
+
+    /// Reads `key` again, whose block was not in the cache. Returns `None` if that fails, or this caller may not wait.
+    #[cold]
+    fn get_from_disk(&self, map: &StateMachine, key: &[u8]) -> Option<Option<Versioned>> {
+        if !self.may_block_on_tables() {
+            return None;
+        }
+        map.clone_allowing_blocking_reads().get(key).ok()
     }
 
     /// Reads `key` on the general path. The future is boxed, so that the future of every `get` stays small.

@@ -244,6 +244,7 @@ impl LentMapReader {
     ///
     /// A caller that must stay in one cluster passes the client's count of cluster changes in that cluster as `bound`.
     /// `now` returns the time since the client started, which is the clock of `confirmed`.
+    #[inline]
     pub(super) fn read_if_fresh<T>(
         &self,
         reads: Reads,

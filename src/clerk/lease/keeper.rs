@@ -188,6 +188,12 @@ pub(in crate::clerk) fn check_lease_ttl(ttl: Duration) -> Result<()> {
 /// A blocking caller may [finish a request within one poll](crate::clerk::connection::inline). A free lock and a release
 /// then involve no other thread.
 pub(super) fn start_here(runtime: &Handle, mut task: Boxed<'static, ()>) {
+    // A thread that is exiting cannot enter a runtime.
+    if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
+        runtime.spawn(task);
+        return;
+    }
+
     let _context = runtime.enter();
     let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     if polled.is_pending() {
