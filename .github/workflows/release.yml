@@ -23,7 +23,7 @@ jobs:
           - { what: aarch64-unknown-linux-gnu, runner: ubuntu-24.04-arm }
           - { what: aarch64-unknown-linux-musl, runner: ubuntu-24.04-arm }
           - { what: aarch64-apple-darwin, runner: macos-15 }
-          - { what: x86_64-apple-darwin, runner: macos-15 }
+          - { what: x86_64-apple-darwin, runner: macos-15-intel }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:

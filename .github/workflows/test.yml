@@ -17,6 +17,8 @@ jobs:
         with:
           # The gate checks the subjects of the commits.
           fetch-depth: 0
+      # A newer clippy has new warnings.
+      - run: rustup default 1.95.0
       - run: .ci/run
 
   macos:

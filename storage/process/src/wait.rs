@@ -6,6 +6,9 @@
 //!
 //! So a thread of the program waits only on what it has made for that wait. This holds on every system, so that the
 //! tests on Linux run the same code.
+//!
+//! A `OnceLock` and tokio's `watch` still park a thread that loses a race for them. The semaphore is made at the first
+//! park, so that harms a child only if the same thread has also parked in the parent.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
