@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn library_error_messages_get_their_command_line_hints() {
-        let messages = include_str!("../../tests/snapshots/errors.txt");
+        let messages = include_str!("../../tests/expected/errors.txt");
         for (phrase, hint) in ERROR_MESSAGE_HINTS {
             let message = messages.lines().find(|message| message.contains(phrase)).expect(phrase);
             assert!(with_error_hint(message.into()).contains(hint));

@@ -38,9 +38,9 @@ fn usage_error(line: &str) -> String {
     error.to_string()
 }
 
-/// Compares a text with its file in `tests/snapshots`. `UPDATE_EXPECT=1` rewrites the file instead.
+/// Compares a text with its file in `tests/expected`. `UPDATE_EXPECT=1` rewrites the file instead.
 pub(crate) fn assert_snapshot(name: &str, text: &str) {
-    expect_test::expect_file![format!("{}/tests/snapshots/{name}.txt", env!("CARGO_MANIFEST_DIR"))]
+    expect_test::expect_file![format!("{}/tests/expected/{name}.txt", env!("CARGO_MANIFEST_DIR"))]
         .assert_eq(text);
 }
 

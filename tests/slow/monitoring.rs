@@ -1,4 +1,4 @@
-//! Readiness, metrics and the HTTP listener. tests/monitoring has the tests with Prometheus and a browser.
+//! Readiness, metrics and the HTTP listener. tests/external/monitoring has the tests with Prometheus and a browser.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

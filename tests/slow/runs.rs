@@ -1,4 +1,4 @@
-//! Runs of `raftmap demo` and `raftmap torture`, and their reports. The suites `long` and `timed` share this.
+//! Runs of `raftmap demo` and `raftmap torture`, and their reports. The suites `stress` and `timed` share this.
 
 use std::fs;
 use std::process::Command;

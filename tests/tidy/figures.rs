@@ -13,7 +13,6 @@ struct Figure {
 const FIGURES: &[Figure] = &[
     Figure { claim: " times as many durable writes", row: "put, 256 clients", beside: "etcd" },
     Figure { claim: " of etcd's time", row: "put, 1 client, median time", beside: "etcd" },
-    Figure { claim: " of LMDB's time", row: "`get`, ns", beside: "LMDB" },
 ];
 
 /// The figures that the README lacks, or that differ from their ratio at the README's precision.

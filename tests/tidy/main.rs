@@ -258,7 +258,7 @@ fn paths_and_identifiers_named_in_the_docs_exist() {
     assert_no_violations(pages::find_broken_links(&files));
     assert_no_violations(pages::find_unknown_names(&files));
     assert_no_violations(pages::find_undocumented_folders(&files, page("ARCHITECTURE.md")));
-    assert_no_violations(pages::find_undocumented_suites(&files, page("docs/internals/testing.md")));
+    assert_no_violations(pages::find_undocumented_suites(&files, page("tests/README.md")));
     assert_no_violations(pages::find_untested_examples(&files));
     assert_no_violations(pages::find_stale_quotes(&files, page("docs/messages.md")));
 }

@@ -144,11 +144,11 @@ pub(crate) fn find_undocumented_folders(files: &[File], architecture: &str) -> V
     missing.chain(gone).collect()
 }
 
-/// The suites and tools in `tests/` that the page on testing leaves out.
+/// The suites and tools in `tests/` that its README leaves out.
 pub(crate) fn find_undocumented_suites(files: &[File], testing: &str) -> Vec<String> {
     let named: BTreeSet<&str> = prose_lines(testing).flat_map(code_spans).collect();
     let there: BTreeSet<&str> = children(files, "tests");
-    there.difference(&named).map(|name| format!("docs/internals/testing.md does not name `{name}`")).collect()
+    there.difference(&named).map(|name| format!("tests/README.md does not name `{name}`")).collect()
 }
 
 /// Pages with examples that no test compiles. Those for the shell are in src/cli/tests.rs.

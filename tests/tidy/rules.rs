@@ -401,7 +401,7 @@ const RESTRICTED_PACKAGES: &[(&[&str], &[&str])] = &[
     (&["bincode"], &["src/codec.rs"]),
     (
         &["quinn", "quinn_proto", "rustls", "tokio_rustls", "rcgen", "x509_parser", "socket2", "webpki"],
-        &["net", "tests/wire", "tests/hostile", "tests/timed", "tests/fuzz"],
+        &["net", "tests/wire", "tests/timed", "tests/fuzz"],
     ),
 ];
 

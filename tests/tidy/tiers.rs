@@ -22,13 +22,13 @@ pub(crate) fn find_suites_without_tier(files: &[File]) -> Vec<String> {
     lost.map(|name| format!("no tier runs the tests of `{name}`")).collect()
 }
 
-/// The scripts `.ci/NAME` and `tests/NAME/run` that no step of the two tiers runs.
+/// The scripts `.ci/NAME` and `tests/**/run` that no step of the two tiers runs.
 pub(crate) fn find_scripts_without_tier(files: &[File]) -> Vec<String> {
     let tiers = files.iter().filter(|(path, _)| path == ".ci/run" || path == ".ci/full");
     let lines = Vec::from_iter(tiers.flat_map(|(_, script)| script.lines()).map(str::trim_start));
     let is_run = |path: &str| {
         let runs = |line: &&str| line.starts_with("step ") && !line.contains("shellcheck");
-        let tool = path.strip_prefix("tests/").and_then(|rest| rest.strip_suffix("/run"));
+        let tool = path.strip_prefix("tests/external/").and_then(|rest| rest.strip_suffix("/run"));
         lines.iter().copied().filter(runs).any(|line| line.split(' ').any(|word| word == path))
             || tool.is_some_and(|tool| lines.contains(&format!("{tool}() {{ with_tools {tool}; }}").as_str()))
     };

@@ -1,11 +1,11 @@
-//! The attacks of the suite `hostile`, with bounds on time: no election happens, no write is slow, and every node hears of the
+//! The attacks of `tests/wire/nodes`, with bounds on time: no election happens, no write is slow, and every node hears of the
 //! writes within the time after which a follower would ask for votes.
 
-#[path = "../hostile/arena.rs"]
+#[path = "../wire/nodes/arena.rs"]
 mod arena;
-#[path = "../hostile/member.rs"]
+#[path = "../wire/nodes/member.rs"]
 mod member;
-#[path = "../hostile/strangers.rs"]
+#[path = "../wire/nodes/strangers.rs"]
 mod strangers;
 
 use std::cell::Cell;

@@ -1,4 +1,5 @@
-//! The transport on real sockets: friends, strangers, restarts, bursts and hostile bytes. The bounds on its times are in
+//! The transport on real sockets: friends, strangers, restarts, bursts and hostile bytes. `nodes` attacks whole nodes.
+//! The bounds on its times are in
 //! `tests/timed/transport.rs`.
 
 #![expect(
@@ -16,6 +17,7 @@ mod hostile;
 mod identity;
 mod initials;
 mod links;
+mod nodes;
 mod peers;
 mod relay;
 mod snapshots;

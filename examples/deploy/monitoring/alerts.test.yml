@@ -1,4 +1,4 @@
-# Unit tests of alerts.yml: `promtool test rules alerts.test.yml`. tests/monitoring/outages.py plays whole outages.
+# Unit tests of alerts.yml: `promtool test rules alerts.test.yml`. tests/external/monitoring/outages.py plays whole outages.
 rule_files:
   - alerts.yml
 evaluation_interval: 1m

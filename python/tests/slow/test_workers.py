@@ -1,4 +1,4 @@
-"""Web servers whose workers all start the same member. tests/year has three such machines."""
+"""Web servers whose workers all start the same member. tests/external/year has three such machines."""
 
 import http.client
 import json

@@ -84,7 +84,7 @@ async fn error_messages_match_their_golden_file() {
     let messages = calls
         .map(|error| error.to_string())
         .chain(errors_with_a_source().await.into_iter().map(|error| error.to_string()));
-    expect_test::expect_file!["../../../tests/snapshots/errors.txt"]
+    expect_test::expect_file!["../../../tests/expected/errors.txt"]
         .assert_eq(&messages.map(|line| line + "\n").collect::<String>());
 }
 

@@ -22,12 +22,10 @@ const fn binary(name: &'static str, package: &'static str, test: Option<&'static
 const BINARIES: &[Binary] = &[
     binary("lib", "raftmap", None),
     binary("sim", "raftmap-tests", Some("sim")),
-    binary("lab", "raftmap-tests", Some("lab")),
     binary("cluster", "raftmap-tests", Some("cluster")),
     binary("embedding", "raftmap-tests", Some("embedding")),
     binary("cli", "raftmap-tests", Some("cli")),
     binary("slow", "raftmap-tests", Some("slow")),
-    binary("hostile", "raftmap-tests", Some("hostile")),
     binary("storage", "raftmap-storage", None),
     binary("crash", "raftmap-storage", Some("crash")),
     binary("wire", "raftmap-tests", Some("wire")),

@@ -2,7 +2,7 @@
 //!
 //! The format has no specification, and nothing in a file says which of these *three readers* it was written for. A
 //! line on which they differ is therefore refused as a [`DotenvAmbiguity`], with advice on how to rewrite it.
-//! `tests/imports` compares this module with all three. These are some of the differences:
+//! `tests/external/imports` compares this module with all three. These are some of the differences:
 //!
 //! | line | Compose | python-dotenv | Node's dotenv |
 //! |---|---|---|---|

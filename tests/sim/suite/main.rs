@@ -1,0 +1,58 @@
+//! Deterministic simulation of whole clusters, on one thread and a simulated clock. Replicas, logs, snapshots and clients are
+//! the real ones, on model disks that crash. The seed determines the network, the timing and the faults.
+//!
+//! First the seed's faults are injected, and every safety invariant must hold. Then the faults stop, and the cluster must
+//! converge within a bounded time. The clients' history is checked at the end.
+//!
+//! A failure prints the command that shows it again: `RAFTMAP_SEED=n cargo slow --test sim NAME`; with
+//! `RAFTMAP_SHRINK=1` also the least of it that still fails. `RAFTMAP_SEEDS=n` runs more.
+//!
+//! The tests are in the modules, by subject. This file has only what several of them share.
+
+#![allow(
+    clippy::panic,
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::print_stdout,
+    reason = "all of this is a test, also what stands outside of #[test] functions"
+)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::panic::catch_unwind;
+use std::time::Duration;
+
+use raftmap::check::run_linearizability_checkers;
+use raftmap::lines;
+use raftmap_sim::damage::DirectorySwap;
+use raftmap_sim::features::{CROWDED_SEED_STEP, Feature, nth_seed};
+use raftmap_sim::history::{self, RecordedCall, RecordedCallKind, RecordedOutcome, json_lines};
+use raftmap_sim::hot_key::FaultFreePeriod;
+use raftmap_sim::lifecycle::Crash;
+use raftmap_sim::marks;
+use raftmap_sim::net;
+use raftmap_sim::reduction::Reduction;
+use raftmap_sim::seeds::{random_setup, run_seeds};
+use raftmap_sim::setup::{EnabledFaults, NetworkConditions, PlantedBug, Setup};
+use raftmap_sim::shrink::Shrinker;
+use raftmap_sim::world::{Event, World, WorldReport};
+use raftmap_sim::{sharing, wall_clocks};
+
+mod damage_tests;
+mod lab;
+mod operator_tests;
+mod random_tests;
+mod regression_tests;
+mod repair_tests;
+mod restore_tests;
+mod rollback_tests;
+mod schedule_tests;
+mod shared_map_tests;
+mod simulator_tests;
+mod start_order_tests;
+mod table_tests;
+
+/// The nth world from the seed `first` on that has `feature`.
+fn nth_world_with(feature: Feature, first: u64, nth: u64) -> Setup {
+    Setup::draw(nth_seed(first, nth, |features| features.has(feature)))
+}
