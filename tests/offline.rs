@@ -5,6 +5,10 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::path::PathBuf;
+use std::time::Duration;
+
+/// As in the crate `support`, on which this package cannot depend.
+const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The inodes of this process's TCP and UDP sockets.
 fn socket_inodes() -> Result<BTreeSet<String>, Box<dyn Error>> {
@@ -23,14 +27,14 @@ fn socket_inodes() -> Result<BTreeSet<String>, Box<dyn Error>> {
 #[test]
 fn a_private_map_opens_no_socket() -> Result<(), Box<dyn Error>> {
     let (dir, inherited) = (tempfile::tempdir()?, socket_inodes()?);
-    let map = raftmap::blocking::Map::open(dir.path())?.with_deadline(support::DEADLINE);
+    let map = raftmap::blocking::Map::open(dir.path())?.with_deadline(DEADLINE);
     map.put("key", "value")?;
     map.members()?;
     assert_eq!(socket_inodes()?, inherited);
     map.close()?;
 
-    let config = support::node_config(1, dir.path(), ([127, 0, 0, 1], 0).into());
-    let listening = raftmap::blocking::Map::start(config)?.with_deadline(support::DEADLINE);
+    let config = raftmap::NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into());
+    let listening = raftmap::blocking::Map::start(config)?.with_deadline(DEADLINE);
     assert_eq!(listening.get("key")?.ok_or("lost")?.value, "value");
     assert_ne!(socket_inodes()?, inherited);
     Ok(())

@@ -25,9 +25,13 @@ use std::sync::OnceLock;
 
 use rules::Source;
 
+fn repository_root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this package is tests/tidy")
+}
+
 /// Every text file of the repository, with its path from the root; and every picture, as if it were empty.
 fn repository_files() -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = repository_root();
     let mut found = Vec::new();
     collect_files(root, root, &mut found);
     found.sort();
@@ -220,7 +224,7 @@ fn the_patch_of_reintroduced_bugs_applies_to_the_code() {
         return;
     }
 
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = repository_root();
     let mut git = std::process::Command::new("git");
     git.current_dir(root).args(["apply", "--check", "-C1", "tests/reintroduced/switches.patch"]);
     let output = git.output().expect("git");

@@ -87,9 +87,9 @@ fn planted_tests_of_tools_and_docs_without_a_tier_are_found() {
 #[test]
 fn a_planted_script_without_a_tier_is_found() {
     let check = |script: &str| {
-        let files = [(".ci/full", script), (".ci/miri", ""), ("tests/faults/run", "")];
+        let files = [(".ci/full", script), (".ci/miri", ""), ("tests/external/deploy/run", "")];
         find_scripts_without_tier(&files.map(|(path, text)| (path.into(), text.into()))).len()
     };
-    assert_eq!(check("step \"Miri\" .ci/miri\nfaults() { with_tools faults; }"), 0);
-    assert_eq!(check("step \"shellcheck\" shellcheck .ci/miri\n# step tests/faults/run"), 2);
+    assert_eq!(check("step \"Miri\" .ci/miri\ndeploy() { with_tools deploy; }"), 0);
+    assert_eq!(check("step \"shellcheck\" shellcheck .ci/miri\n# step tests/external/deploy/run"), 2);
 }

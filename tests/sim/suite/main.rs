@@ -52,6 +52,9 @@ mod simulator_tests;
 mod start_order_tests;
 mod table_tests;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The nth world from the seed `first` on that has `feature`.
 fn nth_world_with(feature: Feature, first: u64, nth: u64) -> Setup {
     Setup::draw(nth_seed(first, nth, |features| features.has(feature)))
