@@ -9,11 +9,10 @@
 //! For example, node 3 was started with a copy of node 2's command line, and advertises `b:7000`. Node 2 answers there,
 //! so the claim is wrong. Clients that look for node 3 get the address from which node 3 is connected instead.
 //!
-//! This file runs the periodic check: it collects the claims (`claims`), judges each of them (`verdict`), and probes
+//! This file runs the periodic check: it collects the claims, judges each of them (`verdict`), and probes
 //! those that are in doubt (`probes`). The verdicts decide which addresses clients get (`clients`), and which the
 //! leader writes into the configuration (`recording`).
 
-mod claims;
 mod clients;
 mod probes;
 mod recording;
@@ -23,9 +22,9 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::NodeId;
 
-use self::claims::{Claim, Liveness};
 pub use self::probes::AddressProbeResult;
 use self::probes::ProbeTable;
+use self::verdict::{Claim, Liveness};
 use super::Membership;
 use crate::node::core::effects::MembershipEffects;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};

@@ -22,13 +22,11 @@ mod checks;
 pub(super) mod dialling;
 mod duplicates;
 mod fencing;
-mod incarnations;
 pub(super) mod legacy;
 mod log_summary;
 mod outgoing;
-mod refusal;
 mod replacement;
-mod same_cluster;
+mod shared;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,8 +34,9 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use self::callers::DialledClusters;
+pub use self::checks::{HandshakeRefusal, HandshakeRefusalCause};
 pub(super) use self::log_summary::AdmissionLogSummary;
-pub use self::refusal::{HandshakeRefusal, HandshakeRefusalCause};
+pub(super) use self::shared::SharedAdmission;
 use super::lineage::RestoreLineage;
 use super::peers::{PeerHandshake, PeerTable};
 use super::siblings::SiblingWait;

@@ -7,11 +7,10 @@
 //! 1. The network admits the peer, and reports [`PeerEvent::Connected`].
 //! 2. This module checks the handshake again against the current state, and closes the connection if the check fails.
 //! 3. It records the peer's data directory (`start_records`), and tells Raft that the peer is connected.
-//! 4. The peer's Raft messages pass through `message_filter`.
-//! 5. Whenever either side's state changes, that side sends a new handshake (`notes`), and the check is repeated.
+//! 4. The peer's Raft messages pass through a filter.
+//! 5. Whenever either side's state changes, that side sends a new handshake in a note, and the check is repeated.
 //!
-//! A refused handshake may show that something is wrong with this node. `refusals` acts on that, and `last_refusal`
-//! remembers it.
+//! A refused handshake may show that something is wrong with this node. `refusals` acts on that, and remembers it.
 //!
 //! # Terms
 //!
@@ -23,21 +22,46 @@
 //! - A node *bootstraps* by writing the first entry of a new cluster's log.
 //! - A *restored* cluster was made from a backup. Clusters that were restored from the same original are *siblings*,
 //!   and only one of them may serve.
+//!
+//! # Raft messages
+//!
+//! Decides which Raft messages may pass between Raft and a connected peer.
+//!
+//! The replica asks here for every message, so the answers come from cached state. A connection alone is not enough:
+//!
+//! - This node may be *suspended*, because another process runs from a copy of its data directory. Two processes must
+//!   not vote as one member, so all incoming messages are dropped.
+//! - This node may have closed the connection, while messages from the peer are still queued. They are dropped.
+//! - This node may have restarted. It then holds back a leader's messages until that leader has confirmed that it has
+//!   an entry which this node knew to be committed (`commit_mark`).
+//! - The peer may run from a data directory that the cluster has replaced. A leader sends that peer nothing.
+//!
+//! # Notes
+//!
+//! Sends and receives *notes*: the messages that connected members exchange outside of Raft.
+//!
+//! A note carries one of three things:
+//!
+//! - A new handshake, because the sender's state has changed. The receiver checks the connection again.
+//! - A question or an answer about a *mark*, an entry that a restarted node knows to be committed. That node follows a
+//!   leader only once the leader has confirmed that its log has the entry. The handlers are in `commit_mark`.
+//! - A report on the sender's disk.
+//!
+//! Releases before 0.3.0 cannot read notes. A peer shows that it can by adding an *extension* to its handshake.
 
-mod last_refusal;
-mod message_filter;
-mod notes;
 mod refusals;
 mod start_records;
 
+use std::sync::Arc;
+
 use raftmap_storage::types::NodeId;
 
-use super::Membership;
 use super::admission::HandshakeRefusal;
-use super::peers::{ConnectionState, PeerHandshake};
+use super::peers::ConnectionState;
+use super::{Membership, PeerHandshake};
 use crate::node::core::effects::MembershipEffects;
 use crate::raft::membership::configuration::Address;
-use crate::raft::{EvictedEntries, Raft};
+use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::wire::handshake::PeerNote;
 
 /// What the network reports about a peer.
@@ -168,6 +192,94 @@ impl Membership {
         for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
             // The result is not needed: a refused connection is already closed, and Raft knows of an admitted one.
             self.admit_or_close(&contact, effects);
+        }
+    }
+}
+
+impl Membership {
+    /// Returns `message` if it may be passed to Raft now, or `None` if it is dropped or held back.
+    pub fn filter_message(
+        &mut self,
+        from: Incarnation,
+        message: Message,
+        effects: &mut impl MembershipEffects,
+    ) -> Option<Message> {
+        if self.accepts_messages_from(from.id) {
+            self.hold_until_confirmed(from, message, effects)
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether messages from `peer` are accepted. They are dropped while this node is suspended, and after this
+    /// node has closed the connection.
+    pub fn accepts_messages_from(&self, peer: NodeId) -> bool {
+        if self.admission.is_suspended_cached() {
+            return false;
+        }
+
+        match self.admission.peers.get(peer) {
+            Some(peer) => peer.connection != ConnectionState::ClosedByUs,
+            None => true,
+        }
+    }
+
+    /// Returns whether the process that is connected as `member` runs from a data directory that has been replaced.
+    ///
+    /// A leader must send that process nothing, or the process would follow for ever and keep the connection. Without
+    /// messages it asks the leader about its membership, and learns that it was replaced.
+    pub fn is_replaced_incarnation_connected(&self, member: NodeId) -> bool {
+        self.admission.is_replaced_cached(member)
+    }
+}
+
+impl Membership {
+    /// Sends this node's current handshake to a connected peer, if the peer can read notes.
+    pub(super) fn resend_handshake(&self, peer: &PeerHandshake, effects: &mut impl MembershipEffects) {
+        if peer.extension().is_some() {
+            let handshake = self.admission.handshake_for(peer.id, peer.socket);
+            effects.send_peer_control_message(peer.id, PeerNote::Handshake(Box::new(handshake)));
+        }
+    }
+
+    /// Handles a note from peer `id`. A note from a peer that is no longer connected is ignored.
+    ///
+    /// `evicted` reads the log entries that are no longer in memory.
+    fn on_note(
+        &mut self,
+        id: NodeId,
+        note: PeerNote,
+        raft: &mut Raft,
+        evicted: &mut dyn EvictedEntries,
+        effects: &mut impl MembershipEffects,
+    ) {
+        let Some(contact) = self.admission.connected_peer(id) else { return };
+
+        match note {
+            PeerNote::Handshake(handshake) => {
+                // A process cannot change its data directory while it is connected, so such a claim is ignored.
+                if handshake.hello.disk == contact.hello().disk {
+                    let updated = PeerHandshake { handshake: Arc::from(handshake), ..contact.clone() };
+                    self.admit_or_close(&updated, effects);
+                }
+            }
+            // The peer has restarted, and asks whether this node's log has the entry of its mark.
+            PeerNote::CompareMark(mark) => {
+                self.peer_mut(id).mark_to_compare = Some(mark);
+                self.confirm_commit_marks(raft, evicted, effects);
+            }
+            // The peer answers that question from this node. Only a leader's "no" counts, because any other peer may
+            // simply be behind.
+            PeerNote::MarkCompared { mark, is_absent, leader_term } => {
+                if !is_absent {
+                    self.on_commit_mark_confirmed(id, mark, raft);
+                } else if let Some(term) = leader_term {
+                    self.on_commit_mark_contradicted(id, term, mark, effects);
+                }
+            }
+            PeerNote::Tables(report) => self.record_peer_disk_space(&contact.clone(), report, effects),
+            // The replica keeps these.
+            PeerNote::Health(_) => {}
         }
     }
 }

@@ -23,7 +23,7 @@
 //!
 //! | submodule     | when it runs                                                       |
 //! |---------------|--------------------------------------------------------------------|
-//! | `start`       | once, to build the state from the `settings` and the state files   |
+//! | `start`       | once, to build the state from the settings and the state files     |
 //! | `connections` | when the network reports a handshake, a message or a disconnect    |
 //! | `tick`        | every 10 ms, to run the checks that are due                        |
 //! | `refresh`     | after Raft has changed, to bring this node's handshake up to date  |
@@ -58,8 +58,6 @@ mod repair;
 mod resources;
 pub(in crate::node) mod revocation;
 mod roster;
-mod settings;
-mod shared_admission;
 mod siblings;
 mod start;
 mod status;
@@ -73,6 +71,7 @@ use raftmap_storage::types::NodeId;
 
 pub use self::addresses::AddressProbeResult;
 use self::addresses::AddressProbeTracker;
+use self::admission::SharedAdmission;
 pub use self::admission::{HandshakeRefusal, HandshakeRefusalCause, LocalHandshake, PeerAdmission};
 use self::cluster_file::ClusterFile;
 use self::commit_mark::CommitMarkTracker;
@@ -85,10 +84,9 @@ use self::peers::Peer;
 pub use self::peers::PeerHandshake;
 pub use self::repair::{MemberRecord, check_may_quarantine};
 use self::roster::Roster;
-pub use self::settings::{MembershipSettings, QuarantinedFiles, RecoveredMembership};
-use self::shared_admission::SharedAdmission;
 pub use self::siblings::SiblingWait;
 use self::siblings::Siblings;
+pub use self::start::{MembershipSettings, QuarantinedFiles, RecoveredMembership};
 pub use self::status::NotServing;
 use crate::node::core::effects::MembershipEffects;
 use crate::node::core::stop::StopReason;

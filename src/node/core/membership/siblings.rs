@@ -6,10 +6,10 @@
 //!
 //! # Steps
 //!
-//! 1. While a restored node is the only voter, it keeps dialling the addresses on its command line ([`seeds`]).
-//! 2. It recognizes other restored clusters by their handshakes ([`relation`]). It remembers those that it has dialled
-//!    ([`sightings`]), and those that have dialled it ([`callers`]).
-//! 3. It compares itself with each sibling ([`rank`]), and decides whether to serve, to wait or to stop ([`verdict`]).
+//! 1. While a restored node is the only voter, it keeps dialling the addresses on its command line ([`wait`]).
+//! 2. It recognizes other restored clusters by their handshakes ([`verdict`]). It remembers those that it has dialled
+//!    and those that have dialled it ([`sightings`]).
+//! 3. It compares itself with each sibling, and decides whether to serve, to wait or to stop ([`verdict`]).
 //! 4. It serves only once there is nothing left to wait for ([`wait`]).
 //! 5. If a sibling goes on instead, it stops ([`stop`]). It later joins that sibling, provided that it has no writes of
 //!    its own ([`writes`]).
@@ -18,19 +18,14 @@
 //! served, so the lower id ranks higher. Node 1 waits, node 2 stops in order to join it, and node 1 then serves. If
 //! node 2 had been restored from a newer backup, node 1 would stop instead.
 
-mod callers;
-mod rank;
-mod relation;
-mod seeds;
 mod sightings;
 mod stop;
 mod verdict;
 mod wait;
 mod writes;
 
-use self::callers::Callers;
-use self::seeds::Seeds;
-use self::sightings::Sightings;
+use self::sightings::{Callers, Sightings};
+use self::wait::Seeds;
 pub use self::wait::SiblingWait;
 use super::Membership;
 use super::admission::PeerAdmission;

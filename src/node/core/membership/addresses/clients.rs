@@ -15,8 +15,7 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::NodeId;
 
-use super::claims::{Claim, Liveness};
-use super::verdict::AddressVerdict;
+use super::verdict::{AddressVerdict, Claim, Liveness};
 use crate::node::core::membership::Membership;
 use crate::node::core::membership::admission::dialling::can_be_dialled;
 use crate::raft::Incarnation;

@@ -15,9 +15,8 @@
 //!
 //! In the code, a [`Claim`] pairs a node with an address, and `judge_claim` says what is known about that pair.
 
-use super::claims::{Claim, Liveness};
 use super::probes::AddressProbeResult;
-use super::verdict::AddressVerdict;
+use super::verdict::{AddressVerdict, Claim, Liveness};
 use crate::node::core::membership::Membership;
 use crate::node::core::membership::admission::dialling::can_be_dialled;
 use crate::raft::membership::configuration::Address;

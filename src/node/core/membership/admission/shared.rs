@@ -14,12 +14,12 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::admission::PeerAdmission;
+use super::PeerAdmission;
 use crate::node::core::effects::MembershipEffects;
 
 /// The current admission state, with the answers that are cached from it.
 #[derive(Debug)]
-pub(super) struct SharedAdmission {
+pub(in crate::node::core::membership) struct SharedAdmission {
     /// The state. The network shares this value, so the first change after `publish` makes a copy.
     state: Arc<PeerAdmission>,
     /// Whether `state` may have changed since the network got its copy.
@@ -33,7 +33,7 @@ pub(super) struct SharedAdmission {
 
 impl SharedAdmission {
     /// Wraps a state that the network has not been given yet.
-    pub(super) fn new(state: PeerAdmission) -> Self {
+    pub(in crate::node::core::membership) fn new(state: PeerAdmission) -> Self {
         Self {
             state: Arc::new(state),
             needs_publishing: true,
@@ -43,39 +43,39 @@ impl SharedAdmission {
     }
 
     /// Returns the current state in the form that can be shared.
-    pub(super) fn as_arc(&self) -> &Arc<PeerAdmission> {
+    pub(in crate::node::core::membership) fn as_arc(&self) -> &Arc<PeerAdmission> {
         &self.state
     }
 
     /// Returns the state for a change, and notes that the network needs a new copy.
-    pub(super) fn make_mut(&mut self) -> &mut PeerAdmission {
+    pub(in crate::node::core::membership) fn make_mut(&mut self) -> &mut PeerAdmission {
         self.needs_publishing = true;
         Arc::make_mut(&mut self.state)
     }
 
     /// Returns whether this node was suspended at the last `update_suspension`.
     #[inline]
-    pub(super) fn is_suspended_cached(&self) -> bool {
+    pub(in crate::node::core::membership) fn is_suspended_cached(&self) -> bool {
         self.is_suspended
     }
 
     /// Returns whether `peer` was connected from a replaced data directory at the last `publish`.
     #[inline]
-    pub(super) fn is_replaced_cached(&self, peer: NodeId) -> bool {
+    pub(in crate::node::core::membership) fn is_replaced_cached(&self, peer: NodeId) -> bool {
         self.replaced_peers.contains(&peer)
     }
 
     /// Recomputes whether this node is suspended. This is separate from `publish`, because a new suspension closes
     /// connections, and the network's copy should include that change.
     #[inline]
-    pub(super) fn update_suspension(&mut self) {
+    pub(in crate::node::core::membership) fn update_suspension(&mut self) {
         if self.needs_publishing {
             self.is_suspended = self.state.is_refused_duplicate();
         }
     }
 
     /// Gives the network a new copy, if the state has changed.
-    pub(super) fn publish(&mut self, effects: &mut impl MembershipEffects) {
+    pub(in crate::node::core::membership) fn publish(&mut self, effects: &mut impl MembershipEffects) {
         if self.needs_publishing {
             self.needs_publishing = false;
             self.replaced_peers = self.state.peers_on_unlisted_disks().collect();
