@@ -25,8 +25,7 @@ use raftmap_storage::types::NodeId;
 pub use self::probes::AddressProbeResult;
 use self::probes::ProbeTable;
 use self::verdict::{Claim, Liveness};
-use super::Membership;
-use crate::node::core::effects::MembershipEffects;
+use super::admission::PeerAdmission;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 use crate::wire::addresses::{NodeAddresses, WrongAddress};
 use crate::wire::roster::AddressFamilies;
@@ -65,6 +64,58 @@ impl AddressProbeTracker {
         self.listen.map(AddressFamilies::of_socket)
     }
 
+    /// Returns the addresses that were wrong at the latest check.
+    pub(super) fn wrong(&self) -> &[WrongAddress] {
+        &self.wrong
+    }
+
+    /// Combines the probes with the connections and the configuration in `admission`.
+    pub(super) fn evidence<'a>(&'a self, admission: &'a PeerAdmission) -> AddressEvidence<'a> {
+        AddressEvidence { addresses: self, admission }
+    }
+
+    /// Judges all claims if a check is due, and logs the addresses that have turned out wrong. Returns the addresses
+    /// that the caller must probe.
+    pub(super) fn check(&mut self, admission: &PeerAdmission, now: u64) -> Vec<Address> {
+        if now < self.next_check_tick || !self.has_network() {
+            return Vec::new();
+        }
+
+        // The claims borrow `self`, so their addresses are copied.
+        let evidence = self.evidence(admission);
+        let claims = evidence.claims_to_verify();
+        let wrong = evidence.wrong_addresses_among(&claims);
+        let claimed: Vec<Address> = claims.iter().map(|claim| claim.address.clone()).collect();
+        let in_doubt = claims.iter().filter(|claim| evidence.needs_probe(**claim, now));
+        let to_probe: Vec<Address> = in_doubt.map(|claim| claim.address.clone()).collect();
+
+        self.set_wrong(wrong);
+        self.next_check_tick = now + ADDRESS_CHECK_INTERVAL_TICKS;
+
+        self.probes.forget_unclaimed(&claimed, now);
+        self.probes.start_due(to_probe, now)
+    }
+
+    /// Records the result of a probe. A check is then due at once.
+    pub(super) fn record_probe(&mut self, address: Address, responder: AddressProbeResult, now: u64) {
+        self.probes.record(address, responder, now);
+        self.next_check_tick = 0;
+    }
+
+    /// Discards the probes of a peer that has just connected, and repeats all other probes soon. The peer may have
+    /// moved, even to an address at which no node answered before. A check is then due at once.
+    pub(super) fn on_connected(&mut self, peer: NodeId, admission: &PeerAdmission, now: u64) {
+        let evidence = self.evidence(admission);
+        let of_peer = evidence.claims_to_verify().into_iter().filter(|claim| claim.id == peer);
+        let addresses: Vec<Address> = of_peer.map(|claim| claim.address.clone()).collect();
+        for address in &addresses {
+            self.probes.forget(address);
+        }
+
+        self.probes.repeat_all_soon(now);
+        self.next_check_tick = 0;
+    }
+
     /// Replaces the list of wrong addresses, and logs those that are new.
     fn set_wrong(&mut self, wrong: Vec<WrongAddress>) {
         for new in wrong.iter().filter(|new| !self.wrong.contains(new)) {
@@ -74,38 +125,14 @@ impl AddressProbeTracker {
     }
 }
 
-impl Membership {
-    /// Starts the probes that are due, and logs the addresses that have turned out wrong.
-    pub(super) fn check_addresses(&mut self, effects: &mut impl MembershipEffects) {
-        let now = self.now_tick;
-        if now < self.addresses.next_check_tick || !self.addresses.has_network() {
-            return;
-        }
+/// The probes together with this node's connections and configuration: all that is needed to judge an address.
+#[derive(Clone, Copy)]
+pub(super) struct AddressEvidence<'a> {
+    addresses: &'a AddressProbeTracker,
+    admission: &'a PeerAdmission,
+}
 
-        // Judge all claims. They borrow `self`, so their addresses are copied.
-        let claims = self.claims_to_verify();
-        let wrong = self.wrong_addresses_among(&claims);
-        let claimed: Vec<Address> = claims.iter().map(|claim| claim.address.clone()).collect();
-        let in_doubt = claims.iter().filter(|claim| self.needs_probe(**claim));
-        let to_probe: Vec<Address> = in_doubt.map(|claim| claim.address.clone()).collect();
-
-        let tracker = &mut self.addresses;
-        tracker.set_wrong(wrong);
-        tracker.next_check_tick = now + ADDRESS_CHECK_INTERVAL_TICKS;
-
-        tracker.probes.forget_unclaimed(&claimed, now);
-        let started = tracker.probes.start_due(to_probe, now);
-        for address in started {
-            effects.probe_address(address);
-        }
-    }
-
-    /// Checks the addresses without waiting for the next interval.
-    fn check_addresses_now(&mut self, effects: &mut impl MembershipEffects) {
-        self.addresses.next_check_tick = 0;
-        self.check_addresses(effects);
-    }
-
+impl AddressEvidence<'_> {
     /// Returns the first wrong address of each node. `claims` must be in order of node id.
     fn wrong_addresses_among(&self, claims: &[Claim<'_>]) -> Vec<WrongAddress> {
         let mut wrong: Vec<WrongAddress> =
@@ -117,49 +144,14 @@ impl Membership {
 
     /// Returns whether the address of a claim should be probed. The address of a member that is not connected is probed
     /// regularly, and any other address until it is confirmed.
-    fn needs_probe(&self, claim: Claim<'_>) -> bool {
+    fn needs_probe(&self, claim: Claim<'_>, now: u64) -> bool {
         let is_absent = matches!(claim.liveness, Liveness::Unknown);
-        let is_in_doubt = if is_absent {
-            self.now_tick >= ABSENT_MEMBER_PROBE_DELAY_TICKS
-        } else {
-            !self.is_claim_confirmed(claim)
-        };
+        let is_in_doubt =
+            if is_absent { now >= ABSENT_MEMBER_PROBE_DELAY_TICKS } else { !self.is_claim_confirmed(claim) };
 
         // A node that is limited to the protocol of release 0.1.0 uses no handshake extension, and never probes. An
         // address from which a node is connected needs no probe.
         is_in_doubt && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
-    }
-
-    /// Records the result of a probe, and checks all addresses again.
-    pub fn on_probe_finished(
-        &mut self,
-        address: Address,
-        responder: AddressProbeResult,
-        effects: &mut impl MembershipEffects,
-    ) {
-        // A restored node also probes, to find out whether another cluster's node uses its id (see `siblings`).
-        self.on_same_id_probe(&address, &responder);
-
-        self.addresses.probes.record(address, responder, self.now_tick);
-        self.check_addresses_now(effects);
-    }
-
-    /// Discards the probes of a peer that has just connected, and repeats all other probes soon. The peer may have
-    /// moved, even to an address at which no node answered before.
-    pub fn reprobe_peer(&mut self, peer: NodeId, effects: &mut impl MembershipEffects) {
-        let of_peer = self.claims_to_verify().into_iter().filter(|claim| claim.id == peer);
-        let addresses: Vec<Address> = of_peer.map(|claim| claim.address.clone()).collect();
-        for address in &addresses {
-            self.addresses.probes.forget(address);
-        }
-
-        self.addresses.probes.repeat_all_soon(self.now_tick);
-        self.check_addresses_now(effects);
-    }
-
-    /// Returns the addresses that were wrong at the latest check. This node gives them to no client.
-    pub fn wrong_addresses(&self) -> &[WrongAddress] {
-        &self.addresses.wrong
     }
 
     /// Returns the ids of the connected peers that this node has found at the addresses that they advertise.
@@ -172,7 +164,7 @@ impl Membership {
     }
 
     /// Reports this node's own addresses, and the wrong addresses that it has found.
-    pub fn address_report(&self) -> NodeAddresses {
+    pub(super) fn report(&self) -> NodeAddresses {
         let own = &self.admission.local;
         NodeAddresses {
             advertised: own.process.address.clone(),

@@ -36,7 +36,7 @@ impl Membership {
 
         // If a backup was restored on several machines, the resulting clusters, the *siblings*, must first agree on
         // which of them goes on. A new member could change the outcome.
-        if self.siblings_delay_change() {
+        if self.siblings.delays_change(&self.admission, self.now_tick) {
             let waits_for = "the other restored nodes to answer or to give way".into();
             return Err(AdminError::UnderWay { waits_for });
         }
@@ -44,14 +44,14 @@ impl Membership {
         // Older releases cannot read a configuration with a quota. Before the first quota, every member must be known
         // to support it.
         if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
-            self.check_members_support_quota(raft)?;
+            self.admission.check_members_support_quota(raft.configuration())?;
         }
 
         // Before a join, the joiner must be the only process of its data directory, and must answer at the address that
         // it claims. This leader's own address must be up to date too.
         if let AdminRequest::Join(joiner) = admin_request {
             self.check_not_running_twice(joiner, raft)?;
-            self.check_joiner_address(joiner)?;
+            self.address_evidence().check_joiner_address(joiner)?;
             self.record_own_address(raft)?;
         }
 
@@ -99,13 +99,15 @@ impl Membership {
         // Choose the address to record. `check_own_address` says whether this node really answers at the address that
         // it advertises. During an `init`, the first member in the command's list is this node.
         let listed_by_init = self.pending_init().and_then(|init| init.members.first());
-        let address = match (self.check_own_address(), listed_by_init) {
+        let address = match (self.address_evidence().check_own_address(), listed_by_init) {
             // The advertised address is usable.
             (Ok(()), _) => self.admission.local.process.address.clone(),
             // It is wrong, but `init` has reached this node at another address.
             (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
             // It is wrong, but the configuration already has the address of this node's socket. Keep that.
-            (Err(AdminError::Refused(_)), None) if self.is_listed_at_own_socket() => return Ok(()),
+            (Err(AdminError::Refused(_)), None) if self.address_evidence().is_listed_at_own_socket() => {
+                return Ok(());
+            }
             // It is wrong and there is no alternative, or it is still being probed.
             (Err(error), _) => return Err(error),
         };

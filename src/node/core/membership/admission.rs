@@ -78,7 +78,7 @@ impl LocalHandshake {
     }
 }
 
-/// The state from which handshakes are built and checked.
+/// The state from which handshakes are built and checked. Only `SharedAdmission` changes it.
 #[derive(Clone, Debug)]
 pub struct PeerAdmission {
     /// This node's identity and command line.
@@ -88,23 +88,23 @@ pub struct PeerAdmission {
     /// What this node knows about each peer.
     pub(super) peers: PeerTable,
     /// The bytes of memory that this node may use, if it knows of a limit.
-    pub(super) memory: Option<u64>,
+    memory: Option<u64>,
     /// The addresses that are dialled whichever node is there. They are those of `--join`, and also those of `--peers`
     /// if the node started with a restored log.
-    pub(super) seed_addresses: Arc<[Address]>,
+    seed_addresses: Arc<[Address]>,
     /// The clusters that this node has found at its addresses while its log was empty.
-    pub(super) dialled_clusters: DialledClusters,
+    dialled_clusters: DialledClusters,
     /// How new the backup was from which this log was restored, and whether the log has had a write since. `None` if
     /// the log was not restored, or if this node does not know.
-    pub(super) lineage: Option<RestoreLineage>,
+    lineage: Option<RestoreLineage>,
     /// What a restored node waits for before it serves. The same backup may have been restored on other machines too,
     /// and only one of the resulting clusters may serve.
-    pub(super) sibling_wait: SiblingWait,
+    sibling_wait: SiblingWait,
     /// Whether this cluster was restored, and another restored cluster has dialled this node recently.
-    pub(super) has_restored_caller: bool,
+    has_restored_caller: bool,
     /// Whether this node has had no leader for longer than elections take, so that its configuration may be out of
     /// date.
-    pub(super) is_stranded: bool,
+    is_stranded: bool,
 }
 
 impl PeerAdmission {
@@ -154,6 +154,26 @@ impl PeerAdmission {
     pub fn is_removed(&self, id: NodeId) -> bool {
         // `closed` holds the node ids that may not join again.
         self.log.newest.closed.contains(&id)
+    }
+
+    /// Returns what this node waits for before it serves. Only a restored node waits.
+    pub fn sibling_wait(&self) -> SiblingWait {
+        self.sibling_wait
+    }
+
+    /// Returns what is known about the restore that this log began with, if there was a restore.
+    pub fn restore_lineage(&self) -> Option<RestoreLineage> {
+        self.lineage
+    }
+
+    /// Returns the bytes of memory that this node may use, if it knows of a limit.
+    pub(super) fn memory(&self) -> Option<u64> {
+        self.memory
+    }
+
+    /// Returns whether this node has found a cluster at its addresses while its log was empty.
+    pub(super) fn has_dialled_cluster(&self) -> bool {
+        !self.dialled_clusters.is_empty()
     }
 
     /// Returns the handshake of `peer`, or `None` if the peer is not connected.

@@ -57,7 +57,7 @@ impl Membership {
         // A log that was restored from a backup also tracks its first write since the restore. Until then, the node may
         // give way to another restored cluster without losing data.
         if !self.admission.may_have_writes_since_restore() {
-            self.note_client_write(entry, map);
+            self.admission.note_client_write(entry, map);
         }
 
         // The usual case leaves nothing to learn: a client has written, this node has no id left to propose, and the

@@ -8,8 +8,6 @@
 //! identity. An *empty* node, which has no log yet, cannot know that name if it starts before its cluster. It therefore
 //! refuses the first handshake, adopts the name in that handshake, and is admitted on the next attempt.
 
-use std::sync::Arc;
-
 use raftmap_storage::types::ClusterId;
 
 use super::Membership;
@@ -27,7 +25,7 @@ impl PeerAdmission {
         let dialled = contact.dialled_address.as_ref()?;
         let is_listed =
             self.local.join.contains(dialled) || self.local.peers.get(&contact.id) == Some(dialled);
-        let is_undecided = !self.log.has_log() && self.dialled_clusters.is_empty();
+        let is_undecided = !self.log.has_log() && !self.has_dialled_cluster();
 
         // The name of an empty peer is as provisional as this node's.
         let theirs = contact.hello();
@@ -67,7 +65,7 @@ impl Membership {
         // A late initial member must write the same first entry as the others, and that entry contains the name.
         self.bootstrap.cluster = name;
         let bootstrap_hash = self.bootstrap.hash();
-        let hello = &mut Arc::make_mut(&mut self.admission_mut().local).hello;
+        let hello = self.admission.hello_mut();
         hello.cluster = name;
         if let Ok(hash) = bootstrap_hash {
             hello.bootstrap = hash;

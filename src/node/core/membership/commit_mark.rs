@@ -21,7 +21,7 @@
 //!
 //! # The exchange
 //!
-//! This file has both sides. `connections` receives the messages, and calls the handlers.
+//! [`CommitMarkTracker`] decides. `connections` receives the messages, and calls these handlers in `guards`:
 //!
 //! | side           | function                           | what it does                                   |
 //! |----------------|------------------------------------|------------------------------------------------|
@@ -33,16 +33,12 @@
 
 use raftmap_storage::types::{Entry, Index, NodeId, Term};
 
-use super::Membership;
-use super::files::StateFileWrite;
-use crate::node::core::effects::MembershipEffects;
-use crate::node::core::stop::{StopReason, chain};
-use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, MessageBody, Raft, RoleKind};
+use super::admission::PeerAdmission;
+use crate::raft::{Incarnation, Message, MessageBody, Raft};
 use crate::wire::cluster::CommittedEntryFingerprint;
-use crate::wire::handshake::PeerNote;
 
 /// The ticks between two writes of `COMMIT` (0.1 s). These writes are not synced, and no client waits for them.
-const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
+pub(super) const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
 
 /// The commit marks of one run of a node: the mark that it started with, and the marks on their way to `COMMIT`.
 ///
@@ -86,61 +82,48 @@ impl CommitMarkTracker {
     pub(super) fn own_term_applied_index(&self) -> Option<Index> {
         self.applied.map(|mark| mark.position.index)
     }
-}
 
-impl Membership {
     /// Records that entries up to `last` were just applied, while this node is in `term`.
-    pub fn advance_commit_mark(&mut self, last: &Entry, term: Term) {
-        let marks = &mut self.commit_marks;
-
+    pub(super) fn on_applied(&mut self, last: &Entry, term: Term) {
         // Once the marked entry is applied again, Raft itself knows that the entry is committed.
-        if let Some(mark) = marks.unconfirmed
+        if let Some(mark) = self.unconfirmed
             && mark.position.index <= last.position.index
         {
-            marks.unconfirmed = None;
+            self.unconfirmed = None;
         }
 
         // Only an entry of the current term becomes a mark. Suppose that an entry of term 2 commits in term 4. A
         // deposed leader of term 3 may rightly lack it (Raft paper, Figure 8). But term 3 is later than the entry's
         // term, so that leader would seem to have lost a committed entry, and would fence this node.
         if last.position.term == term {
-            marks.applied = Some(CommittedEntryFingerprint::of(last));
+            self.applied = Some(CommittedEntryFingerprint::of(last));
         }
     }
 
-    /// Writes the latest mark to `COMMIT`, if a periodic write is due.
-    pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
-        if self.now_tick.is_multiple_of(COMMIT_FILE_WRITE_INTERVAL_TICKS) {
-            self.store_commit_mark(false, raft, effects);
-        }
-    }
-
-    /// Writes and syncs `COMMIT` at a graceful shutdown.
-    pub fn sync_commit_mark(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
-        self.store_commit_mark(true, raft, effects);
-    }
-
-    /// Writes the latest durable mark to `COMMIT`. Without `sync`, a mark that the file already has is skipped.
-    fn store_commit_mark(&mut self, sync: bool, raft: &Raft, effects: &mut impl MembershipEffects) {
-        let marks = &mut self.commit_marks;
-
+    /// Returns the latest durable mark, which the caller must write to `COMMIT`. Without `sync`, a mark that the file
+    /// already has is skipped.
+    pub(super) fn take_due(
+        &mut self,
+        sync: bool,
+        durable_index: Index,
+        admission: &PeerAdmission,
+    ) -> Option<CommittedEntryFingerprint> {
         // A mark must name an entry that survives a crash. Prefer the latest candidate to the earlier one.
-        let candidates = [marks.applied, marks.awaiting_sync];
-        let durable =
-            candidates.into_iter().flatten().find(|mark| mark.position.index <= raft.durable_index());
+        let candidates = [self.applied, self.awaiting_sync];
+        let durable = candidates.into_iter().flatten().find(|mark| mark.position.index <= durable_index);
 
         // Keep one candidate fixed until it is durable. Under load, `applied` may always be ahead of the disk. For
         // example, entry 100 is applied while the disk is at 95, so 100 waits. At the next call, 120 is applied and the
         // disk is at 115. Entry 100 is then written, and 120 waits.
-        if durable.is_some() || marks.awaiting_sync.is_none() {
-            marks.awaiting_sync = marks.applied;
+        if durable.is_some() || self.awaiting_sync.is_none() {
+            self.awaiting_sync = self.applied;
         }
 
         // Choose what to write. A periodic write skips a mark that the file already has. A sync writes even that mark
         // again, because the earlier write was not synced.
         let due = if sync {
-            durable.or(marks.written)
-        } else if durable == marks.written {
+            durable.or(self.written)
+        } else if durable == self.written {
             None
         } else {
             durable
@@ -148,138 +131,79 @@ impl Membership {
 
         // A node that is limited to the protocol of release 0.1.0 uses no handshake extension. It cannot ask a leader
         // about its mark, and so keeps none.
-        if let Some(mark) = due
-            && self.admission.uses_handshake_extension()
-        {
-            marks.written = Some(mark);
-            let _nothing_depends_on_it = effects.store_state_file(StateFileWrite::Commit { mark, sync });
+        if !admission.uses_handshake_extension() {
+            return None;
         }
+
+        self.written = due.or(self.written);
+        due
     }
 
     /// Returns the mark that `peer` has yet to confirm. Returns `None` if no mark needs confirming, if the peer has
     /// confirmed it, or if the peer's release cannot answer the question.
-    fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommittedEntryFingerprint> {
-        let mark = self.commit_marks.unconfirmed?;
-        let peer = self.admission.peers.get(peer)?;
+    pub(super) fn unconfirmed_by(
+        &self,
+        peer: NodeId,
+        admission: &PeerAdmission,
+    ) -> Option<CommittedEntryFingerprint> {
+        let mark = self.unconfirmed?;
+        let peer = admission.peers.get(peer)?;
         // The handshake extension came with release 0.3.0. A peer that sends none cannot answer.
         let can_confirm = peer.contact.as_ref()?.extension().is_some();
         if can_confirm && !peer.has_confirmed_mark { Some(mark) } else { None }
     }
 
-    /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
-    pub fn request_commit_mark_confirmation(
-        &self,
-        peer: NodeId,
-        effects: &mut impl MembershipEffects,
-    ) -> bool {
-        let Some(mark) = self.commit_mark_unconfirmed_by(peer) else { return false };
-        effects.send_peer_control_message(peer, PeerNote::CompareMark(mark));
-        true
-    }
-
-    /// Returns `message` for Raft to process, or `None` if it comes from a leader that has yet to confirm the mark.
-    /// Such a leader is asked for its confirmation.
-    pub(super) fn hold_until_confirmed(
-        &mut self,
-        from: Incarnation,
-        message: Message,
-        effects: &mut impl MembershipEffects,
-    ) -> Option<Message> {
-        let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
+    /// Returns whether `message` must be kept from Raft, because it comes from a leader that has yet to confirm the
+    /// mark.
+    #[inline]
+    pub(super) fn must_hold(&self, from: NodeId, message: &Message, admission: &PeerAdmission) -> bool {
+        let Some(mark) = self.unconfirmed_by(from, admission) else { return false };
 
         // Only a leader can truncate the log. A leader of an earlier term than the mark is merely out of date.
         let is_from_leader = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. });
-        if !is_from_leader || message.term < mark.position.term {
-            return Some(message);
-        }
+        is_from_leader && message.term >= mark.position.term
+    }
 
-        let awaits_confirmation = self.request_commit_mark_confirmation(from.id, effects);
-        if !awaits_confirmation {
-            return Some(message);
-        }
-
-        // Keep an append, so that it can be processed as soon as the confirmation arrives. A heartbeat is dropped.
+    /// Keeps an append, so that it can be processed as soon as the confirmation arrives. A heartbeat is dropped.
+    pub(super) fn hold(&mut self, from: Incarnation, message: Message) {
         if matches!(message.body, MessageBody::Append(_)) {
-            self.commit_marks.held_append = Some((from, message));
-        }
-        None
-    }
-
-    /// Responds to the peers that have asked this node to confirm their marks. `evicted` reads the entries that are no
-    /// longer in memory. A peer whose entry is still being read gets its response from a later call.
-    pub fn confirm_commit_marks(
-        &mut self,
-        raft: &Raft,
-        evicted: &mut dyn EvictedEntries,
-        effects: &mut impl MembershipEffects,
-    ) {
-        let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.mark_to_compare?)));
-        for (peer, mark) in asked.collect::<Vec<_>>() {
-            let is_absent = match raft.look_up_entry(mark.position, evicted) {
-                Ok(EntryLookup::Reading) => continue,
-                Ok(EntryLookup::Entry(checksum)) => checksum != mark.checksum,
-                Ok(EntryLookup::Absent) => true,
-                // The entry is gone. This answer is no proof: it lets the peer be sent the whole map.
-                Ok(EntryLookup::Compacted) => false,
-                Err(error) => {
-                    self.fault = Some(StopReason::Storage(chain(&error)));
-                    return;
-                }
-            };
-
-            let state = raft.soft_state();
-            let leader_term = (state.role == RoleKind::Leader).then_some(state.term);
-            self.peer_mut(peer).mark_to_compare = None;
-            effects.send_peer_control_message(peer, PeerNote::MarkCompared { mark, is_absent, leader_term });
+            self.held_append = Some((from, message));
         }
     }
 
-    /// Handles a peer's confirmation that its log has the entry of `mark`, and passes the peer's held append to Raft.
-    pub(super) fn on_commit_mark_confirmed(
-        &mut self,
-        peer: NodeId,
-        mark: CommittedEntryFingerprint,
-        raft: &mut Raft,
-    ) {
-        if self.commit_mark_unconfirmed_by(peer) != Some(mark) {
-            return;
-        }
-
-        self.peer_mut(peer).has_confirmed_mark = true;
-        let held = self.commit_marks.held_append.take_if(|(from, _)| from.id == peer);
-        if let Some((from, message)) = held {
-            raft.step(from, message);
-        }
+    /// Takes the append that is held from `peer`, if any.
+    pub(super) fn take_held(&mut self, peer: NodeId) -> Option<(Incarnation, Message)> {
+        self.held_append.take_if(|(from, _)| from.id == peer)
     }
 
-    /// Handles the response that the leader of `term` lacks the entry of `mark`, by fencing this node.
-    pub(super) fn on_commit_mark_contradicted(
-        &mut self,
+    /// Judges the response that the leader of `term` lacks the entry of `mark`. Returns why this node must be fenced,
+    /// or `None` if the response proves nothing.
+    pub(super) fn reason_to_fence(
+        &self,
         leader: NodeId,
         term: Term,
         mark: CommittedEntryFingerprint,
-        effects: &mut impl MembershipEffects,
-    ) {
+        admission: &PeerAdmission,
+    ) -> Option<String> {
         // A leader of an earlier term is out of date, and rightly lacks the entry.
-        if self.commit_mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
-            return;
+        if self.unconfirmed_by(leader, admission) != Some(mark) || term < mark.position.term {
+            return None;
         }
 
         // One case is spared: this node has a cluster id, and the leader has none yet. That leader may be bootstrapping
         // another cluster, which rightly lacks the entry. This node does not follow it, and refuses it once it has an
         // id of its own.
-        let leader_has_id = self
-            .admission
-            .connected_peer(leader)
-            .is_some_and(|contact| contact.handshake.cluster_id().is_some());
-        if leader_has_id || self.cluster_id().is_none() {
+        let leader_has_id =
+            admission.connected_peer(leader).is_some_and(|contact| contact.handshake.cluster_id().is_some());
+        if leader_has_id || admission.cluster_id().is_none() {
             let position = mark.position;
             let why = format!(
                 "entry {position} of this log is committed, and node {leader}, which the others have elected, lacks it: another \
                  member's data directory was rolled back, and this one may hold the last copy of acknowledged writes; to \
                  recover them, restore from this directory alone"
             );
-            self.fence(&why, effects);
+            return Some(why);
         }
+        None
     }
 }

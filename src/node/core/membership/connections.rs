@@ -44,7 +44,7 @@
 //!
 //! - A new handshake, because the sender's state has changed. The receiver checks the connection again.
 //! - A question or an answer about a *mark*, an entry that a restarted node knows to be committed. That node follows a
-//!   leader only once the leader has confirmed that its log has the entry. The handlers are in `commit_mark`.
+//!   leader only once the leader has confirmed that its log has the entry. The rules are in `commit_mark`.
 //! - A report on the sender's disk.
 //!
 //! Releases before 0.3.0 cannot read notes. A peer shows that it can by adding an *extension* to its handshake.
@@ -98,13 +98,18 @@ impl Membership {
         if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
             &event
         {
-            self.record_separately_restored_cluster(contact);
+            self.siblings.on_handshake(contact, &self.admission, self.now_tick);
         }
 
         match event {
             PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, effects),
-            PeerEvent::SeedAnswered(address) => self.on_seed_answered(&address),
-            PeerEvent::SeedAnsweredWithOwnId(address) => self.probe_same_id_seed(address, effects),
+            PeerEvent::SeedAnswered(address) => self.siblings.on_seed_answered(&address),
+            PeerEvent::SeedAnsweredWithOwnId(address) => {
+                let needs_probe = self.siblings.begin_same_id_probe(&address);
+                if needs_probe {
+                    effects.probe_address(address);
+                }
+            }
             PeerEvent::Connected(contact) => self.on_connected(contact, raft, effects),
             PeerEvent::Refused(contact, refusal) => {
                 self.on_handshake_refused(&contact, refusal, effects);
@@ -136,7 +141,7 @@ impl Membership {
 
         // Nothing carries over from the peer's previous connection: neither its confirmation of this node's commit
         // mark, nor its open question about its own mark.
-        let peer = self.peer_mut(id);
+        let peer = self.admission.peer_mut(id);
         peer.connection = ConnectionState::Down;
         peer.has_confirmed_mark = false;
         peer.mark_to_compare = None;
@@ -161,7 +166,7 @@ impl Membership {
     /// Records that the connection to peer `id` has ended. A connection that this node has closed stays `ClosedByUs`.
     fn on_disconnected(&mut self, id: NodeId) {
         if self.admission.connected_peer(id).is_some() {
-            self.peer_mut(id).connection = ConnectionState::Down;
+            self.admission.peer_mut(id).connection = ConnectionState::Down;
         }
     }
 
@@ -169,7 +174,7 @@ impl Membership {
     /// peer as connected and returns `true`. Otherwise closes the connection, acts on the refusal, and returns `false`.
     fn admit_or_close(&mut self, contact: &PeerHandshake, effects: &mut impl MembershipEffects) -> bool {
         if let Err(refusal) = self.admission.recheck_peer(contact) {
-            self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
+            self.admission.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
             effects.disconnect(contact.id, &refusal.message);
             self.on_handshake_refused(contact, refusal, effects);
             return false;
@@ -180,11 +185,24 @@ impl Membership {
         // A member that has joined a restored cluster learns from its peers how new the backup was, the *restore base*.
         self.learn_restore_base(contact, effects);
 
-        let peer = self.peer_mut(contact.id);
+        let peer = self.admission.peer_mut(contact.id);
         peer.contact = Some(contact.clone());
         peer.connection = ConnectionState::Up;
         peer.last_refusal = None;
         true
+    }
+
+    /// Records the cluster of a peer that this node has dialled and would admit. A newly found cluster may displace
+    /// callers that were admitted earlier.
+    pub(super) fn record_dialled_cluster(
+        &mut self,
+        contact: &PeerHandshake,
+        effects: &mut impl MembershipEffects,
+    ) {
+        let is_new = self.admission.record_dialled_cluster(contact, self.now_tick);
+        if is_new {
+            self.recheck_connections(effects);
+        }
     }
 
     /// Checks every established connection again, after a change that may make this node refuse a peer.
@@ -265,7 +283,7 @@ impl Membership {
             }
             // The peer has restarted, and asks whether this node's log has the entry of its mark.
             PeerNote::CompareMark(mark) => {
-                self.peer_mut(id).mark_to_compare = Some(mark);
+                self.admission.peer_mut(id).mark_to_compare = Some(mark);
                 self.confirm_commit_marks(raft, evicted, effects);
             }
             // The peer answers that question from this node. Only a leader's "no" counts, because any other peer may

@@ -14,10 +14,11 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::Membership;
+use super::admission::PeerAdmission;
 use super::peers::Peer;
+use crate::raft::Version;
+use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::AdminError;
-use crate::raft::{Raft, Version};
 
 /// What this node has seen of the cluster version, so that each change is logged once.
 #[derive(Debug)]
@@ -30,47 +31,58 @@ pub(super) struct VersionWatch {
 
 impl VersionWatch {
     /// Begins with the version that the log has at startup.
-    pub(super) fn new(raft: &Raft) -> Self {
-        Self { holder: None, highest: raft.configuration().cluster_version }
-    }
-}
-
-impl Membership {
-    /// Returns the newest protocol version that node `id` supports, or `None` if the node has not been met in this run.
-    fn max_protocol_of(&self, id: NodeId) -> Option<Version> {
-        if id == self.node_id() {
-            return Some(self.admission.local.hello.protocol_max);
-        }
-
-        let contact = self.admission.peers.get(id)?.contact.as_ref()?;
-        Some(contact.hello().protocol_max)
-    }
-
-    /// Returns the newest protocol version of each other member that was met in this run, even if that member is down
-    /// now.
-    pub fn known_peer_protocols(&self, raft: &Raft) -> impl Iterator<Item = (NodeId, Version)> {
-        let members = raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
-        members.filter(|id| *id != self.node_id()).filter_map(|id| Some((id, self.max_protocol_of(id)?)))
+    pub(super) fn new(configuration: &Configuration) -> Self {
+        Self { holder: None, highest: configuration.cluster_version }
     }
 
     /// Logs a cluster version that is new to this node's log.
     ///
     /// This does not wait for the configuration to commit. An earlier release refuses the directory as soon as the log
     /// has that configuration, and every restart would see the commit anew.
-    pub(super) fn log_version_rise(&mut self, raft: &Raft) {
-        let version = raft.configuration().cluster_version;
-        if version > self.versions.highest {
-            self.versions.highest = version;
+    pub(super) fn log_version_rise(&mut self, configuration: &Configuration) {
+        let version = configuration.cluster_version;
+        if version > self.highest {
+            self.highest = version;
             tracing::info!(
                 "the cluster version has risen to {version}, which cannot be undone: no member can go back to a release that lacks it"
             );
         }
     }
 
+    /// Warns when the member that held the cluster version down has been removed or replaced.
+    pub(super) fn warn_of_unblocked_upgrade(
+        &mut self,
+        admission: &PeerAdmission,
+        configuration: &Configuration,
+    ) {
+        let previous_holder = self.holder;
+        self.holder = admission.version_holder(configuration);
+
+        if let Some(id) = previous_holder
+            && configuration.member(id).is_none()
+        {
+            tracing::warn!(
+                "node {id} is no member any more, and was the last with an earlier release or `NodeOptions::max_protocol`: the \
+                 cluster version rises, which ends the way back to that release"
+            );
+        }
+    }
+}
+
+impl PeerAdmission {
+    /// Returns the newest protocol version that node `id` supports, or `None` if the node has not been met in this run.
+    pub(super) fn max_protocol_of(&self, id: NodeId) -> Option<Version> {
+        if id == self.local.hello.node {
+            return Some(self.local.hello.protocol_max);
+        }
+
+        let contact = self.peers.get(id)?.contact.as_ref()?;
+        Some(contact.hello().protocol_max)
+    }
+
     /// Returns the version holder: the one member without which the cluster version would rise. Returns `None` if there
     /// are several such members or none.
-    pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
-        let configuration = raft.configuration();
+    pub(super) fn version_holder(&self, configuration: &Configuration) -> Option<NodeId> {
         let version = configuration.cluster_version;
         if version >= Version::NEWEST {
             return None;
@@ -84,24 +96,12 @@ impl Membership {
         if has_second { None } else { Some(first) }
     }
 
-    /// Warns when the member that held the cluster version down has been removed or replaced.
-    pub(super) fn warn_of_unblocked_upgrade(&mut self, raft: &Raft) {
-        let previous_holder = self.versions.holder;
-        self.versions.holder = self.sole_member_blocking_upgrade(raft);
-
-        if let Some(id) = previous_holder
-            && raft.configuration().member(id).is_none()
-        {
-            tracing::warn!(
-                "node {id} is no member any more, and was the last with an earlier release or `NodeOptions::max_protocol`: the \
-                 cluster version rises, which ends the way back to that release"
-            );
-        }
-    }
-
     /// Checks that the configuration may get its first quota, which release 0.2.0 cannot read.
-    pub(super) fn check_members_support_quota(&self, raft: &Raft) -> Result<(), AdminError> {
-        let members = || raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
+    pub(super) fn check_members_support_quota(
+        &self,
+        configuration: &Configuration,
+    ) -> Result<(), AdminError> {
+        let members = || configuration.members_and_leaving_voters().map(|(id, _)| *id);
 
         // Every member must be able to read the quota.
         let ids: Vec<NodeId> = members().filter(|id| !self.is_known_to_support_quota(*id)).collect();
@@ -110,7 +110,7 @@ impl Membership {
         }
 
         // From cluster version 3 on, an entry may hold several writes, so release 0.2.0 cannot read the log anyway.
-        if raft.configuration().cluster_version.has_multi_write_spans() {
+        if configuration.cluster_version.has_multi_write_spans() {
             return Ok(());
         }
 
@@ -126,7 +126,7 @@ impl Membership {
 
     /// Returns whether node `id` is this node, or could read a quota when it was last met.
     fn is_known_to_support_quota(&self, id: NodeId) -> bool {
-        id == self.node_id() || self.admission.peers.get(id).is_some_and(Peer::supports_quota)
+        id == self.local.hello.node || self.peers.get(id).is_some_and(Peer::supports_quota)
     }
 
     /// Explains how member `id` may be keeping a downgrade to release 0.2.0 possible, or returns `None` if it is not.

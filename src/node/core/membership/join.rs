@@ -239,9 +239,7 @@ impl Membership {
 
         // A stranded node also doubts its connections, so admission needs to know.
         let is_stranded = self.join.is_stranded();
-        if self.admission.is_stranded != is_stranded {
-            self.admission_mut().is_stranded = is_stranded;
-        }
+        self.admission.set_is_stranded(is_stranded);
 
         // If another process runs from a copy of this data directory and has precedence, that process speaks for the
         // member.
@@ -344,7 +342,7 @@ impl Membership {
         let leads = raft.soft_state().role == RoleKind::Leader;
         if self.admission.advertises_new_address()
             && !raft.is_in_startup_check()
-            && self.may_record_own_address(leads)
+            && self.address_evidence().may_record_own_address(leads)
         {
             return true;
         }
@@ -563,7 +561,7 @@ impl Membership {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
             // The files come from a second restore of the same lost cluster, which stopped in favour of this cluster.
             // This cluster has all their entries.
-            Some(_) if self.cluster_covers_quarantine() => effects.delete_quarantine(),
+            Some(quarantine) if self.admission.covers_quarantine(&quarantine) => effects.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")
             }

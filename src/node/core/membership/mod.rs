@@ -19,7 +19,8 @@
 //!
 //! # Where the methods are
 //!
-//! This file holds the state. Each submodule adds the methods of one topic to [`Membership`]. The replica enters here:
+//! This file holds the state. The guards against an operator's mistakes keep theirs private, and `guards` carries out
+//! their decisions. Most other submodules add the methods of one topic to [`Membership`]. The replica enters here:
 //!
 //! | submodule     | when it runs                                                       |
 //! |---------------|--------------------------------------------------------------------|
@@ -46,6 +47,7 @@ mod commit_mark;
 mod connections;
 mod downgrade;
 pub mod files;
+mod guards;
 pub mod id_entry;
 mod init;
 mod join;
@@ -80,7 +82,6 @@ use self::downgrade::VersionWatch;
 use self::files::StateFileWrite;
 use self::join::JoinState;
 pub use self::join::{LeaderResponse, RequestToLeader};
-use self::peers::Peer;
 pub use self::peers::PeerHandshake;
 pub use self::repair::{MemberRecord, check_may_quarantine};
 use self::roster::Roster;
@@ -175,16 +176,5 @@ impl Membership {
         self.fault = Some(StopReason::Fenced(format!(
             "{why}. This node is fenced: its log is kept, `raftmap::restore` can read it, and {outcome}"
         )));
-    }
-
-    /// Returns the admission state for a change. The network gets the change at the next `refresh_from_raft`.
-    fn admission_mut(&mut self) -> &mut PeerAdmission {
-        self.admission.make_mut()
-    }
-
-    /// Returns a peer's record for a change. Adds the record if the peer is unknown.
-    fn peer_mut(&mut self, id: NodeId) -> &mut Peer {
-        let PeerAdmission { peers, log, .. } = self.admission_mut();
-        peers.get_or_insert(id, &log.newest)
     }
 }

@@ -54,7 +54,7 @@ impl Membership {
     /// Logs an error about the peer that has sent the handshake `contact`, unless the same error was logged recently.
     pub(super) fn log_peer_error(&mut self, contact: &PeerHandshake, message: String) {
         let now = self.now_tick;
-        let errors = &mut self.peer_mut(contact.id).errors;
+        let errors = &mut self.admission.peer_mut(contact.id).errors;
 
         let tick = match errors.logged_at(&message) {
             Some(tick) if now < tick + PEER_ERROR_LOG_INTERVAL_TICKS => tick,

@@ -63,9 +63,7 @@ impl Membership {
         let summary = self.current_log_summary(raft);
         let has_new_identity = has_identity_changed(&self.admission.log, &summary);
         let has_new_format = may_exclude_old_releases(&self.admission.log, &summary);
-        if !self.admission.log.is_same_as(&summary) {
-            self.admission_mut().log = summary;
-        }
+        self.admission.set_log(summary);
         self.record_committed_cluster_id(effects);
 
         // A peer may have reported a copy of this node, which suspends this node: it takes no part in Raft.
@@ -84,7 +82,7 @@ impl Membership {
         }
 
         self.admission.publish(effects);
-        self.log_version_rise(raft);
+        self.versions.log_version_rise(raft.configuration());
     }
 
     /// Summarizes the log as it is now.

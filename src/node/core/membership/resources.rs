@@ -55,7 +55,7 @@ impl Membership {
         // Release 0.3.0 reports any limit that it is given, even a limit too small for a member to run in. Ignore such
         // limits, unless this node itself runs below the minimum.
         let lowest_plausible =
-            if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
+            if admission.memory().is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
 
         admission.log.newest.voters().filter_map(move |voter| {
             let memory = self.memory_limit_of(voter.id)?;
@@ -74,13 +74,13 @@ impl Membership {
 
     /// Returns the bytes of memory that this node may use, as of the last check.
     pub fn own_memory_limit(&self) -> Option<u64> {
-        self.admission.memory
+        self.admission.memory()
     }
 
     /// Records this node's memory limit, and tells the connected peers if the limit has changed.
     pub(super) fn set_own_memory_limit(&mut self, memory: Option<u64>, effects: &mut impl MembershipEffects) {
-        if self.admission.memory != memory {
-            self.admission_mut().memory = memory;
+        if self.admission.memory() != memory {
+            self.admission.set_memory(memory);
             for peer in self.admission.peers.connected() {
                 self.resend_handshake(peer, effects);
             }

@@ -25,12 +25,11 @@ mod wait;
 mod writes;
 
 use self::sightings::{Callers, Sightings};
+pub(super) use self::stop::SiblingStop;
 use self::wait::Seeds;
 pub use self::wait::SiblingWait;
-use super::Membership;
+use super::CLUSTER_FILE_RETRY_TICKS;
 use super::admission::PeerAdmission;
-use crate::node::core::effects::MembershipEffects;
-use crate::raft::Raft;
 use crate::raft::membership::configuration::MEMBERS_MAX;
 
 /// The ticks for which a sibling that has fallen silent still counts, because it may be restarting (5 s).
@@ -51,8 +50,8 @@ pub(super) struct Siblings {
     /// The other restored clusters that have dialled this node recently.
     callers: Callers,
     /// The reason why this node does not serve, or `None` if it serves.
-    pub(super) wait_message: Option<String>,
-    /// The tick before which [`writes`] does not try to store its file again, because the disk was full.
+    wait_message: Option<String>,
+    /// The tick before which the file `LINEAGE` is not written again, because the disk was full.
     next_store_tick: u64,
 }
 
@@ -68,35 +67,19 @@ impl Siblings {
             next_store_tick: 0,
         }
     }
-}
 
-impl Membership {
-    /// Decides whether a restored node serves, waits or stops, given the other restored clusters that it knows of. Runs
-    /// on every tick, and after every event about a peer.
-    pub(super) fn resolve_restored_sibling_conflicts(
-        &mut self,
-        raft: &Raft,
-        effects: &mut impl MembershipEffects,
-    ) {
-        // A configuration's `era` counts the restores.
-        let is_restored = raft.configuration().era > 0;
-        let has_stopped = self.fault.is_some();
-        if !is_restored || has_stopped {
-            return;
-        }
+    /// Returns the reason why this node does not serve, or `None` if it serves.
+    pub(super) fn wait_message(&self) -> Option<&str> {
+        self.wait_message.as_deref()
+    }
 
-        // Bring up to date the facts on which the decision rests: this node's log, and the other clusters.
-        self.refresh_from_raft(raft, effects);
-        self.note_configuration_change(raft.configuration());
-        self.expire_sightings();
-        self.expire_callers();
+    /// Returns whether the file `LINEAGE` may be written now.
+    pub(super) fn may_store_lineage(&self, now: u64) -> bool {
+        now >= self.next_store_tick
+    }
 
-        // Decide.
-        self.update_sibling_wait();
-        self.stop_if_outranked(raft, effects);
-        self.record_if_serving(effects);
-
-        // Publish the outcome, so that handshakes report it.
-        self.refresh_from_raft(raft, effects);
+    /// Records that the disk was too full for `LINEAGE`, which puts off the next attempt.
+    pub(super) fn on_disk_full(&mut self, now: u64) {
+        self.next_store_tick = now + CLUSTER_FILE_RETRY_TICKS;
     }
 }

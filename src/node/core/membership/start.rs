@@ -148,7 +148,7 @@ impl Membership {
             roster: Roster::new(settings.listed, is_empty && joins),
             commit_marks: CommitMarkTracker::new(found.commit_mark),
             siblings,
-            versions: VersionWatch::new(raft),
+            versions: VersionWatch::new(raft.configuration()),
         };
 
         // A node that was restored from a backup may have to wait for its peers before it serves.

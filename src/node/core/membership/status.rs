@@ -33,7 +33,7 @@ impl Membership {
         if self.awaits_initial_promotions(raft) {
             return Some(NotServing::Initializing);
         }
-        if self.siblings.wait_message.is_some() {
+        if self.siblings.wait_message().is_some() {
             return Some(NotServing::Restored);
         }
         self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
@@ -42,7 +42,7 @@ impl Membership {
     /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
     pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
         self.describe_second_process()
-            .or_else(|| self.siblings.wait_message.clone())
+            .or_else(|| self.siblings.wait_message().map(String::from))
             .or_else(|| self.describe_init_wait(raft))
             .or_else(|| self.join.waits_for.clone())
     }
@@ -90,7 +90,11 @@ impl Membership {
         RosterReport {
             mismatches: self.roster.mismatches(configuration),
             unreached: unreached.map(|id| id.0).collect(),
-            found_at_address: if raft.is_bootstrapped() { Vec::new() } else { self.peers_found_at_address() },
+            found_at_address: if raft.is_bootstrapped() {
+                Vec::new()
+            } else {
+                self.address_evidence().peers_found_at_address()
+            },
             families: self.addresses.families(),
         }
     }

@@ -31,6 +31,7 @@ mod bootstrap;
 mod cluster_name;
 mod commit_mark;
 mod fencing;
+mod guards;
 mod incarnations;
 mod legacy;
 mod siblings;
@@ -188,8 +189,7 @@ impl NodeSetup {
         BootstrapEntry { cluster: self.name, voters, limits }
     }
 
-    /// The membership of this node over a core and a map of the caller's.
-    pub(in crate::node) fn new_membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
+    fn local_handshake(&self) -> LocalHandshake {
         let hello = MemberHello {
             protocol_min: if self.joins { Version::V2 } else { Version::V1 },
             protocol_max: self.max_protocol,
@@ -204,8 +204,13 @@ impl NodeSetup {
         };
         let process = NodeProcess { id: self.process, address: self.address.clone() };
         let join = (1..=3).filter(|_| self.joins).map(address).collect();
+        LocalHandshake { hello, process, peers: self.peers.clone(), join }
+    }
+
+    /// The membership of this node over a core and a map of the caller's.
+    pub(in crate::node) fn new_membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
         let settings = MembershipSettings {
-            local: LocalHandshake { hello, process, peers: self.peers.clone(), join },
+            local: self.local_handshake(),
             listen: self.listen,
             listed: [].into(),
             dir: "/data".into(),

@@ -30,7 +30,7 @@ impl Membership {
         if self.now_tick.is_multiple_of(UPKEEP_INTERVAL_TICKS) {
             self.run_upkeep(effects);
         }
-        self.warn_of_unblocked_upgrade(raft);
+        self.versions.warn_of_unblocked_upgrade(&self.admission, raft.configuration());
 
         // Begin a new log if the peers' handshakes allow that, and catch up with Raft.
         self.apply_bootstrap_decision(raft, effects);
@@ -55,7 +55,7 @@ impl Membership {
     /// Forgets old evidence about peers, retries a failed write, and logs advice that has become due.
     fn run_upkeep(&mut self, effects: &mut impl MembershipEffects) {
         self.expire_handshake_refusals();
-        self.expire_dialled_clusters();
+        self.admission.expire_dialled_clusters(self.now_tick);
         self.store_cluster_record(effects);
         self.advise_join_once();
         for mismatch in self.roster.check(&self.admission.log.newest) {
@@ -67,7 +67,7 @@ impl Membership {
     pub fn needs_next_tick(&self) -> bool {
         let may_bootstrap = self.bootstrap_deadline_tick.is_some();
         let is_adding_first_members = self.pending_init().is_some();
-        let waits_after_restore = self.siblings.wait_message.is_some();
+        let waits_after_restore = self.siblings.wait_message().is_some();
         may_bootstrap || is_adding_first_members || waits_after_restore
     }
 
@@ -82,7 +82,7 @@ impl Membership {
         }
 
         let is_alone =
-            self.admission.peers.iter().next().is_none() && self.admission.seed_addresses.is_empty();
+            self.admission.peers.iter().next().is_none() && self.admission.seed_addresses().is_empty();
         if !is_alone {
             return false;
         }

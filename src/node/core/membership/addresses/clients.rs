@@ -11,12 +11,8 @@
 //! listed for it. It may then run from a copy of its data directory, whose configuration lists the addresses of the
 //! original cluster. Clients of the copy must not be sent there.
 
-use std::net::SocketAddr;
-
-use raftmap_storage::types::NodeId;
-
+use super::AddressEvidence;
 use super::verdict::{AddressVerdict, Claim, Liveness};
-use crate::node::core::membership::Membership;
 use crate::node::core::membership::admission::dialling::can_be_dialled;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Address;
@@ -33,10 +29,10 @@ struct Candidates<'a> {
     configured: Option<&'a Address>,
 }
 
-impl Membership {
+impl AddressEvidence<'_> {
     /// Returns the address to which clients are sent for a member, or `None` if no usable address is known. `listed` is
     /// the member's address in the configuration, and `configured` is its address on the command line.
-    pub fn address_for_clients(
+    pub(in crate::node::core::membership) fn address_for_clients(
         &self,
         member: Incarnation,
         listed: Option<&Address>,
@@ -120,10 +116,5 @@ impl Membership {
     /// Returns the address of this node's socket, if the node has a socket that can be dialled.
     fn own_socket_address(&self) -> Option<Address> {
         self.addresses.listen.map(Address::from).filter(can_be_dialled)
-    }
-
-    /// Returns the socket address from which a peer is connected.
-    pub fn socket_of(&self, peer: NodeId) -> Option<SocketAddr> {
-        Some(self.admission.connected_peer(peer)?.socket)
     }
 }

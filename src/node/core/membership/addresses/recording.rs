@@ -15,16 +15,16 @@
 //!
 //! In the code, a [`Claim`] pairs a node with an address, and `judge_claim` says what is known about that pair.
 
+use super::AddressEvidence;
 use super::probes::AddressProbeResult;
 use super::verdict::{AddressVerdict, Claim, Liveness};
-use crate::node::core::membership::Membership;
 use crate::node::core::membership::admission::dialling::can_be_dialled;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::{AdminError, JoinRequest};
 use crate::wire::addresses::{AddressFault, WrongAddress};
 
 /// The address of a node that asks to join.
-impl Membership {
+impl AddressEvidence<'_> {
     /// Checks that the leader may record a joining node's address. The network probes the address before it passes the
     /// request on.
     pub(in crate::node::core::membership) fn check_joiner_address(
@@ -73,7 +73,7 @@ impl Membership {
 }
 
 /// This node's own address.
-impl Membership {
+impl AddressEvidence<'_> {
     /// Checks that this node, as the leader, may record the address that it advertises.
     pub(in crate::node::core::membership) fn check_own_address(&self) -> Result<(), AdminError> {
         if !self.addresses.has_network() {
@@ -125,7 +125,7 @@ impl Membership {
 
     /// Returns this node's address in the newest configuration.
     fn own_listed_address(&self) -> Option<&Address> {
-        self.admission.log.newest.member(self.node_id())?.address.as_ref()
+        self.admission.log.newest.member(self.admission.incarnation().id)?.address.as_ref()
     }
 }
 

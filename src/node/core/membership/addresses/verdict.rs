@@ -32,8 +32,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use raftmap_storage::types::{DiskId, NodeId};
 
+use super::AddressEvidence;
 use super::probes::AddressProbeResult;
-use crate::node::core::membership::Membership;
 use crate::node::core::membership::admission::dialling::can_be_dialled;
 use crate::node::core::membership::peers::PeerHandshake;
 use crate::raft::Incarnation;
@@ -63,7 +63,7 @@ pub(super) enum Liveness<'a> {
     Unknown,
 }
 
-impl Membership {
+impl AddressEvidence<'_> {
     /// Returns the claims for all addresses that clients or the configuration may get, in order of node id.
     pub(super) fn claims_to_verify(&self) -> Vec<Claim<'_>> {
         let mut claims = vec![self.own_address_claim()];
@@ -133,7 +133,7 @@ fn advertised_claim(peer: &PeerHandshake) -> Option<Claim<'_>> {
 }
 
 /// Returns whether `node` has the disk id `disk`, or the wildcard that matches any disk id.
-pub(super) fn matches_disk(node: Incarnation, disk: DiskId) -> bool {
+fn matches_disk(node: Incarnation, disk: DiskId) -> bool {
     node.disk == disk || node.disk == WILDCARD_DISK_ID
 }
 
@@ -154,7 +154,7 @@ pub(super) enum AddressVerdict {
     Wrong(AddressFault),
 }
 
-impl Membership {
+impl AddressEvidence<'_> {
     /// Judges a claim by what connections and probes have shown so far.
     pub(super) fn judge_claim(&self, claim: Claim<'_>) -> AddressVerdict {
         if !can_be_dialled(claim.address) {
@@ -218,7 +218,7 @@ impl Membership {
             Liveness::Connected(contact) => matches_disk(found, contact.hello().disk),
             Liveness::Joining(joiner) => matches_disk(found, joiner.disk),
             // An absent member may be about to return with a new data directory, so only its cluster must match.
-            Liveness::Unknown => match (cluster_id, self.cluster_id()) {
+            Liveness::Unknown => match (cluster_id, self.admission.cluster_id()) {
                 (Some(theirs), Some(ours)) => theirs == ours,
                 (None, _) | (_, None) => true,
             },

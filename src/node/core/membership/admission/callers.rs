@@ -15,9 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
-use crate::node::core::effects::MembershipEffects;
-use crate::node::core::membership::Membership;
+use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission, SharedAdmission};
 use crate::node::core::membership::peers::PeerHandshake;
 use crate::raft::membership::configuration::{ClusterUuid, MEMBERS_MAX};
 
@@ -77,40 +75,34 @@ impl PeerAdmission {
     }
 }
 
-impl Membership {
+impl SharedAdmission {
     /// Records the cluster of a peer that this node has dialled and would admit. Does nothing once this node has a log.
+    /// Returns whether the cluster is newly recorded.
     pub(in crate::node::core::membership) fn record_dialled_cluster(
         &mut self,
         contact: &PeerHandshake,
-        effects: &mut impl MembershipEffects,
-    ) {
-        let Some(id) = contact.handshake.cluster_id() else { return };
-        if self.admission.log.has_log() || self.admission.dialled_clusters.len() >= MEMBERS_MAX {
-            return;
+        now: u64,
+    ) -> bool {
+        let Some(id) = contact.handshake.cluster_id() else { return false };
+        if self.log.has_log() || self.dialled_clusters.len() >= MEMBERS_MAX {
+            return false;
         }
 
-        let now = self.now_tick;
-        let is_new = self.admission_mut().dialled_clusters.insert(id, now).is_none();
-
-        // A newly found cluster may displace callers that were admitted earlier.
-        if is_new {
-            self.recheck_connections(effects);
-        }
+        self.make_mut().dialled_clusters.insert(id, now).is_none()
     }
 
     /// Forgets each cluster that was not dialled recently and has no connected member.
-    pub(in crate::node::core::membership) fn expire_dialled_clusters(&mut self) {
+    pub(in crate::node::core::membership) fn expire_dialled_clusters(&mut self, now: u64) {
         let mut expired = Vec::new();
-        for (id, dialled_at) in &self.admission.dialled_clusters {
-            let is_old = self.now_tick >= dialled_at + DIALLED_CLUSTER_TTL_TICKS;
-            if is_old && self.admission.peers.connected().all(|peer| peer.handshake.cluster_id() != Some(*id))
-            {
+        for (id, dialled_at) in &self.dialled_clusters {
+            let is_old = now >= dialled_at + DIALLED_CLUSTER_TTL_TICKS;
+            if is_old && self.peers.connected().all(|peer| peer.handshake.cluster_id() != Some(*id)) {
                 expired.push(*id);
             }
         }
 
         for id in expired {
-            self.admission_mut().dialled_clusters.remove(&id);
+            self.make_mut().dialled_clusters.remove(&id);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The network answers handshakes without waiting for the replica, so it holds an immutable copy of that state.
 //! [`SharedAdmission`] owns the original, and knows when the copy is out of date:
 //!
-//! 1. Any code reads the state through `Deref`, and changes it through [`SharedAdmission::make_mut`].
+//! 1. Any code reads the state through `Deref`, and changes it through the methods of [`SharedAdmission`].
 //! 2. `Membership::refresh_from_raft` later calls [`SharedAdmission::update_suspension`] and
 //!    [`SharedAdmission::publish`], which do nothing unless the state has changed.
 //!
@@ -14,8 +14,12 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::PeerAdmission;
+use super::{AdmissionLogSummary, PeerAdmission};
 use crate::node::core::effects::MembershipEffects;
+use crate::node::core::membership::lineage::RestoreLineage;
+use crate::node::core::membership::peers::Peer;
+use crate::node::core::membership::siblings::SiblingWait;
+use crate::wire::hello::MemberHello;
 
 /// The current admission state, with the answers that are cached from it.
 #[derive(Debug)]
@@ -48,9 +52,59 @@ impl SharedAdmission {
     }
 
     /// Returns the state for a change, and notes that the network needs a new copy.
-    pub(in crate::node::core::membership) fn make_mut(&mut self) -> &mut PeerAdmission {
+    pub(super) fn make_mut(&mut self) -> &mut PeerAdmission {
         self.needs_publishing = true;
         Arc::make_mut(&mut self.state)
+    }
+
+    /// Sets what a restored node waits for.
+    pub(in crate::node::core::membership) fn set_sibling_wait(&mut self, sibling_wait: SiblingWait) {
+        if self.sibling_wait != sibling_wait {
+            self.make_mut().sibling_wait = sibling_wait;
+        }
+    }
+
+    /// Sets whether another restored cluster has dialled this node recently.
+    pub(in crate::node::core::membership) fn set_has_restored_caller(&mut self, has_restored_caller: bool) {
+        if self.has_restored_caller != has_restored_caller {
+            self.make_mut().has_restored_caller = has_restored_caller;
+        }
+    }
+
+    /// Sets whether this node has had no leader for longer than elections take.
+    pub(in crate::node::core::membership) fn set_is_stranded(&mut self, is_stranded: bool) {
+        if self.is_stranded != is_stranded {
+            self.make_mut().is_stranded = is_stranded;
+        }
+    }
+
+    /// Sets the bytes of memory that this node may use.
+    pub(in crate::node::core::membership) fn set_memory(&mut self, memory: Option<u64>) {
+        self.make_mut().memory = memory;
+    }
+
+    /// Sets what is known about the restore that this log began with.
+    pub(in crate::node::core::membership) fn set_lineage(&mut self, lineage: RestoreLineage) {
+        self.make_mut().lineage = Some(lineage);
+    }
+
+    /// Replaces the facts about the log, if they have changed.
+    #[inline]
+    pub(in crate::node::core::membership) fn set_log(&mut self, log: AdmissionLogSummary) {
+        if !self.log.is_same_as(&log) {
+            self.make_mut().log = log;
+        }
+    }
+
+    /// Returns this node's hello for a change.
+    pub(in crate::node::core::membership) fn hello_mut(&mut self) -> &mut MemberHello {
+        &mut Arc::make_mut(&mut self.make_mut().local).hello
+    }
+
+    /// Returns a peer's record for a change. Adds the record if the peer is unknown.
+    pub(in crate::node::core::membership) fn peer_mut(&mut self, id: NodeId) -> &mut Peer {
+        let PeerAdmission { peers, log, .. } = self.make_mut();
+        peers.get_or_insert(id, &log.newest)
     }
 
     /// Returns whether this node was suspended at the last `update_suspension`.

@@ -202,7 +202,7 @@ impl Membership {
         }
 
         let record = refusal.to_record(self.now_tick);
-        self.peer_mut(contact.id).last_refusal = Some(record);
+        self.admission.peer_mut(contact.id).last_refusal = Some(record);
     }
 
     /// Forgets the refusals that no handshake has renewed lately, because the refused peer may be gone.
@@ -217,7 +217,7 @@ impl Membership {
         }
 
         for id in expired {
-            self.peer_mut(id).last_refusal = None;
+            self.admission.peer_mut(id).last_refusal = None;
         }
     }
 }

@@ -30,7 +30,7 @@ impl Membership {
         }
 
         let may_be_other_cluster = self.is_cluster_undecided(contact);
-        let peer = self.peer_mut(contact.id);
+        let peer = self.admission.peer_mut(contact.id);
         let previous = peer.last_start;
         let current = start_record_of(contact, previous);
         peer.last_start = Some(current);
@@ -86,7 +86,7 @@ impl Membership {
         let may_use_tables = report.map_bytes.is_some();
         let disk_space = if may_use_tables { report.disk_space.or(previous.disk_space) } else { None };
         if disk_space != previous.disk_space {
-            self.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..previous });
+            self.admission.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..previous });
             self.store_peers_file(effects);
         }
     }

@@ -31,8 +31,8 @@ use std::net::SocketAddr;
 use raftmap_storage::types::NodeId;
 
 use super::verdict::{DialsUs, Relation, RestoredNode, Verdict, judge};
-use super::{SIBLING_CLUSTER_TTL_TICKS, TRACKED_SIBLING_CLUSTERS_MAX};
-use crate::node::core::membership::Membership;
+use super::{SIBLING_CLUSTER_TTL_TICKS, Siblings, TRACKED_SIBLING_CLUSTERS_MAX};
+use crate::node::core::membership::admission::PeerAdmission;
 use crate::node::core::membership::peers::PeerHandshake;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 
@@ -66,33 +66,32 @@ impl Callers {
     }
 }
 
-impl Membership {
+impl Siblings {
     /// Records that the restored cluster `cluster` has just dialled this node. Does nothing while the table of callers
     /// is full.
-    pub(super) fn record_restored_caller(&mut self, cluster: ClusterUuid) {
-        let now = self.now_tick;
-        let Callers(callers) = &mut self.siblings.callers;
+    fn record_restored_caller(&mut self, cluster: ClusterUuid, now: u64) {
+        let Callers(callers) = &mut self.callers;
         if callers.len() >= TRACKED_SIBLING_CLUSTERS_MAX {
             return;
         }
 
         let caller = callers.entry(cluster).or_insert(Caller { first_tick: now, last_tick: now });
         caller.last_tick = now;
-        self.siblings.sightings.note_call_from(cluster);
+        self.sightings.note_call_from(cluster);
     }
 
-    /// Forgets the clusters that have stopped calling, and tells the network whether any caller remains.
-    pub(super) fn expire_callers(&mut self) {
-        let now = self.now_tick;
-        let Callers(callers) = &mut self.siblings.callers;
-        callers.retain(|_, caller| now < caller.last_tick + SIBLING_CLUSTER_TTL_TICKS);
+    /// Forgets old sightings, and the clusters that have stopped calling.
+    pub(in crate::node::core::membership) fn expire(&mut self, admission: &PeerAdmission, now: u64) {
+        self.expire_sightings(admission, now);
 
-        // While there is a caller, even a cluster with several voters dials the addresses on its command line. A
-        // cluster that was restored late thus learns that it is listed.
-        let has_caller = !callers.is_empty();
-        if self.admission.has_restored_caller != has_caller {
-            self.admission_mut().has_restored_caller = has_caller;
-        }
+        let Callers(callers) = &mut self.callers;
+        callers.retain(|_, caller| now < caller.last_tick + SIBLING_CLUSTER_TTL_TICKS);
+    }
+
+    /// Returns whether any caller remains. While there is a caller, even a cluster with several voters dials the
+    /// addresses on its command line. A cluster that was restored late thus learns that it is listed.
+    pub(in crate::node::core::membership) fn has_caller(&self) -> bool {
+        !self.callers.0.is_empty()
     }
 }
 
@@ -149,7 +148,7 @@ impl Sightings {
     }
 
     /// Records in the sightings of `cluster` that the cluster has dialled this node.
-    pub(super) fn note_call_from(&mut self, cluster: ClusterUuid) {
+    fn note_call_from(&mut self, cluster: ClusterUuid) {
         for sighting in self.0.values_mut() {
             if sighting.cluster == cluster {
                 sighting.has_been_caller = true;
@@ -167,33 +166,35 @@ impl Sightings {
     }
 }
 
-impl Membership {
+impl Siblings {
     /// Records the sighting or the caller that a handshake shows, whether or not the handshake was admitted.
-    pub(in crate::node::core::membership) fn record_separately_restored_cluster(
+    pub(in crate::node::core::membership) fn on_handshake(
         &mut self,
         contact: &PeerHandshake,
+        admission: &PeerAdmission,
+        now: u64,
     ) {
         // Forget what this handshake makes obsolete. A new sighting replaces the earlier ones of the same process. Any
         // other handshake does so only if the process has changed its cluster.
-        let is_sighting = self.may_be_sighting(contact);
+        let is_sighting = self.may_be_sighting(contact, admission);
         let their_cluster = contact.handshake.cluster_id();
         let is_obsolete = |earlier: &Sighting| is_sighting || their_cluster != Some(earlier.cluster);
-        self.siblings.sightings.forget_process_if(contact, is_obsolete);
+        self.sightings.forget_process_if(contact, is_obsolete);
 
         // Only a cluster that was restored independently of this one is recorded.
-        let Some(cluster) = self.admission.separately_restored_cluster_id(contact) else { return };
+        let Some(cluster) = admission.separately_restored_cluster_id(contact) else { return };
         match &contact.dialled_address {
-            Some(address) if is_sighting => self.record_sighting(address, cluster, contact),
+            Some(address) if is_sighting => self.record_sighting(address, cluster, contact, admission, now),
             // This node has dialled, so the peer is no caller. But an answer at this address does not count.
             Some(_) => {}
-            None => self.record_restored_caller(cluster),
+            None => self.record_restored_caller(cluster, now),
         }
     }
 
     /// Returns whether this node has dialled the peer at an address at which an answer counts as a sighting.
-    fn may_be_sighting(&self, contact: &PeerHandshake) -> bool {
+    fn may_be_sighting(&self, contact: &PeerHandshake, admission: &PeerAdmission) -> bool {
         let Some(address) = &contact.dialled_address else { return false };
-        if self.admission.local.is_on_command_line(address) {
+        if admission.local.is_on_command_line(address) {
             return true;
         }
 
@@ -201,34 +202,41 @@ impl Membership {
         // gone, and its machine may now run a restore that merely tests a backup. Such a test must not disturb this
         // node. So an answer counts here only if it comes from a sibling that dials this node too.
         let Some(cluster) = contact.handshake.cluster_id() else { return false };
-        self.siblings.callers.contains(cluster) && self.admission.has_same_parent(contact)
+        self.callers.contains(cluster) && admission.has_same_parent(contact)
     }
 
     /// Records that a node of `cluster` has answered at `address`. Does nothing while the table of sightings is full.
-    fn record_sighting(&mut self, address: &Address, cluster: ClusterUuid, contact: &PeerHandshake) {
-        let Sightings(sightings) = &mut self.siblings.sightings;
+    fn record_sighting(
+        &mut self,
+        address: &Address,
+        cluster: ClusterUuid,
+        contact: &PeerHandshake,
+        admission: &PeerAdmission,
+        now: u64,
+    ) {
+        let Sightings(sightings) = &mut self.sightings;
         if sightings.len() >= TRACKED_SIBLING_CLUSTERS_MAX {
             return;
         }
 
         let sighting = Sighting {
             cluster,
-            relation: self.admission.relation_to(contact),
+            relation: admission.relation_to(contact),
             socket: contact.socket,
-            seen_tick: self.now_tick,
-            has_been_caller: self.siblings.callers.contains(cluster),
+            seen_tick: now,
+            has_been_caller: self.callers.contains(cluster),
         };
         sightings.insert((address.clone(), contact.id), sighting);
     }
 
     /// Forgets the sightings of nodes that have not answered recently, except those on which an operator must decide.
-    pub(super) fn expire_sightings(&mut self) {
-        let ttl = SIBLING_CLUSTER_TTL_TICKS.max(self.siblings.startup_wait_ticks);
-        let ours = self.admission.as_restored_node();
+    fn expire_sightings(&mut self, admission: &PeerAdmission, now: u64) {
+        let ttl = SIBLING_CLUSTER_TTL_TICKS.max(self.startup_wait_ticks);
+        let ours = admission.as_restored_node();
 
-        let Sightings(sightings) = &mut self.siblings.sightings;
+        let Sightings(sightings) = &mut self.sightings;
         sightings.retain(|(address, _), sighting| {
-            if self.now_tick < sighting.seen_tick + ttl {
+            if now < sighting.seen_tick + ttl {
                 return true;
             }
 
@@ -237,7 +245,7 @@ impl Membership {
             // without those writes. So if only an operator can choose between the two clusters, the sighting stays
             // until a handshake makes it obsolete or this node restarts.
             let Some(ours) = ours else { return false };
-            self.admission.local.is_on_command_line(address)
+            admission.local.is_on_command_line(address)
                 && sighting.relation.is_sibling_that_may_have_acknowledged_writes()
                 && sighting.verdict_without_calls(ours) == Verdict::AwaitOperator
         });
@@ -245,13 +253,13 @@ impl Membership {
 
     /// Returns the conflict with the most severe verdict, or `None` if all sightings let this node serve. Only the sole
     /// voter of a restored cluster has conflicts.
-    pub(super) fn most_severe_conflict(&self) -> Option<Conflict> {
-        if !self.admission.is_restored_sole_voter() {
+    pub(super) fn most_severe_conflict(&self, admission: &PeerAdmission) -> Option<Conflict> {
+        if !admission.is_restored_sole_voter() {
             return None;
         }
-        let ours = self.admission.as_restored_node()?;
-        let Sightings(sightings) = &self.siblings.sightings;
-        let callers = &self.siblings.callers;
+        let ours = admission.as_restored_node()?;
+        let Sightings(sightings) = &self.sightings;
+        let callers = &self.callers;
 
         // Among equal verdicts, name the node with the lowest id.
         let ((address, id), sighting) = sightings

@@ -7,96 +7,91 @@
 //!   sibling. The quarantine is deleted once the sibling is known to have all of its entries.
 //! - Otherwise it is *fenced*: it keeps its files, and refuses to start until an operator steps in.
 
-use raftmap_storage::types::Index;
+use raftmap_storage::types::{Index, NodeId};
 
+use super::Siblings;
 use super::sightings::Conflict;
 use super::verdict::{Stop, Verdict};
-use crate::node::core::effects::MembershipEffects;
-use crate::node::core::membership::Membership;
+use crate::node::core::membership::QuarantinedFiles;
+use crate::node::core::membership::admission::PeerAdmission;
 use crate::node::core::membership::lineage::RestoreLineage;
-use crate::node::core::stop::StopReason;
-use crate::raft::Raft;
 
-impl Membership {
-    /// Stops this node if a sibling goes on in its place.
-    pub(super) fn stop_if_outranked(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
-        // Stop only once the whole log is applied, because an entry that is not applied yet may be a write.
-        let last_index = raft.last_index();
-        if self.commit_marks.own_term_applied_index() != Some(last_index) {
-            return;
-        }
+/// How a node stops in favour of a sibling. Each `message` is for the operator.
+#[derive(Debug)]
+pub(in crate::node::core::membership) enum SiblingStop {
+    /// The node gives way. It may stop only once `lineage` is durable.
+    GiveWay { lineage: RestoreLineage, message: String },
+    /// The node is fenced.
+    Fence { message: String },
+}
 
-        let Some(Conflict { verdict, description: sibling }) = self.most_severe_conflict() else { return };
-        let Verdict::Stop(stop) = verdict else { return };
+impl Siblings {
+    /// Returns how this node must stop, or `None` unless a sibling goes on in its place. The log ends at `last_index`,
+    /// and must be fully applied.
+    pub(in crate::node::core::membership) fn decide_stop(
+        &self,
+        admission: &PeerAdmission,
+        last_index: Index,
+        quarantine: Option<&QuarantinedFiles>,
+    ) -> Option<SiblingStop> {
+        let Conflict { verdict, description: sibling } = self.most_severe_conflict(admission)?;
+        let Verdict::Stop(stop) = verdict else { return None };
+        let own = admission.incarnation().id;
 
         // Giving way moves this node's files to the quarantine, which must not hold earlier files.
         if stop == Stop::GiveWay
-            && self.quarantine.is_none()
-            && let Some(lineage) = self.admission.lineage
+            && quarantine.is_none()
+            && let Some(lineage) = admission.restore_lineage()
         {
-            self.give_way_to(&sibling, lineage, last_index, effects);
+            Some(give_way(own, &sibling, lineage, last_index))
         } else {
-            self.fence_in_favour_of(&sibling, stop, effects);
+            Some(SiblingStop::Fence { message: explain_fence(own, &sibling, stop) })
         }
     }
+}
 
-    /// Records that this node gives way, and then stops it. `sibling` describes the sibling for the operator. The log
-    /// ends at `last_index`, and is fully applied.
-    fn give_way_to(
-        &mut self,
-        sibling: &str,
-        mut lineage: RestoreLineage,
-        last_index: Index,
-        effects: &mut impl MembershipEffects,
-    ) {
-        // A log without writes is now known to have none up to its end.
-        lineage.has_yielded = true;
-        if let Some(checked_index) = &mut lineage.no_writes_through {
-            *checked_index = last_index;
-        }
-
-        // On a full disk, a later tick tries again.
-        let is_stored = self.store_lineage(lineage, effects);
-        if !is_stored {
-            return;
-        }
-
-        let own = self.admission.incarnation().id;
-        self.fault = Some(StopReason::GaveWay(format!(
-            "{sibling}, and goes on: node {own} has no writes of its own, so at its next start it sets its copy aside and \
-             joins that cluster"
-        )));
+/// Returns the decision that node `own`, whose log ends at `last_index`, gives way. `sibling` describes the sibling.
+fn give_way(own: NodeId, sibling: &str, mut lineage: RestoreLineage, last_index: Index) -> SiblingStop {
+    // A log without writes is now known to have none up to its end.
+    lineage.has_yielded = true;
+    if let Some(checked_index) = &mut lineage.no_writes_through {
+        *checked_index = last_index;
     }
 
-    /// Fences this node, and tells the operator why it cannot give way. `sibling` describes the sibling.
-    fn fence_in_favour_of(&mut self, sibling: &str, stop: Stop, effects: &mut impl MembershipEffects) {
-        let own = self.admission.incarnation().id;
-        let why = match stop {
-            Stop::GiveWay => {
-                format!("the files in `damaged` of node {own} leave no room to set its copy aside")
-            }
-            Stop::KeepNewerSource => {
-                format!(
-                    "node {own} was restored from a newer source, and may have writes that the other cluster lacks"
-                )
-            }
-            Stop::KeepWrites => {
-                format!("node {own} has writes of its own, which the other cluster lacks")
-            }
-        };
+    let message = format!(
+        "{sibling}, and goes on: node {own} has no writes of its own, so at its next start it sets its copy aside and \
+         joins that cluster"
+    );
+    SiblingStop::GiveWay { lineage, message }
+}
 
-        let message = format!(
-            "{sibling}, and goes on, but {why}; to join that cluster, keep this data directory, and start node {own} with a new one \
-             and `NodeOptions::join`"
-        );
-        self.fence(&message, effects);
-    }
+/// Tells the operator why node `own` cannot give way. `sibling` describes the sibling.
+fn explain_fence(own: NodeId, sibling: &str, stop: Stop) -> String {
+    let why = match stop {
+        Stop::GiveWay => {
+            format!("the files in `damaged` of node {own} leave no room to set its copy aside")
+        }
+        Stop::KeepNewerSource => {
+            format!(
+                "node {own} was restored from a newer source, and may have writes that the other cluster lacks"
+            )
+        }
+        Stop::KeepWrites => {
+            format!("node {own} has writes of its own, which the other cluster lacks")
+        }
+    };
 
+    format!(
+        "{sibling}, and goes on, but {why}; to join that cluster, keep this data directory, and start node {own} with a new one \
+         and `NodeOptions::join`"
+    )
+}
+
+impl PeerAdmission {
     /// Returns whether the quarantine holds a restored copy that has given way, and this node's cluster has every entry
     /// of that copy.
-    pub(in crate::node::core::membership) fn cluster_covers_quarantine(&self) -> bool {
-        let Some(quarantine) = self.quarantine else { return false };
-        let (Some(ours), Some(copy)) = (self.admission.lineage, quarantine.lineage) else { return false };
+    pub(in crate::node::core::membership) fn covers_quarantine(&self, quarantine: &QuarantinedFiles) -> bool {
+        let (Some(ours), Some(copy)) = (self.restore_lineage(), quarantine.lineage) else { return false };
         copy.has_yielded && ours.includes_entries_of(&copy)
     }
 }

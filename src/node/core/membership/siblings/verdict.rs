@@ -287,8 +287,8 @@ impl PeerAdmission {
         Some(RestoredClusterInfo {
             era: self.log.newest.era,
             stage,
-            base: self.lineage.map(|lineage| lineage.base),
-            has_served: self.lineage.is_none_or(|lineage| lineage.has_served),
+            base: self.restore_lineage().map(|lineage| lineage.base),
+            has_served: self.restore_lineage().is_none_or(|lineage| lineage.has_served),
             represents_cluster: self.log.has_leader() && !is_learner_of_sole_voter,
         })
     }

@@ -33,11 +33,11 @@ use std::collections::BTreeSet;
 
 use raftmap_storage::types::NodeId;
 
+use super::Siblings;
 use super::sightings::{Conflict, DIAL_BACK_TICKS};
 use super::verdict::Verdict;
-use crate::node::core::effects::MembershipEffects;
+use crate::node::core::membership::AddressProbeResult;
 use crate::node::core::membership::admission::PeerAdmission;
-use crate::node::core::membership::{AddressProbeResult, Membership};
 use crate::raft::membership::configuration::Address;
 
 /// What a restored node waits for before it serves.
@@ -62,28 +62,26 @@ struct WaitReason {
     message: String,
 }
 
-impl PeerAdmission {
-    /// Returns what this node waits for before it serves. Only a restored node waits.
-    pub fn sibling_wait(&self) -> SiblingWait {
-        self.sibling_wait
-    }
-}
-
-impl Membership {
-    /// Decides whether this node serves, and logs each new reason why it does not.
-    pub(in crate::node::core::membership) fn update_sibling_wait(&mut self) {
-        if self.is_startup_wait_over() {
-            self.siblings.seeds.give_up_on_unanswered();
+impl Siblings {
+    /// Decides whether this node serves, and logs each new reason why it does not. Returns what the node waits for,
+    /// which the caller must put into `admission`.
+    pub(in crate::node::core::membership) fn update_wait(
+        &mut self,
+        admission: &PeerAdmission,
+        now: u64,
+    ) -> SiblingWait {
+        if self.is_startup_wait_over(admission, now) {
+            self.seeds.give_up_on_unanswered();
         }
 
-        let (wait, message) = match self.sibling_wait_reason() {
+        let (wait, message) = match self.sibling_wait_reason(admission) {
             Some(reason) => (reason.wait, Some(reason.message)),
             None => (SiblingWait::Nothing, None),
         };
 
-        let own = self.node_id();
-        let is_new_wait = wait != self.admission.sibling_wait;
-        let is_new_message = message != self.siblings.wait_message;
+        let own = admission.incarnation().id;
+        let is_new_wait = wait != admission.sibling_wait();
+        let is_new_message = message != self.wait_message;
 
         // Log each change of state. A wait for a sibling may need an operator, so it is a warning, and is logged again
         // whenever its text changes. A wait for answers is routine, and is logged only when it begins.
@@ -94,55 +92,57 @@ impl Membership {
             Some(_) | None => {}
         }
 
-        self.siblings.wait_message = message;
-        if is_new_wait {
-            self.admission_mut().sibling_wait = wait;
-        }
+        self.wait_message = message;
+        wait
     }
 
     /// Returns whether a change of members must wait. A new member raises this cluster's rank, so this cluster could
     /// displace a sibling with newer data before the two have been compared.
-    pub(in crate::node::core::membership) fn siblings_delay_change(&self) -> bool {
-        self.siblings.wait_message.is_some() || self.has_new_restored_caller()
+    pub(in crate::node::core::membership) fn delays_change(
+        &self,
+        admission: &PeerAdmission,
+        now: u64,
+    ) -> bool {
+        self.wait_message.is_some() || self.has_new_restored_caller(admission, now)
     }
 
     /// Returns whether this node no longer waits for seeds that have not answered.
-    fn is_startup_wait_over(&self) -> bool {
+    fn is_startup_wait_over(&self, admission: &PeerAdmission, now: u64) -> bool {
         // A cluster that has just dialled this node is running, and may be at a seed. Allow the time to dial it back.
-        let mut deadline = self.siblings.startup_wait_ticks;
-        if self.has_new_restored_caller() {
+        let mut deadline = self.startup_wait_ticks;
+        if self.has_new_restored_caller(admission, now) {
             deadline += DIAL_BACK_TICKS;
         }
 
         // Only the sole voter of a restored cluster waits for its seeds. For any other node, the wait is over at once.
-        self.now_tick >= deadline || !self.admission.is_restored_sole_voter()
+        now >= deadline || !admission.is_restored_sole_voter()
     }
 
     /// Returns whether there is a new *caller* to wait for: another restored cluster has just begun to dial this node,
     /// and has not yet answered a dial from this node. The two are compared only after such an answer, a *sighting*.
-    fn has_new_restored_caller(&self) -> bool {
+    fn has_new_restored_caller(&self, admission: &PeerAdmission, now: u64) -> bool {
         // The caller may be a sibling with newer data. That is worth a wait only while this node has no writes.
-        if self.admission.may_have_writes_since_restore() {
+        if admission.may_have_writes_since_restore() {
             return false;
         }
 
-        let mut new_callers = self.siblings.callers.new_clusters(self.now_tick);
-        new_callers.any(|cluster| !self.siblings.sightings.contains(cluster))
+        let mut new_callers = self.callers.new_clusters(now);
+        new_callers.any(|cluster| !self.sightings.contains(cluster))
     }
 
     /// Returns why this node has to wait, or `None` if it may serve.
-    fn sibling_wait_reason(&self) -> Option<WaitReason> {
-        let own = self.node_id();
-        if let Some(conflict) = self.most_severe_conflict() {
+    fn sibling_wait_reason(&self, admission: &PeerAdmission) -> Option<WaitReason> {
+        let own = admission.incarnation().id;
+        if let Some(conflict) = self.most_severe_conflict(admission) {
             return Some(WaitReason::conflict(own, &conflict));
         }
 
-        let twins = self.siblings.seeds.twins();
+        let twins = self.seeds.twins();
         if !twins.is_empty() {
             return Some(WaitReason::twins(own, &twins));
         }
 
-        let unanswered = self.siblings.seeds.unanswered();
+        let unanswered = self.seeds.unanswered();
         if !unanswered.is_empty() {
             return Some(WaitReason::unanswered(own, &unanswered));
         }
@@ -207,21 +207,21 @@ impl Seeds {
         if !admission.is_restored_sole_voter() {
             return Self::default();
         }
-        Self { unanswered: admission.seed_addresses.iter().cloned().collect(), ..Self::default() }
+        Self { unanswered: admission.seed_addresses().iter().cloned().collect(), ..Self::default() }
     }
 
     /// Returns the seeds whose answer this node still waits for.
-    pub(super) fn unanswered(&self) -> Vec<&str> {
+    fn unanswered(&self) -> Vec<&str> {
         self.unanswered.iter().map(Address::as_str).collect()
     }
 
     /// Returns the seeds at which a twin has answered.
-    pub(super) fn twins(&self) -> Vec<&str> {
+    fn twins(&self) -> Vec<&str> {
         self.twins.iter().map(Address::as_str).collect()
     }
 
     /// Stops waiting for the seeds that have not answered. Twins are still waited for.
-    pub(super) fn give_up_on_unanswered(&mut self) {
+    fn give_up_on_unanswered(&mut self) {
         self.unanswered.clear();
     }
 
@@ -231,34 +231,31 @@ impl Seeds {
     }
 }
 
-impl Membership {
+impl Siblings {
     /// Records that a node has answered at the seed `address`.
     pub(in crate::node::core::membership) fn on_seed_answered(&mut self, address: &Address) {
-        let seeds = &mut self.siblings.seeds;
+        let seeds = &mut self.seeds;
         seeds.unanswered.remove(address);
         seeds.twins.remove(address);
     }
 
-    /// Probes a seed at which this node's own id has answered, to find out whether the responder is a twin.
-    pub(in crate::node::core::membership) fn probe_same_id_seed(
-        &mut self,
-        address: Address,
-        effects: &mut impl MembershipEffects,
-    ) {
-        let seeds = &mut self.siblings.seeds;
-        if seeds.is_awaited(&address) && !seeds.probing.contains(&address) {
-            seeds.probing.insert(address.clone());
-            effects.probe_address(address);
+    /// Records that this node's own id has answered at a seed. Returns whether the caller must probe the seed, to find
+    /// out whether the responder is a twin.
+    pub(in crate::node::core::membership) fn begin_same_id_probe(&mut self, address: &Address) -> bool {
+        if !self.seeds.is_awaited(address) {
+            return false;
         }
+        self.seeds.probing.insert(address.clone())
     }
 
-    /// Handles the result of a probe that [`Self::probe_same_id_seed`] has started. Ignores any other probe.
+    /// Handles the result of a probe that [`Self::begin_same_id_probe`] has started. Ignores any other probe.
     pub(in crate::node::core::membership) fn on_same_id_probe(
         &mut self,
         address: &Address,
         responder: &AddressProbeResult,
+        admission: &PeerAdmission,
     ) {
-        let was_probing = self.siblings.seeds.probing.remove(address);
+        let was_probing = self.seeds.probing.remove(address);
         if !was_probing {
             return;
         }
@@ -267,14 +264,14 @@ impl Membership {
 
         // A node of the original cluster is no twin, because a restore that only tests a backup is expected to find the
         // original running.
-        let ours = &self.admission.log.newest;
+        let ours = &admission.log.newest;
         let is_own_cluster = *cluster_id == ours.cluster_id();
         let is_original_cluster = *cluster_id == ours.restored_from_cluster_id();
         let is_twin = cluster_id.is_some() && !is_own_cluster && !is_original_cluster;
 
-        let is_waiting = self.admission.sibling_wait != SiblingWait::Nothing;
+        let is_waiting = admission.sibling_wait() != SiblingWait::Nothing;
         if is_twin && is_waiting {
-            self.siblings.seeds.twins.insert(address.clone());
+            self.seeds.twins.insert(address.clone());
         }
     }
 }

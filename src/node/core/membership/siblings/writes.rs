@@ -18,21 +18,13 @@ use raftmap_storage::types::{Entry, Index};
 
 use super::SiblingWait;
 use crate::kv::StateMachine;
-use crate::node::core::effects::MembershipEffects;
-use crate::node::core::membership::admission::PeerAdmission;
-use crate::node::core::membership::files::{StateFileError, StateFileWrite};
-use crate::node::core::membership::lineage::{self, RestoreLineage};
+use crate::node::core::membership::admission::{PeerAdmission, SharedAdmission};
+use crate::node::core::membership::lineage;
+use crate::node::core::membership::lineage::RestoreLineage;
 use crate::node::core::membership::peers::PeerHandshake;
-use crate::node::core::membership::{CLUSTER_FILE_RETRY_TICKS, Membership};
-use crate::node::core::stop::StopReason;
 use crate::raft::membership::configuration::Configuration;
 
 impl PeerAdmission {
-    /// Returns what is known about the restore that this log began with, if there was a restore.
-    pub fn restore_lineage(&self) -> Option<RestoreLineage> {
-        self.lineage
-    }
-
     /// Returns whether the log may hold a write since its restore. Also returns true for a log without a lineage.
     pub(in crate::node::core::membership) fn may_have_writes_since_restore(&self) -> bool {
         self.lineage_without_writes().is_none()
@@ -40,11 +32,56 @@ impl PeerAdmission {
 
     /// Returns the lineage of a restored log that has no write yet, or `None` for any other log.
     fn lineage_without_writes(&self) -> Option<RestoreLineage> {
-        self.lineage.filter(|lineage| lineage.no_writes_through.is_some())
+        self.restore_lineage().filter(|lineage| lineage.no_writes_through.is_some())
+    }
+
+    /// Returns the lineage to store once this node has nothing left to wait for, or `None` if none must be stored.
+    pub(in crate::node::core::membership) fn lineage_for_serving(&self) -> Option<RestoreLineage> {
+        let mut lineage = self.lineage_without_writes()?;
+        if self.sibling_wait() != SiblingWait::Nothing || lineage.has_served {
+            return None;
+        }
+
+        lineage.has_served = true;
+        Some(lineage)
+    }
+
+    /// Returns the lineage to store before a snapshot at the applied index `index`, or `None` if none must be stored.
+    ///
+    /// The snapshot replaces the entries which show that a restored log has no write, so `LINEAGE` must record that
+    /// fact first.
+    pub(in crate::node::core::membership) fn lineage_for_snapshot(
+        &self,
+        index: Index,
+    ) -> Option<RestoreLineage> {
+        let mut lineage = self.lineage_without_writes()?;
+        // The file already vouches for all the entries that the snapshot replaces.
+        if lineage.no_writes_through >= Some(index) {
+            return None;
+        }
+
+        lineage.no_writes_through = Some(index);
+        Some(lineage)
+    }
+
+    /// Returns the lineage that a member which has joined after the restore learns from a peer's handshake, if any.
+    ///
+    /// The member needs the lineage's `base`, the log position that shows how new the backup was, to report it to a
+    /// cluster that is restored later.
+    pub(in crate::node::core::membership) fn lineage_from_peer(
+        &self,
+        contact: &PeerHandshake,
+    ) -> Option<RestoreLineage> {
+        if self.restore_lineage().is_some() || self.is_same_cluster(contact) != Some(true) {
+            return None;
+        }
+
+        let base = contact.hello().restored_info()?.base?;
+        Some(RestoreLineage::for_joined_cluster(&self.log.newest, base))
     }
 }
 
-impl Membership {
+impl SharedAdmission {
     /// Inspects a command that is about to be applied to a restored log without writes, and records whether it is the
     /// first write.
     pub(in crate::node::core::membership) fn note_client_write(&mut self, entry: &Entry, map: &StateMachine) {
@@ -54,8 +91,8 @@ impl Membership {
     }
 
     /// Counts a new voter, or an operator's change of the configuration, as a write.
-    pub(super) fn note_configuration_change(&mut self, newest: &Configuration) {
-        let Some(lineage) = self.admission.lineage_without_writes() else { return };
+    pub(in crate::node::core::membership) fn note_configuration_change(&mut self, newest: &Configuration) {
+        let Some(lineage) = self.lineage_without_writes() else { return };
         if !lineage.has_restored_configuration(newest) {
             self.mark_written();
         }
@@ -64,78 +101,9 @@ impl Membership {
     /// Records in memory that the restored log has a write. The file `LINEAGE` needs no update, because it only covers
     /// earlier entries.
     fn mark_written(&mut self) {
-        if let Some(lineage) = &mut self.admission_mut().lineage {
+        if let Some(mut lineage) = self.restore_lineage() {
             lineage.no_writes_through = None;
+            self.set_lineage(lineage);
         }
-    }
-
-    /// Records that this node has served, once it has nothing left to wait for.
-    pub(super) fn record_if_serving(&mut self, effects: &mut impl MembershipEffects) {
-        let serves = self.admission.sibling_wait == SiblingWait::Nothing && self.fault.is_none();
-        if serves
-            && let Some(mut lineage) = self.admission.lineage_without_writes()
-            && !lineage.has_served
-        {
-            lineage.has_served = true;
-            self.store_lineage(lineage, effects);
-        }
-    }
-
-    /// Prepares for a snapshot at the applied index `index`. Returns `false` if the disk is full, and the snapshot must
-    /// wait.
-    ///
-    /// The snapshot replaces the entries which show that a restored log has no write, so `LINEAGE` must record that
-    /// fact first.
-    pub fn prepare_for_snapshot(&mut self, index: Index, effects: &mut impl MembershipEffects) -> bool {
-        let Some(mut lineage) = self.admission.lineage_without_writes() else { return true };
-        // The file already vouches for all the entries that the snapshot replaces.
-        if lineage.no_writes_through >= Some(index) {
-            return true;
-        }
-
-        lineage.no_writes_through = Some(index);
-        self.store_lineage(lineage, effects)
-    }
-
-    /// Gives a lineage to a member that has joined after the restore, from the handshake of a peer of its cluster.
-    ///
-    /// The member needs the lineage's `base`, the log position that shows how new the backup was, to report it to a
-    /// cluster that is restored later.
-    pub(in crate::node::core::membership) fn learn_restore_base(
-        &mut self,
-        contact: &PeerHandshake,
-        effects: &mut impl MembershipEffects,
-    ) {
-        if self.admission.lineage.is_some() || self.admission.is_same_cluster(contact) != Some(true) {
-            return;
-        }
-        let Some(info) = contact.hello().restored_info() else { return };
-        let Some(base) = info.base else { return };
-
-        let lineage = RestoreLineage::for_joined_cluster(&self.admission.log.newest, base);
-        self.admission_mut().lineage = Some(lineage);
-        self.store_lineage(lineage, effects);
-    }
-
-    /// Writes `LINEAGE`, and returns whether that succeeded. Handshakes report the new content only after it is
-    /// durable.
-    pub(super) fn store_lineage(
-        &mut self,
-        lineage: RestoreLineage,
-        effects: &mut impl MembershipEffects,
-    ) -> bool {
-        if self.now_tick < self.siblings.next_store_tick {
-            return false;
-        }
-
-        let stored = effects.store_state_file(StateFileWrite::Lineage(lineage));
-        match &stored {
-            Ok(()) => self.admission_mut().lineage = Some(lineage),
-            Err(StateFileError::NoSpace) => {
-                self.siblings.next_store_tick = self.now_tick + CLUSTER_FILE_RETRY_TICKS
-            }
-            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why.clone())),
-        }
-        stored.is_ok()
     }
 }

@@ -146,7 +146,10 @@ fn a_loopback_or_wildcard_address_is_replaced_by_the_address_of_the_connection()
 fn a_leader_records_its_advertised_address_unless_a_probe_shows_it_wrong() {
     let (new, wildcard) = (parse_address("new:1"), parse_address("0.0.0.0:7001").socket());
     let mut node = NodeSetup { listen: wildcard, ..voter_advertising(1, new.clone()) }.start();
-    assert!(matches!(node.membership.check_own_address(), Err(AdminError::UnderWay { .. })));
+    assert!(matches!(
+        node.membership.address_evidence().check_own_address(),
+        Err(AdminError::UnderWay { .. })
+    ));
     for (at_new, at_listed, is_recorded) in [
         (Some((1, 1, CLUSTER_A)), Some((1, 1, CLUSTER_A)), true),
         (Some((2, 2, CLUSTER_A)), Some((1, 1, CLUSTER_A)), false),
@@ -157,7 +160,11 @@ fn a_leader_records_its_advertised_address_unless_a_probe_shows_it_wrong() {
     ] {
         node.finish_probe(&new, at_new);
         node.finish_probe(&address(1), at_listed);
-        assert_eq!(node.membership.check_own_address().is_ok(), is_recorded, "{at_new:?} {at_listed:?}");
+        assert_eq!(
+            node.membership.address_evidence().check_own_address().is_ok(),
+            is_recorded,
+            "{at_new:?} {at_listed:?}"
+        );
         assert_eq!(node.address_for_clients(1) == Some(new.clone()), at_new == Some((1, 1, CLUSTER_A)));
     }
 }
@@ -172,20 +179,26 @@ fn a_joiner_with_an_empty_log_is_refused_until_it_answers_at_its_advertised_addr
         wanted_role: JoinerWantedRole::Copy,
         origin: None,
     };
-    assert!(matches!(node.membership.check_joiner_address(&joiner), Err(AdminError::UnderWay { .. })));
+    assert!(matches!(
+        node.membership.address_evidence().check_joiner_address(&joiner),
+        Err(AdminError::UnderWay { .. })
+    ));
     for (by, why) in [
         (Some((2, 2, CLUSTER_A)), "node 2 answers"),
         (Some((4, 9, CLUSTER_B)), "another node with that id"),
         (None, "silence"),
     ] {
         node.finish_probe(&at, by);
-        let refusal = node.membership.check_joiner_address(&joiner).unwrap_err().to_string();
+        let refusal =
+            node.membership.address_evidence().check_joiner_address(&joiner).unwrap_err().to_string();
         assert!(refusal.contains(why), "{refusal}");
     }
     assert_eq!(
-        node.membership.check_joiner_address(&JoinRequest { origin: Some([1; 32]), ..joiner.clone() }),
+        node.membership
+            .address_evidence()
+            .check_joiner_address(&JoinRequest { origin: Some([1; 32]), ..joiner.clone() }),
         Ok(())
     );
     node.finish_probe(&at, Some((4, 4, CLUSTER_A)));
-    assert_eq!(node.membership.check_joiner_address(&joiner), Ok(()));
+    assert_eq!(node.membership.address_evidence().check_joiner_address(&joiner), Ok(()));
 }

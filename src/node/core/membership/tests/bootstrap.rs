@@ -14,7 +14,7 @@ fn check_decision(voters: u64, handshakes: &[Handshake], is_late: bool, expected
     let mut node = NodeSetup::empty(1).with_peers(1..=voters).start();
     for handshake in handshakes {
         let contact = node.inbound_handshake(handshake.clone());
-        let peer = node.membership.peer_mut(contact.id);
+        let peer = node.membership.admission.peer_mut(contact.id);
         (peer.contact, peer.connection) = (Some(contact), ConnectionState::Up);
     }
     assert_eq!(

@@ -7,7 +7,7 @@ use crate::raft::entry::{command_payload, multi_write_span_payload};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
 
 /// Node `id`, just restored from entry `index` of cluster `A`, and started with `--join` and the addresses of nodes 1 to 3.
-fn restored_node(id: u64, index: u64) -> NodeSetup {
+pub(super) fn restored_node(id: u64, index: u64) -> NodeSetup {
     let cluster = ClusterUuid::from_bytes([id as u8; 16]);
     let first = Configuration {
         era: 1,
@@ -27,7 +27,7 @@ fn with_lineage(mut setup: NodeSetup, change: impl FnOnce(&mut RestoreLineage)) 
     setup
 }
 
-fn with_own_writes(setup: NodeSetup) -> NodeSetup {
+pub(super) fn with_own_writes(setup: NodeSetup) -> NodeSetup {
     with_lineage(setup, |lineage| lineage.no_writes_through = None)
 }
 
