@@ -23,10 +23,10 @@ pub use self::input::{ClientId, CompactCondition, LogSyncReport, ReceivedSnapsho
 use super::log::evicted::SegmentJob;
 use super::membership::files::{StateFileError, StateFileWrite};
 use super::membership::{PeerAdmission, RequestToLeader};
-use super::replica::WallClockAnchor;
 use super::stop::StopReason;
 use super::tables::jobs::TableJob;
 use super::tables::memory::{MapUsage, ProcessShare};
+use super::wall_clock::WallClockAnchor;
 use crate::clerk::machine::LentMap;
 use crate::kv::{KeyEffect, SnapshotImage, StateMachine};
 use crate::node::core::cluster_view::ClusterView;

@@ -14,6 +14,7 @@
 //! | [`tables`]     | when a map that is larger than memory is flushed, merged and repaired        |
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
 //! | [`log`]        | when the write-ahead log is written and synced                               |
+//! | `wall_clock`   | how the TTLs of a private map follow true time                               |
 //!
 //! Work that needs the disk is described by a value, called a *job*. The code of some jobs is in this half too, beside
 //! the code that asks for them, but only a thread of `io` or the simulator runs that code.
@@ -30,3 +31,4 @@ pub mod sizes;
 pub mod stop;
 pub mod tables;
 pub mod transfers;
+pub(super) mod wall_clock;

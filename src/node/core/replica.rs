@@ -24,7 +24,7 @@
 //! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
 //! | disk and memory | `snapshots`, `tables`, `process_share` |
 //! | the expiry of keys and sessions | `expiry`, `removals` |
-//! | a private map, which has no network | `private_time`, `wall_clock`, `earlier_runs` |
+//! | a private map, which has no network | `private_time`, `earlier_runs` |
 //! | giving up leadership | `leaving`, `no_lead` |
 //! | reports to operators | `status`, `members`, `stall`, `descriptors` |
 
@@ -49,7 +49,6 @@ pub(in crate::node) mod stall;
 mod status;
 mod tables;
 mod turns;
-pub(in crate::node) mod wall_clock;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -61,7 +60,6 @@ use raftmap_storage::types::{HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
-pub use self::apply::batch::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use self::descriptors::DescriptorWatch;
 use self::earlier_runs::StartupCleanup;
 use self::expiry::LogClock;
@@ -83,7 +81,6 @@ pub use self::snapshots::log_growth::LogGrowthPolicy;
 use self::stall::StallWatch;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
-pub use self::wall_clock::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 use self::writes::rounds::Rounds;
 use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
@@ -98,9 +95,11 @@ use crate::node::core::log::evicted::EvictedLogReader;
 use crate::node::core::log::sync_times::LogSyncLatencies;
 use crate::node::core::membership::Membership;
 use crate::node::core::stop::StopReason;
+pub use crate::node::core::tables::apply::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::node::core::tables::{Tables, TablesConfig};
 use crate::node::core::transfers::Transfers;
+pub use crate::node::core::wall_clock::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 use crate::raft::{FollowerLogRegression, Raft, ReadStamp, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 

@@ -7,7 +7,7 @@
 //! known moment of the map's own clock. If the map is opened 45 seconds later, it computes that from the file, and the
 //! key has 15 seconds left.
 //!
-//! This module only stores the data. [`wall_clock`](crate::node::core::replica::wall_clock) computes with it.
+//! This module only stores the data. [`wall_clock`](crate::node::core::wall_clock) computes with it.
 //!
 //! - *Log time* is the map's own clock, which log entries carry and in which TTLs are measured.
 //! - The *anchor* is the file's content: a log time, and what the machine's clocks showed at that moment.
@@ -37,8 +37,8 @@ use raftmap_storage::types::{DiskId, Index, Position, Term};
 use super::state_files::StateFiles;
 use crate::kv::LogTime;
 use crate::node::core::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
-use crate::node::core::replica::wall_clock::{CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines};
 use crate::node::core::replica::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
+use crate::node::core::wall_clock::{CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines};
 
 /// The magic and format version of the short record.
 const SHORT_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";

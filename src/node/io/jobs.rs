@@ -22,19 +22,18 @@ use std::time::Instant;
 use raftmap_net::PeerTransport;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::table::{TableDir, TableError};
+use raftmap_storage::table::TableDir;
 
 use crate::kv::SnapshotImage;
 use crate::node::core::log::evicted::SegmentJob;
 use crate::node::core::membership::files::StateFileWrite;
 use crate::node::core::replica::{BackgroundJob, ReplicaInput};
-use crate::node::core::tables::damage::TableDamage;
-use crate::node::core::tables::jobs::{TableEvent, TableJob, TableJobContext};
+use crate::node::core::tables::jobs::{TableJob, TableJobContext};
 use crate::node::io::cluster_name::ClusterName;
 use crate::node::io::inbox::{Inbox, InboxLane};
 use crate::node::io::node_state::{NodeGuard, SharedNodeState, lock};
-use crate::node::io::snapshot::backup::BackupImages;
-use crate::node::io::snapshot::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
+use crate::node::io::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
+use crate::node::io::snapshot::backup::{BackupImages, report_if_damage};
 use crate::node::io::snapshot::receive::SnapshotReceiver;
 use crate::node::io::snapshot::save::{SnapshotWriteDestination, run_snapshot_job};
 use crate::node::io::snapshot::send::SnapshotSendAttempt;
@@ -319,15 +318,6 @@ impl<F: Fs> JobRunner<F> {
             }
         }
     }
-}
-
-/// Tells the replica if `error`, which a digest or a backup has met, means that a table is damaged. Returns whether it
-/// does.
-pub(in crate::node) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> bool {
-    let Some(damage) = TableDamage::from_read_error(error) else { return false };
-    let input = ReplicaInput::Tables(TableEvent::Damaged(damage, None));
-    let _stopping = shared.inbox.push(InboxLane::Internal, input);
-    true
 }
 
 /// Starts the file worker, which stops the node if it ends.

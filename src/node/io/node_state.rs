@@ -18,7 +18,7 @@ use crate::node::core::stop::StopReason;
 use crate::node::io::board::Board;
 use crate::node::io::clients::ConnectedClients;
 use crate::node::io::inbox::{Inbox, InboxLimits};
-use crate::node::monitor::timings::LatencyHistograms;
+use crate::node::io::timings::LatencyHistograms;
 use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::members::NodeInfo;
@@ -83,7 +83,7 @@ impl SharedNodeState {
     pub(crate) fn latencies(
         &self,
         kind: crate::node::core::effects::LatencyKind,
-    ) -> crate::node::monitor::timings::Histogram {
+    ) -> crate::node::io::timings::Histogram {
         let is_read = matches!(kind, crate::node::core::effects::LatencyKind::Read);
         let lent_map_reads = if is_read { self.shelf.reads_served() } else { 0 };
         self.latency_histograms.histogram_for(kind).with_zero_latencies(lent_map_reads)

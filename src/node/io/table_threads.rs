@@ -26,8 +26,8 @@ use crate::node::core::tables::jobs::{TableJob, TableJobContext};
 use crate::node::core::tables::reads::announce_lookups;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::node_state::{SharedNodeState, lock};
+use crate::node::io::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use crate::node::io::runtime::processor_count;
-use crate::node::io::snapshot::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
 
 /// The number of keys that a thread takes at once when it reads ahead. Neighbouring keys often share a block.

@@ -8,7 +8,6 @@ mod changes;
 #[cfg(feature = "metrics")]
 mod prometheus_text;
 mod ready;
-pub mod timings;
 
 use std::sync::Arc;
 use std::time::Duration;

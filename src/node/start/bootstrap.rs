@@ -8,9 +8,8 @@ use std::collections::BTreeSet;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, ClusterId, Entry, EntryMeta, Index, NodeId};
-use raftmap_storage::{RecoveredLog, Wal};
+use raftmap_storage::{OpenError, RecoveredLog, Wal};
 
-use super::open::sync_all_queued;
 use super::recovered::read_entry;
 use crate::kv::Limits;
 use crate::node::StartError;
@@ -107,4 +106,25 @@ pub(super) fn describe_settings(voters: &BTreeSet<NodeId>, limits: &Limits) -> S
         limits.session_ttl_ms,
         limits.window
     )
+}
+
+/// Makes all queued batches of `wal` durable. If a batch needs a new segment file, creates that file on this thread.
+///
+/// # Errors
+/// The disk is full or fails.
+pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
+    while wal.queued() {
+        let needs_new_segment = wal.sync()?.waiting_for_spare;
+        if !needs_new_segment {
+            continue;
+        }
+
+        if wal.no_space() {
+            return Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into());
+        }
+        if let Some(job) = wal.next_maintenance_job() {
+            wal.finish_maintenance_job(job.run()?)?;
+        }
+    }
+    Ok(())
 }

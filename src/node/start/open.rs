@@ -35,6 +35,7 @@ use raftmap_storage::table::{BlockCache, TableDir};
 use raftmap_storage::types::{ClusterId, Index, NodeId, Position};
 use raftmap_storage::{DataDirIdentity, InspectedLog, LogCheck, OpenError, RecoveredLog, Wal, boots};
 
+pub use super::bootstrap::sync_all_queued;
 use super::bootstrap::{
     bootstrap_error, bootstrap_from_options, read_bootstrap_entry, write_bootstrap_entry,
 };
@@ -626,25 +627,4 @@ fn log_new_directory(options: &NodeOptions) {
     } else {
         tracing::info!(node, %dir, "a new log begins in this directory");
     }
-}
-
-/// Makes all queued batches of `wal` durable. If a batch needs a new segment file, creates that file on this thread.
-///
-/// # Errors
-/// The disk is full or fails.
-pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
-    while wal.queued() {
-        let needs_new_segment = wal.sync()?.waiting_for_spare;
-        if !needs_new_segment {
-            continue;
-        }
-
-        if wal.no_space() {
-            return Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into());
-        }
-        if let Some(job) = wal.next_maintenance_job() {
-            wal.finish_maintenance_job(job.run()?)?;
-        }
-    }
-    Ok(())
 }

@@ -5,7 +5,8 @@
 //! replica must not wait for the disk, and therefore applies such a map's entries in batches:
 //!
 //! 1. The committed entries join the [`ApplyBacklog`].
-//! 2. The replica applies a [batch](self::batch) of them to a clone of the map, using only the block cache.
+//! 2. The replica applies a [batch](crate::node::core::tables::apply) of them to a clone of the map, using only the
+//!    block cache.
 //! 3. At the first cache miss, it drops the clone and gives the batch to a background job. Meanwhile it goes on with
 //!    heartbeats, commits, and reads of the applied state.
 //! 4. When the batch is done, in step 2 or by the job, the replica *adopts* the clone as its map, and responds.
@@ -37,7 +38,6 @@
 //! `sometimes!` marks a case that the simulation tests must reach. `self.view()` collects the facts about this replica,
 //! such as its role, on which the decisions of `self.tables` depend.
 
-pub(super) mod batch;
 mod responses;
 
 use std::collections::VecDeque;
@@ -45,10 +45,6 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Entry, Position};
 
-use self::batch::{
-    AppliedEntryBatch, ApplyBatch, ApplyBatchError, WriteObserver, apply_commands, apply_to_clone,
-    undecodable_entry_error,
-};
 use self::responses::ResponseBatcher;
 use super::pending::PendingRequests;
 use super::reads::lending::WRITES_APPLIED_BESIDE_LOAN_MAX;
@@ -57,6 +53,10 @@ use super::writes::stages::WriteLatencies;
 use super::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::kv::{ApplyOutcome, KeyEffect};
 use crate::node::core::stop::{StopReason, chain};
+use crate::node::core::tables::apply::{
+    AppliedEntryBatch, ApplyBatch, ApplyBatchError, WriteObserver, apply_commands, apply_to_clone,
+    undecodable_entry_error,
+};
 use crate::node::core::tables::damage::TableDamage;
 use crate::node::core::tables::jobs::{TableJob, storage_stop_reason};
 use crate::raft::entry::{self, EntryKind};

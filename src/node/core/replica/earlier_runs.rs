@@ -25,11 +25,11 @@ use std::time::Duration;
 use raftmap_storage::types::Position;
 
 use super::private_time::PrivateMapClocks;
-use super::wall_clock::WallClockMapping;
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{
     Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
+use crate::node::core::wall_clock::WallClockMapping;
 use crate::raft::Version;
 use crate::wire::client::Refusal;
 

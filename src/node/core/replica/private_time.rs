@@ -4,7 +4,7 @@
 //! map differs from a cluster in three ways:
 //!
 //! - **It sleeps while nothing is due.** The sleep must be added to log time on waking up. Optionally, log time follows
-//!   the [wall clock](super::wall_clock) instead.
+//!   the [wall clock](crate::node::core::wall_clock) instead.
 //! - **It may wake up late**, if its process was stopped or suspended. Only an entry removes a key, so the map then
 //!   holds keys that have long expired, and no request may see them. The clone of the map that is *lent* to in-process
 //!   readers therefore has a deadline. After it, readers ask the replica, which first [cleans up](super::earlier_runs).
@@ -30,9 +30,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
-use super::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
+use crate::node::core::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use crate::raft::RoleKind;
 use crate::wire::client::Refusal;
 

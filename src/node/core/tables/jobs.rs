@@ -14,11 +14,11 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{Table, TableDir, TombstonePolicy};
 
+use super::apply::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use super::damage::TableDamage;
 use super::reads::{ReadBatch, ReadOutcome, announce_lookups};
 use crate::kv::{self, FootprintGrowth, FrozenTree, ReadResult, StateMachine};
 use crate::node::core::effects::ReplicaInput;
-use crate::node::core::replica::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use crate::node::core::stop::{StopReason, chain};
 
 /// Work that may wait for the disk. A job must never have to wait for a job of another kind.

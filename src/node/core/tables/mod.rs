@@ -48,9 +48,10 @@
 //! | `repair`  | what a node does about a damaged table                           |
 //! | `status`  | what operators and other members are told                        |
 //!
-//! [`jobs`] and [`reads`] have the work that waits for the disk, and [`damage`] describes the damage that this work may
-//! find.
+//! [`jobs`], [`reads`] and `apply` have the work that waits for the disk, and [`damage`] describes the damage that this
+//! work may find.
 
+pub(super) mod apply;
 pub mod budget;
 mod cramped;
 pub mod damage;

@@ -22,10 +22,14 @@ use raftmap_storage::table::TableError;
 use super::lease_marks::LeaseMarks;
 use super::save::encode_configuration;
 use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
+use crate::node::core::effects::ReplicaInput;
 use crate::node::core::effects::Requester;
 use crate::node::core::replica::ClientId;
 use crate::node::core::stop::chain;
+use crate::node::core::tables::damage::TableDamage;
+use crate::node::core::tables::jobs::TableEvent;
 use crate::node::io::cluster_name::ClusterName;
+use crate::node::io::inbox::InboxLane;
 use crate::node::io::node_state::SharedNodeState;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{BACKUP_IMAGE_PART_BYTES, Refusal, Response, ResponseBody};
@@ -152,7 +156,7 @@ fn serve_image_parts(
 /// Returns the refusal for a part whose table could not be read. Damage is reported to the replica and ends the backup,
 /// because no retry can succeed. After any other error the client may retry.
 fn refusal_for_table_error(error: &TableError, shared: &SharedNodeState) -> Refusal {
-    let is_damage = crate::node::io::jobs::report_if_damage(error, shared);
+    let is_damage = report_if_damage(error, shared);
     if is_damage {
         Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
     } else {
@@ -213,6 +217,15 @@ impl BackupImageParts {
         }
         Ok(std::mem::take(&mut self.unfinished).into())
     }
+}
+
+/// Tells the replica if `error`, which a digest or a backup has met, means that a table is damaged. Returns whether it
+/// does.
+pub(in crate::node) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> bool {
+    let Some(damage) = TableDamage::from_read_error(error) else { return false };
+    let input = ReplicaInput::Tables(TableEvent::Damaged(damage, None));
+    let _stopping = shared.inbox.push(InboxLane::Internal, input);
+    true
 }
 
 #[cfg(test)]

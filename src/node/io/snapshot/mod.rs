@@ -16,7 +16,7 @@
 //! 1. The leader's log nears its size bound. The replica takes an *image*, a copy of the map at index 9,000 that later
 //!    writes do not change. Once the log is durable up to there, the replica starts a `WriteSnapshot` job.
 //! 2. The job (`save`) writes and publishes the snapshot file. For a map with tables, it first writes the latest
-//!    changes as a new table (`tables`). It pauses now and then, to leave the disk to the log (`pace`).
+//!    changes as a new table (`tables`). It pauses now and then, to leave the disk to the log (`io::pace`).
 //! 3. The job reports `SnapshotWritten`. The log records the snapshot, and the entries that it covers are deleted.
 //! 4. The follower returns and needs entry 2,001, which is gone. The replica chooses what to send, and starts a
 //!    `SendSnapshot` job.
@@ -36,7 +36,6 @@
 pub mod backup;
 pub(crate) mod lease_marks;
 pub mod load;
-pub(in crate::node) mod pace;
 pub mod receive;
 pub mod save;
 pub(in crate::node) mod send;

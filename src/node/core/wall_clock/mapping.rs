@@ -78,7 +78,7 @@ impl WallClockMapping {
 
     /// Advances the anchor to `reading`, and returns the log time. The result is never before `log.latest`, the latest
     /// log time that was used.
-    pub(in crate::node::core::replica) fn read_log_time(
+    pub(in crate::node::core) fn read_log_time(
         &mut self,
         reading: ClockReading,
         log: LogProgress,
@@ -109,7 +109,7 @@ impl WallClockMapping {
     ///
     /// After a power cut, a late clock cannot tell how much time has passed since the last write. Without checkpoints
     /// that time would be lost, and a device whose clock is never set would never end a TTL.
-    pub(in crate::node::core::replica) fn schedule_checkpoint(&mut self, wall_ms: u64) {
+    pub(in crate::node::core) fn schedule_checkpoint(&mut self, wall_ms: u64) {
         if !self.schedule.is_time_for_checkpoint(self.anchor.uptime_ms) {
             return;
         }

@@ -26,30 +26,30 @@ const APPLY_BATCH_CHANGED_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug)]
 pub struct ApplyBatch {
     /// A clone of the map before the entries, whose reads may wait for the disk.
-    pub(in crate::node::core::replica) map: StateMachine,
+    pub(in crate::node::core) map: StateMachine,
     /// Consecutive entries that hold commands or spans.
-    pub(in crate::node::core::replica) entries: Vec<Entry>,
+    pub(in crate::node::core) entries: Vec<Entry>,
     /// The batch ends early once the map's changes in memory reach this many bytes.
-    pub(super) tree_bytes_max: u64,
+    pub(in crate::node::core) tree_bytes_max: u64,
     /// The batch also ends early once its entries look up this many keys.
-    pub(super) keys_max: usize,
+    pub(in crate::node::core) keys_max: usize,
 }
 
 /// The result of applying the first entries of a batch, of which there is at least one.
 #[derive(Debug)]
 pub struct AppliedEntryBatch {
     /// The position that the map had applied before the batch.
-    pub(in crate::node::core::replica) base: Position,
+    pub(in crate::node::core) base: Position,
     /// The map after the batch.
-    pub(in crate::node::core::replica) map: StateMachine,
+    pub(in crate::node::core) map: StateMachine,
     /// The number of entries that were applied.
-    pub(in crate::node::core::replica) entries: usize,
+    pub(in crate::node::core) entries: usize,
     /// The outcome of each write, in log order.
-    pub(super) outcomes: Vec<(Position, ApplyOutcome)>,
+    pub(in crate::node::core) outcomes: Vec<(Position, ApplyOutcome)>,
     /// The keys that the writes have changed, for watches.
-    pub(in crate::node::core::replica) changes: ChangeHistory,
+    pub(in crate::node::core) changes: ChangeHistory,
     /// The number of transactions in the batch's spans, for metrics.
-    pub(in crate::node::core::replica) span_transactions: usize,
+    pub(in crate::node::core) span_transactions: usize,
 }
 
 /// Why an entry was not applied.
@@ -62,7 +62,7 @@ pub enum ApplyBatchError {
 }
 
 /// Receives the results of writes as they are applied.
-pub(super) trait WriteObserver {
+pub(in crate::node::core) trait WriteObserver {
     /// Reports that the write at `index` has changed `key`.
     fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>);
 
@@ -72,7 +72,7 @@ pub(super) trait WriteObserver {
 
 /// Applies an entry that holds a command or a span. Returns the number of transactions in the span, or 0 for a command.
 #[inline]
-pub(super) fn apply_commands(
+pub(in crate::node::core) fn apply_commands(
     map: &mut StateMachine,
     entry: &Entry,
     results: &mut impl WriteObserver,
@@ -127,7 +127,10 @@ fn command_body(entry: &Entry) -> &[u8] {
 }
 
 /// Returns the reason to stop the node at a committed entry that it cannot decode.
-pub(super) fn undecodable_entry_error(entry: &Entry, what: &dyn std::fmt::Display) -> StopReason {
+pub(in crate::node::core) fn undecodable_entry_error(
+    entry: &Entry,
+    what: &dyn std::fmt::Display,
+) -> StopReason {
     StopReason::Entry { index: entry.position.index, term: entry.position.term, what: what.to_string() }
 }
 
@@ -173,7 +176,7 @@ impl ApplyBatch {
 
 /// Applies `entries` to `map`. Stops after the entry with which the map's changes in memory reach `tree_bytes_max`, or
 /// the buffered changes reach [`APPLY_BATCH_CHANGED_BYTES_MAX`].
-pub(super) fn apply_to_clone<'a>(
+pub(in crate::node::core) fn apply_to_clone<'a>(
     mut map: StateMachine,
     entries: impl IntoIterator<Item = &'a Entry>,
     tree_bytes_max: u64,
