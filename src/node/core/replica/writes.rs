@@ -27,8 +27,6 @@
 //! that gives an old cluster its id.
 
 mod bounds;
-mod full_disk;
-mod log_space;
 pub(super) mod rounds;
 pub(super) mod spans;
 pub(super) mod stages;

@@ -1,21 +1,42 @@
-//! Connects the replica to [`WriteBounds`](crate::node::core::bounds::WriteBounds), which decides whether a write may
-//! grow the map. This module collects the facts for that decision, and begins the relief that the bounds ask for.
+//! Checks that the map and the disk can take a write.
+//!
+//! [`WriteBounds`](crate::node::core::bounds::WriteBounds) decides whether a write may grow the map. This module
+//! collects the facts for that decision, and begins the relief that the bounds ask for.
+//!
+//! # The log's files
+//!
+//! The Raft core accepts only as many bytes as the log has preallocated. A *growing* log starts with small segment
+//! files, so a large write often exceeds them. That write may wait for the next file, but only if the disk has space
+//! for the file. Otherwise it would wait until someone frees space, so it is refused.
+//!
+//! # A full disk
+//!
+//! A full disk refuses new writes. But a client may be unsure whether an earlier attempt of its write was applied, and
+//! a plain refusal of the retry would not tell it. So the leader still does two things:
+//!
+//! - It answers a retry from the session's cache of replies, if the write was applied.
+//! - It appends a *cancellation*: a small transaction without effect that takes the write's sequence number. Once the
+//!   cancellation is applied, no earlier attempt can be.
 
 use std::time::Duration;
 
-use raftmap_storage::types::NodeId;
+use raftmap_storage::types::{NodeId, Position};
 use smallvec::SmallVec;
 
-use crate::kv::{FootprintGrowth, StateMachine, WriteRef};
+use crate::kv::{FootprintGrowth, Request, StateMachine, WriteRef};
 use crate::node::core::bounds::{BoundsView, Disks, Relief, Resources, Verdict, Voter};
-use crate::node::core::replica::Replica;
+use crate::node::core::replica::{Replica, ReplicaEnvironment, Requester};
 use crate::node::core::tables::ChangeOutlook;
 use crate::node::core::tables::budget::DiskBudget;
-use crate::wire::client::Refusal;
+use crate::raft::ProposeError;
+use crate::raft::entry::COMMAND_ENTRY_TAG;
+use crate::wire::client::{Refusal, response_for_outcome};
 use crate::wire::quota::{Quota, QuotaSource};
 
 /// The quota is updated at every tick. With up to this many voters, that allocates nothing.
 const USUAL_VOTERS_MAX: usize = 7;
+/// The most cancellations that a leader appends while its disk stays full. Each takes less than 400 bytes.
+const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
 
 impl Replica {
     /// Returns the quota and how much of it is used, as this node sees them.
@@ -149,5 +170,79 @@ impl Replica {
             return ChangeOutlook::Refused;
         }
         self.tables.change_outlook(&self.map, self.view())
+    }
+
+    /// Lets the Raft core accept an entry of `payload_len` bytes if the disk has space for it, and refuses the entry
+    /// otherwise. Does nothing if the log does not grow, or the free space is unknown.
+    pub(super) fn reserve_entry_space(
+        &mut self,
+        payload_len: usize,
+        effects: &impl ReplicaEnvironment,
+    ) -> Result<(), Refusal> {
+        let Some(first_segment_bytes) = self.config.first_segment_bytes else { return Ok(()) };
+        if self.raft.has_disk_space_for(payload_len) {
+            return Ok(());
+        }
+
+        let Some(free) = effects.free_bytes() else { return Ok(()) };
+
+        // Use only half of the free space. The rest is for the unused ends of segments, and for other programs.
+        let capacity_bytes = free.saturating_sub(first_segment_bytes) / 2;
+        if capacity_bytes < raftmap_storage::types::frame_len(payload_len as u64) {
+            sometimes!("a write was refused because no segment would fit");
+            return Err(self.full_disk_refusal());
+        }
+
+        self.raft.set_preallocated_bytes(Some(capacity_bytes), false);
+        Ok(())
+    }
+
+    /// Returns the refusal for a write on a full disk. It is `Busy` if a merge or a snapshot is about to free space.
+    pub(super) fn full_disk_refusal(&self) -> Refusal {
+        let is_temporary = self.tables.is_returning_space() || self.snapshot.is_returning_space();
+        if is_temporary { Refusal::Busy } else { Refusal::NoSpace }
+    }
+
+    /// Answers a retry with the reply that its session has cached. Returns `false`, and sends nothing, if there is no
+    /// such reply.
+    pub(super) fn reply_from_session_cache(
+        &self,
+        requester: Requester,
+        request: &Request,
+        effects: &mut impl ReplicaEnvironment,
+    ) -> bool {
+        let Some(outcome) = self.map.cached_outcome(request) else { return false };
+        sometimes!("a retry on a full disk was answered from its session");
+        requester.reply(response_for_outcome(outcome), effects);
+        true
+    }
+
+    /// Appends a cancellation, even beyond the log's size bound, if it fits into the log's existing files.
+    pub(super) fn append_write_cancellation(
+        &mut self,
+        cancellation: WriteRef<'_>,
+        effects: &mut impl ReplicaEnvironment,
+    ) -> Result<Position, Refusal> {
+        if self.cancellations_on_full_disk >= WRITE_CANCELLATIONS_ON_FULL_DISK_MAX
+            || self.pending.is_full_of_writes()
+        {
+            return Err(Refusal::NoSpace);
+        }
+
+        // Keep the log time as it is, because nothing may expire on a full disk.
+        self.propose_open_span(effects);
+        let payload = cancellation.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
+        let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
+            ProposeError::NotLeader { .. } => self.not_leader_refusal(),
+            ProposeError::Busy { .. }
+            | ProposeError::TransferringLeadership
+            | ProposeError::LogFull { .. }
+            | ProposeError::OwnKind
+            | ProposeError::Kind(_) => Refusal::NoSpace,
+        })?;
+
+        sometimes!("a cancellation was appended on a full disk");
+        self.cancellations_on_full_disk += 1;
+        Ok(position)
     }
 }
