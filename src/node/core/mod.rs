@@ -11,6 +11,7 @@
 //! | [`replica`]    | what each input leads to; it owns the Raft core, the map and the parts below |
 //! | [`membership`] | which peers are admitted, and how a node bootstraps or joins a cluster       |
 //! | `bounds`       | whether a write may grow the map, by the quota and the disks                 |
+//! | `log_bound`    | how long the log may grow before a snapshot is due                           |
 //! | [`tables`]     | when a map that is larger than memory is flushed, merged and repaired        |
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
 //! | [`log`]        | when the write-ahead log is written and synced                               |
@@ -25,6 +26,7 @@ pub mod cluster_view;
 pub mod effects;
 mod health;
 pub mod log;
+mod log_bound;
 pub mod membership;
 pub mod replica;
 pub mod sizes;

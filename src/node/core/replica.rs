@@ -77,7 +77,6 @@ pub use self::ready::ReplicaAdvanceOutcome;
 use self::removals::RemovalPace;
 use self::snapshots::SnapshotState;
 use self::snapshots::compaction::CompactionState;
-pub use self::snapshots::log_growth::LogGrowthPolicy;
 use self::stall::StallWatch;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
@@ -93,6 +92,8 @@ pub use crate::node::core::effects::{
 use crate::node::core::health::HealthNotes;
 use crate::node::core::log::evicted::EvictedLogReader;
 use crate::node::core::log::sync_times::LogSyncLatencies;
+use crate::node::core::log_bound::LogBound;
+pub use crate::node::core::log_bound::LogGrowthPolicy;
 use crate::node::core::membership::Membership;
 use crate::node::core::stop::StopReason;
 pub use crate::node::core::tables::apply::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
@@ -197,6 +198,8 @@ pub struct Replica {
     member_requests: MemberListRequests,
     /// Decides whether a write may grow the map, by the quota and the other bounds.
     bounds: WriteBounds,
+    /// Decides how long the log may grow.
+    log_bound: LogBound,
     /// This map's share of the memory of the process.
     process: ProcessShareState,
     /// Detects that the process has run out of file descriptors.
@@ -304,6 +307,7 @@ impl Replica {
             // These parts watch the members, the process and the disk.
             member_requests: MemberListRequests::default(),
             bounds: WriteBounds::new(config.tables),
+            log_bound: LogBound::new(config.max_raft_state, config.log_growth, config.log_bytes_max),
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),
             stall_watch: StallWatch::default(),

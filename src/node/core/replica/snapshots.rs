@@ -1,11 +1,10 @@
 //! Takes snapshots of this node's map, so that its log can be compacted.
 //!
-//! The *log bound* is the size that the log should stay below ([`log_bound`], [`log_growth`]). With a bound of 64 MiB,
-//! a snapshot is due at 48 MiB of log, and the Raft core refuses new entries at 128 MiB.
+//! The [*log bound*](crate::node::core::log_bound) is the size that the log should stay below.
 //!
 //! A snapshot takes these steps, of which [`Replica::maybe_snapshot`] drives the first three:
 //!
-//! 1. The snapshot becomes due, usually because the log is near its bound ([`threshold`]).
+//! 1. The snapshot becomes due, usually because the log is near its bound.
 //! 2. The replica takes an *image*, a cheap clone of the map at its applied index.
 //! 3. Once all of the image's entries are durable in this node's own log, a background job writes it ([`writing`]).
 //! 4. The Raft core records the snapshot in the log, and drops the entries before it. Some of those entries may be kept
@@ -43,22 +42,24 @@
 
 pub(super) mod compaction;
 mod install;
-mod log_bound;
-pub(super) mod log_growth;
 mod next;
 mod state;
-mod threshold;
 mod transfers;
 mod writing;
 
 pub(super) use self::state::SnapshotState;
-use super::{LogGrowthPolicy, Replica, ReplicaEnvironment};
+use super::{Replica, ReplicaEnvironment};
+use crate::node::core::log_bound::{LogBoundView, LogFill, ThresholdShift};
 
 impl Replica {
     /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node. The
     /// replica calls this method at the end of every `advance`.
     pub(super) fn maybe_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
-        self.track_map_growth();
+        let has_grown =
+            self.log_bound.track_map_growth(self.log_bound_view(), || self.map.pair_records_bytes());
+        if has_grown {
+            self.set_hard_log_limit();
+        }
         self.advance_space_reclaiming_compaction(effects);
 
         // A private map (one without a network) does no background work until its first write since it was opened,
@@ -137,20 +138,22 @@ impl Replica {
 
         // A snapshot flushes if the map has tables or is about to get its first. `view` supplies the facts about this
         // replica that the rules for tables need.
-        if !self.tables.are_unneeded(&self.map) && self.tables.snapshot_flushes(&self.map, self.view()) {
-            self.is_table_snapshot_due()
-        } else {
-            self.is_whole_map_snapshot_due()
+        let flushes =
+            !self.tables.are_unneeded(&self.map) && self.tables.snapshot_flushes(&self.map, self.view());
+        let log = LogFill {
+            entry_bytes: self.raft.raft_state_bytes(),
+            record_bytes: self.disk.log_bytes,
+            is_disk_full: self.raft.is_disk_full(),
+            is_replayed: self.has_replayed_log(),
+        };
+        let shift = || ThresholdShift {
+            is_sending: self.raft.sends_snapshot(),
+            first_snapshot_rank: self.snapshot.latest().is_none().then(|| self.raft.rank_by_id()),
+        };
+        if !flushes {
+            return self.log_bound.is_whole_snapshot_due(self.log_bound_view(), log, shift);
         }
-    }
-
-    /// Returns whether a snapshot is due for a map whose snapshots flush its recent changes to a table.
-    #[inline]
-    fn is_table_snapshot_due(&self) -> bool {
-        // The second argument is the bound before any growth with the map. With tables, the bound has no such growth.
-        if let Some(bound) = self.log_bound()
-            && self.is_log_near_bound(bound, bound)
-        {
+        if self.log_bound.is_flush_due(self.log_bound_view(), log, shift) {
             return true;
         }
 
@@ -159,30 +162,40 @@ impl Replica {
             return true;
         }
 
-        // `raft_state_bytes` is the size of the entries after the last durable snapshot.
-        let log_outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
+        let log_outweighs_snapshot = log.entry_bytes > self.snapshot.latest_bytes();
         self.tables.is_flush_due(&self.map, self.view(), log_outweighs_snapshot)
     }
 
-    /// Returns whether a snapshot is due for a map in memory, whose snapshots hold all pairs.
-    #[inline]
-    fn is_whole_map_snapshot_due(&self) -> bool {
-        // An unbounded log needs no snapshots.
-        let Some(configured) = self.config.max_raft_state else { return false };
+    /// Returns the log bound in bytes, or `None` if the log is unbounded.
+    pub(super) fn log_bound(&self) -> Option<u64> {
+        self.log_bound.bytes(self.log_bound_view())
+    }
 
-        // Under the policy `Long`, the bound follows the map's present size, which is known only once the log is
-        // replayed after a start. A full disk cannot wait for that.
-        let is_bound_unknown = self.config.log_growth == LogGrowthPolicy::Long && !self.has_replayed_log();
-        if is_bound_unknown && !self.is_disk_full() {
-            return false;
+    #[inline(always)]
+    fn log_bound_view(&self) -> LogBoundView {
+        LogBoundView {
+            tables_bound: self.tables.log_bound(&self.map),
+            snapshot_bytes: self.snapshot.latest_bytes(),
+            snapshot_lacked_space: self.snapshot.lacked_space(),
+            capacity_bytes: self.tables.snapshot_budget(&self.map).map(|budget| budget.capacity),
+            free_bytes: self.disk.free_bytes,
         }
+    }
 
-        // The bound in force may differ from the configured one. For example, 64 MiB may have grown to 150 MiB for a
-        // large map, or have been lowered for a small disk. A snapshot is normally due at three quarters of `bound`. If
-        // the log has found the disk full, it is due at a quarter of `bound_before_growth`.
-        let bound = self.affordable_log_bound().unwrap_or(configured);
-        let bound_before_growth = configured.min(bound);
-        self.is_log_near_bound(bound, bound_before_growth)
+    /// Recomputes how much log is kept, after the latest snapshot or the sizes behind the bound have changed.
+    ///
+    /// The map's size is taken from the latest snapshot again. The Raft core is told how many entries before that
+    /// snapshot to keep for slow followers, and gets a new hard limit.
+    pub(super) fn recompute_log_retention(&mut self) {
+        self.log_bound.forget_map_growth();
+        self.update_trailing_log();
+        self.set_hard_log_limit();
+    }
+
+    /// Gives the Raft core its hard limit on the log.
+    pub(super) fn set_hard_log_limit(&mut self) {
+        // What the Raft core calls its log bound is the hard limit.
+        self.raft.set_log_bound(self.log_bound.hard_limit(self.log_bound_view()));
     }
 
     /// Tells the Raft core how much of the compacted log to keep for lagging followers.

@@ -168,12 +168,14 @@ impl Tables {
 
     /// Returns the budget for the snapshots and the log of a map in memory. Returns `None` if the size of the disk is
     /// unknown, or if the map writes no snapshots with all pairs.
+    #[inline]
     pub fn snapshot_budget(&self, map: &StateMachine) -> Option<DiskBudget> {
         self.snapshot_capacity(map).filter(|_| self.sizes().merges_enabled).map(DiskBudget::new)
     }
 
     /// Returns the capacity of [`snapshot_budget`](Self::snapshot_budget). A read-only map returns what a writer would
     /// have.
+    #[inline]
     pub fn snapshot_capacity(&self, map: &StateMachine) -> Option<u64> {
         let has_snapshots = self.config.max_raft_state.is_some() || !self.sizes().merges_enabled;
         if has_snapshots && !map.has_tables() { self.disk.peak_capacity } else { None }

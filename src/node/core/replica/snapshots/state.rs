@@ -26,8 +26,6 @@ pub(crate) struct SnapshotState {
     latest: Option<SnapshotId>,
     /// A snapshot whose file is damaged or missing. Members that need it wait for the next snapshot.
     damaged: Option<SnapshotId>,
-    /// The largest size that the map was seen to reach since the latest snapshot, or 0 if it is not tracked.
-    largest_map_bytes: u64,
     pub(super) next: NextSnapshot,
     /// The ticks until the next attempt, after a snapshot has failed.
     retry_ticks: u32,
@@ -78,21 +76,6 @@ impl SnapshotState {
     pub(super) fn take_damaged_latest(&mut self) -> Option<SnapshotId> {
         let damaged = self.damaged.take();
         if damaged == self.latest { damaged } else { None }
-    }
-
-    /// Returns the size of the map in bytes: that of the latest snapshot, or the largest size recorded since.
-    pub(super) fn peak_map_bytes(&self) -> u64 {
-        self.latest_bytes().max(self.largest_map_bytes)
-    }
-
-    /// Records that the map has grown to `bytes`, which exceeds [`Self::peak_map_bytes`].
-    pub(super) fn raise_peak_map_bytes(&mut self, bytes: u64) {
-        self.largest_map_bytes = bytes;
-    }
-
-    /// Lowers [`Self::peak_map_bytes`] to the size of the latest snapshot.
-    pub(super) fn reset_peak_map_bytes(&mut self) {
-        self.largest_map_bytes = 0;
     }
 }
 

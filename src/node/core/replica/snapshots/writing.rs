@@ -75,7 +75,7 @@ impl Replica {
         }
 
         // The affordable bound is the log bound, lowered if the disk has little free space for the next snapshot.
-        let Some(bound) = self.affordable_log_bound().or(self.config.max_raft_state) else { return };
+        let Some(bound) = self.log_bound.affordable_bytes(self.log_bound_view()) else { return };
         if self.raft.raft_state_bytes() < bound {
             effects.request_background_pause();
         }
