@@ -8,9 +8,6 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::{Replica, ReplicaEnvironment};
-use crate::wire::client::Refusal;
-
 /// How long requests wait for a free descriptor before they are refused.
 pub(in crate::node) const DESCRIPTOR_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -20,38 +17,57 @@ pub(super) struct DescriptorWatch {
     /// The applied index at which the replica is stuck, and since when. `None` while no work waits.
     stalled_at: Option<(Index, Duration)>,
     /// Whether the replica has been stuck for [`DESCRIPTOR_TIMEOUT`] and the process has no free descriptor.
-    pub(super) has_timed_out: bool,
+    has_timed_out: bool,
 }
 
-impl Replica {
-    /// Refuses the waiting requests if a lack of descriptors has blocked them for too long. Called at each tick.
-    pub(super) fn watch_descriptors(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
-        let applied = self.map.applied_index();
-        let is_waiting =
-            applied < self.raft.last_index() || !self.raft.can_hold_more_entries() || self.shutdown.is_some();
+impl DescriptorWatch {
+    /// Returns whether requests are refused for lack of descriptors.
+    #[inline]
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.has_timed_out
+    }
 
+    /// Advances the timer. `waiting_at` is the applied index, or `None` if no work waits. `lacks_descriptors` asks the
+    /// operating system, and is called only once the time is up.
+    pub(super) fn tick(
+        &mut self,
+        now: Duration,
+        waiting_at: Option<Index>,
+        lacks_descriptors: impl FnOnce() -> bool,
+    ) {
         // Restart the timer whenever an entry is applied or no work waits.
-        let watch = &mut self.descriptors;
-        watch.stalled_at = match watch.stalled_at {
-            _ if !is_waiting => None,
-            Some((index, since)) if index == applied => Some((index, since)),
-            _ => Some((applied, now)),
-        };
+        if waiting_at != self.stalled_at.map(|(index, _)| index) {
+            self.stalled_at = waiting_at.map(|index| (index, now));
+        }
 
-        let has_timed_out = match watch.stalled_at {
-            Some((_, since)) => now >= since + DESCRIPTOR_TIMEOUT && effects.lacks_descriptors(),
+        let has_timed_out = match self.stalled_at {
+            Some((_, since)) => now >= since + DESCRIPTOR_TIMEOUT && lacks_descriptors(),
             None => false,
         };
-        if has_timed_out && !watch.has_timed_out {
+        if has_timed_out && !self.has_timed_out {
             tracing::error!(
                 "this process has no free file descriptor, so writes fail: raise `ulimit -n`, or close files"
             );
         }
-        watch.has_timed_out = has_timed_out;
+        self.has_timed_out = has_timed_out;
+    }
+}
 
-        if has_timed_out {
-            self.pending.fail_writes_from(Index(0), effects);
-            self.pending.fail_unapplied_reads(&Refusal::NoDescriptors, effects);
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lack_of_descriptors_times_out_only_while_work_waits_at_one_index() {
+        let mut watch = DescriptorWatch::default();
+        let mut times_out = |second, waiting_at: Option<u64>, lacks_descriptors| {
+            watch.tick(Duration::from_secs(second), waiting_at.map(Index), || lacks_descriptors);
+            watch.has_timed_out()
+        };
+        assert_eq!([0, 9, 10].map(|second| times_out(second, Some(1), true)), [false, false, true]);
+        assert!(!times_out(11, Some(1), false));
+        assert_eq!([12, 21, 22].map(|second| times_out(second, Some(2), true)), [false, false, true]);
+        assert!(!times_out(23, None, true));
+        assert!(!times_out(40, Some(2), true));
     }
 }

@@ -60,7 +60,7 @@ impl Replica {
             && self.membership.is_quiescent()
             && !self.snapshot.has_retry_pending()
             && !self.tables.has_retry_pending()
-            && !self.descriptors.has_timed_out
+            && !self.descriptors.has_timed_out()
             && !self.is_disk_full()
     }
 

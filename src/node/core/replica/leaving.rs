@@ -1,4 +1,4 @@
-//! Stops a node without disrupting its cluster.
+//! Gives up leadership without disrupting the cluster, on a node that stops or that [should not lead](super::no_lead).
 //!
 //! A node that is asked to stop takes these steps, each with a time limit:
 //!
@@ -12,13 +12,19 @@
 
 use std::time::Duration;
 
+use raftmap_storage::types::NodeId;
+
 use super::{Replica, ReplicaEnvironment};
 use crate::raft::RoleKind;
+use crate::raft::membership::request::AdminRequest;
 
 /// The most ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
 const SHUTDOWN_MEMBERSHIP_WAIT_TICKS: u32 = 200;
 /// The most ticks that a stopping leader waits for its successor. A supervisor may give the node only a second to stop.
 const SHUTDOWN_LEADER_TRANSFER_TICKS: u32 = 50;
+/// A successor must have responded within this many milliseconds. Writes are refused during a transfer, so a transfer
+/// to a silent member would only block them.
+const SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
 
 /// How many more ticks a stopping node waits.
 #[derive(Clone, Copy, Debug)]
@@ -118,6 +124,63 @@ impl Replica {
         self.private_time.is_some()
             && (must_finish_snapshot || self.tables.has_work_to_finish(&self.map))
             && !self.is_disk_full()
-            && !self.descriptors.has_timed_out
+            && !self.descriptors.has_timed_out()
+    }
+
+    /// Returns whether node `to` is known to decline leadership. Each node knows that of itself, and a leader also
+    /// knows it of its peers.
+    pub(super) fn target_declines_leadership(&self, to: NodeId) -> bool {
+        if to == self.raft.status().id {
+            return self.config.no_lead;
+        }
+        self.is_leader() && self.raft.declines_leadership(to)
+    }
+
+    /// Begins a leadership transfer if this node should not lead and a successor is available. Called at each tick.
+    pub(super) fn maybe_decline_leadership(&mut self, now: Duration) {
+        if !self.is_leader() {
+            self.no_lead.on_following(now);
+            return;
+        }
+
+        // A leader knows the commit index, which a successor must have reached, only once an entry of its term is
+        // applied. One that cannot apply does not get that far, and serves no read.
+        let declines = self.config.no_lead && self.has_applied_current_term();
+        let is_stuck = self.apply_waits_for_space();
+        let should_transfer = (declines || is_stuck)
+            && !self.raft.is_transferring_leadership()
+            && self.no_lead.is_transfer_due(now);
+        if !should_transfer {
+            return;
+        }
+
+        let candidates = self.possible_successors();
+        let Some(to) = self.no_lead.choose_successor(now, &candidates) else { return };
+        sometimes!("a no-lead voter began a leadership transfer");
+
+        // Write down the clock for TTLs, so that the successor continues from it.
+        if !is_stuck {
+            self.propose_final_log_time(now);
+        }
+        let _under_way = self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
+    }
+
+    /// Returns the voters that respond, have all committed entries, and would keep leadership.
+    fn possible_successors(&self) -> Vec<NodeId> {
+        let status = self.raft.status();
+        let configuration = self.raft.configuration();
+
+        let mut successors = Vec::new();
+        for peer in &status.peers {
+            let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
+            let responds = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
+            let has_caught_up = peer.matched >= status.committed;
+            let is_able = !self.transfers.is_damaged(peer.id) && !self.health_notes.is_full(peer.id);
+            let would_stay = is_able && !self.raft.declines_leadership(peer.id);
+            if is_voter && responds && has_caught_up && would_stay {
+                successors.push(peer.id);
+            }
+        }
+        successors
     }
 }

@@ -1,4 +1,5 @@
-//! Gives leadership away on a voter that is configured not to lead, or whose full disk keeps it from applying entries.
+//! Schedules the leadership transfers of a voter that is configured not to lead, or whose full disk keeps it from
+//! applying entries.
 //!
 //! Such a voter must still be electable, because it may be the only live member that has the latest write. Once
 //! elected, it replicates its log as any leader does. As soon as another voter has caught up, it transfers leadership
@@ -8,12 +9,6 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use super::Replica;
-use crate::raft::membership::request::AdminRequest;
-
-/// A successor must have responded within this many milliseconds. Writes are refused during a transfer, so a transfer
-/// to a silent member would only block them.
-const SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
 /// How long a new leader waits before its first transfer, so that a client that asked for this leader can hear why it
 /// will not stay.
 const FIRST_LEADER_TRANSFER_DELAY: Duration = Duration::from_millis(250);
@@ -35,12 +30,17 @@ pub(super) struct LeaderTransferSchedule {
 }
 
 impl LeaderTransferSchedule {
-    fn is_transfer_due(&self, now: Duration) -> bool {
+    /// Records a tick at which this node does not lead.
+    pub(super) fn on_following(&mut self, now: Duration) {
+        self.followed_at = now;
+    }
+
+    pub(super) fn is_transfer_due(&self, now: Duration) -> bool {
         now >= self.last_transfer_at + self.backoff && now >= self.followed_at + FIRST_LEADER_TRANSFER_DELAY
     }
 
     /// Picks the next of the `candidates` in round-robin order, and starts the pause. Returns `None` if there is none.
-    fn choose_successor(&mut self, now: Duration, candidates: &[NodeId]) -> Option<NodeId> {
+    pub(super) fn choose_successor(&mut self, now: Duration, candidates: &[NodeId]) -> Option<NodeId> {
         let after_last_target = candidates.iter().find(|id| Some(**id) > self.last_target);
         let to = *after_last_target.or(candidates.first())?;
 
@@ -53,65 +53,6 @@ impl LeaderTransferSchedule {
         self.last_target = Some(to);
         self.last_transfer_at = now;
         Some(to)
-    }
-}
-
-impl Replica {
-    /// Returns whether node `to` is known to decline leadership. Each node knows that of itself, and a leader also
-    /// knows it of its peers.
-    pub(super) fn target_declines_leadership(&self, to: NodeId) -> bool {
-        if to == self.raft.status().id {
-            return self.config.no_lead;
-        }
-        self.is_leader() && self.raft.declines_leadership(to)
-    }
-
-    /// Begins a leadership transfer if this node should not lead and a successor is available. Called at each tick.
-    pub(super) fn maybe_decline_leadership(&mut self, now: Duration) {
-        if !self.is_leader() {
-            self.no_lead.followed_at = now;
-            return;
-        }
-
-        // A leader knows the commit index, which a successor must have reached, only once an entry of its term is
-        // applied. One that cannot apply does not get that far, and serves no read.
-        let declines = self.config.no_lead && self.has_applied_current_term();
-        let is_stuck = self.apply_waits_for_space();
-        let should_transfer = (declines || is_stuck)
-            && !self.raft.is_transferring_leadership()
-            && self.no_lead.is_transfer_due(now);
-        if !should_transfer {
-            return;
-        }
-
-        let candidates = self.possible_successors();
-        let Some(to) = self.no_lead.choose_successor(now, &candidates) else { return };
-        sometimes!("a no-lead voter began a leadership transfer");
-
-        // Write down the clock for TTLs, so that the successor continues from it.
-        if !is_stuck {
-            self.propose_final_log_time(now);
-        }
-        let _under_way = self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
-    }
-
-    /// Returns the voters that respond, have all committed entries, and would keep leadership.
-    fn possible_successors(&self) -> Vec<NodeId> {
-        let status = self.raft.status();
-        let configuration = self.raft.configuration();
-
-        let mut successors = Vec::new();
-        for peer in &status.peers {
-            let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
-            let responds = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
-            let has_caught_up = peer.matched >= status.committed;
-            let is_able = !self.transfers.is_damaged(peer.id) && !self.health_notes.is_full(peer.id);
-            let would_stay = is_able && !self.raft.declines_leadership(peer.id);
-            if is_voter && responds && has_caught_up && would_stay {
-                successors.push(peer.id);
-            }
-        }
-        successors
     }
 }
 

@@ -9,12 +9,15 @@
 //! *Tables* are the sorted files of a map that is larger than memory. A node is *outrun* if the leader has committed
 //! entries beyond the end of its log.
 
+use std::time::Duration;
+
 use raftmap_storage::types::Index;
 
 use super::{Replica, ReplicaEnvironment};
 use crate::config::RAFT_TICK;
 use crate::kv::FrozenTree;
 use crate::node::core::tables::ChangeOutlook;
+use crate::wire::client::Refusal;
 use crate::wire::health::MemberHealth;
 
 /// The ticks without progress after which a node has stalled. They amount to five seconds, by when the clients' calls
@@ -79,6 +82,19 @@ impl Replica {
         }
     }
 
+    /// Refuses the waiting requests if a lack of descriptors has blocked them for too long. Called at each tick.
+    pub(super) fn watch_descriptors(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
+        let applied = self.map.applied_index();
+        let is_waiting =
+            applied < self.raft.last_index() || !self.raft.can_hold_more_entries() || self.shutdown.is_some();
+        self.descriptors.tick(now, is_waiting.then_some(applied), || effects.lacks_descriptors());
+
+        if self.descriptors.has_timed_out() {
+            self.pending.fail_writes_from(Index(0), effects);
+            self.pending.fail_unapplied_reads(&Refusal::NoDescriptors, effects);
+        }
+    }
+
     /// Returns whether entries wait for this node, either to be applied or to be appended.
     fn has_waiting_entries(&self, effects: &impl ReplicaEnvironment) -> bool {
         let applied = self.map.applied_index();
@@ -108,7 +124,7 @@ impl Replica {
     /// Returns whether this node can keep up with writes.
     pub(super) fn health(&self, effects: &impl ReplicaEnvironment) -> MemberHealth {
         let lacks_space = self.is_disk_full() || effects.may_lack_space_to_vote();
-        let is_stuck = self.is_stalled() || lacks_space || self.descriptors.has_timed_out;
+        let is_stuck = self.is_stalled() || lacks_space || self.descriptors.has_timed_out();
         match self.tables.change_outlook(&self.map, self.view()) {
             ChangeOutlook::Refused => MemberHealth::Full,
             ChangeOutlook::Held => MemberHealth::Impaired,

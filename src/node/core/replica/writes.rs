@@ -186,7 +186,7 @@ impl Replica {
 
     /// Checks that descriptors, disk space and the limit on pending writes allow one more write.
     fn check_resources_for_write(&self) -> Result<(), Refusal> {
-        if self.descriptors.has_timed_out {
+        if self.descriptors.has_timed_out() {
             return Err(Refusal::NoDescriptors);
         }
 
