@@ -37,6 +37,7 @@ mod tests;
 
 use std::ops::Deref;
 use std::panic::{self, AssertUnwindSafe};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -176,6 +177,15 @@ impl Node {
             drop(node);
             directory::start_in_directory(options, Self::start_on).await
         })
+    }
+
+    /// Begins the kind of open that the options ask for. See [`StartFuture`] for why the future is boxed.
+    #[inline(never)]
+    fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
+        if private.is_shared {
+            return sharing::open(dir, private);
+        }
+        Self::open_unshared(dir, private)
     }
 
     /// Starts a node whose disk seems full once its directory has `bytes`.

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use raftmap_storage::os::Access;
 
-use super::NodeOptions;
 use super::sharing::succession::Role;
 use crate::node::core::replica::{BootId, ClockReading};
 
@@ -304,12 +303,5 @@ impl OpenOptions {
     /// Returns how long the open waits for the directory, or for a host.
     pub(super) fn lock_timeout_or_default(&self) -> Duration {
         self.lock_timeout.unwrap_or(DEFAULT_LOCK_TIMEOUT)
-    }
-}
-
-impl NodeOptions {
-    /// Returns whether these are the options of a read-only private map.
-    pub(super) fn is_read_only(&self) -> bool {
-        self.private.as_ref().is_some_and(|private| private.is_read_only)
     }
 }

@@ -470,6 +470,13 @@ impl NodeOptions {
     }
 }
 
+impl NodeOptions {
+    /// Returns whether these are the options of a read-only private map.
+    pub(super) fn is_read_only(&self) -> bool {
+        self.private.as_ref().is_some_and(|private| private.is_read_only)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

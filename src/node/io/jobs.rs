@@ -27,7 +27,7 @@ use raftmap_storage::table::TableDir;
 use crate::kv::SnapshotImage;
 use crate::node::core::log::evicted::SegmentJob;
 use crate::node::core::membership::files::StateFileWrite;
-use crate::node::core::replica::{BackgroundJob, ReplicaInput};
+use crate::node::core::replica::BackgroundJob;
 use crate::node::core::tables::jobs::{TableJob, TableJobContext};
 use crate::node::io::cluster_name::ClusterName;
 use crate::node::io::inbox::{Inbox, InboxLane};

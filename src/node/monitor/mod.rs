@@ -5,6 +5,7 @@
 //! send the requests to that process.
 
 mod changes;
+pub(super) mod member_access;
 #[cfg(feature = "metrics")]
 mod prometheus_text;
 mod ready;
@@ -15,9 +16,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 pub use self::changes::ClusterChanges;
+use self::member_access::MemberAccess;
 use super::Node;
 use super::io::local::LocalGateway;
-use super::shared_member::MemberAccess;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::node::core::cluster_view::ClusterView;

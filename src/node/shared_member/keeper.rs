@@ -25,13 +25,13 @@ use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::access::OwnPart;
 use super::restarts::{self, HEALTHY_RUN, RestartPauses};
 use super::{LAST_WRITES_TIMEOUT, MemberAccess};
 use crate::clerk::Clerk;
 use crate::node::core::stop::chain;
 use crate::node::io::node_state::SharedNodeState;
 use crate::node::monitor::NodeAccess;
+use crate::node::monitor::member_access::OwnPart;
 use crate::node::sharing::{Ending, wait_for_ending};
 use crate::node::start::{directory, restored};
 use crate::node::{ClusterView, Node, NodeOptions, StartError, StopReason, open_task_error};

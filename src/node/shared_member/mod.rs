@@ -16,9 +16,7 @@
 //! |---|---|
 //! | `keeper` | the task that takes the lock, runs the node, and starts it again |
 //! | `restarts` | decides, without I/O, whether and when a node is started again |
-//! | `access` | lets a monitor ask the member, whichever process runs it |
 
-mod access;
 mod keeper;
 mod restarts;
 
@@ -31,11 +29,11 @@ use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-pub(super) use self::access::MemberAccess;
 use self::keeper::{Keeper, Published};
 use super::io::node_state::SharedNodeState;
 use super::io::runtime::NodeRuntime;
 use super::monitor::NodeAccess;
+use super::monitor::member_access::MemberAccess;
 use super::sharing::SharingHandle;
 use super::start::preflight;
 use super::{ClusterView, Monitor, Node, NodeOptions, StartError, StartFuture};

@@ -32,7 +32,6 @@ use tokio::task::JoinHandle;
 
 use super::memory;
 use super::open::OpenedNode;
-use super::preflight::DevNameRecord;
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
@@ -43,7 +42,7 @@ use crate::node::core::replica::Replica;
 use crate::node::core::stop::StopReason;
 use crate::node::error::StartError;
 use crate::node::io::board::Board;
-use crate::node::io::cluster_name::ClusterName;
+use crate::node::io::cluster_name::{ClusterName, DevNameRecord};
 use crate::node::io::driver::ReplicaDriver;
 use crate::node::io::effects::{self, ProductionEffects};
 use crate::node::io::free_space::FreeSpaceCache;
@@ -226,8 +225,9 @@ fn start_connectivity<F: Fs>(
     let io_error = |source| StartError::Io { path: dir.clone(), source };
 
     // A node without a configured identity publishes its cluster name, and may still learn another name from its peers.
-    let dev_name_record =
-        network.as_ref().and_then(|network| DevNameRecord::new(options, &network.identity, hello.cluster));
+    let dev_name_record = network
+        .as_ref()
+        .and_then(|network| DevNameRecord::new(&options.config, &network.identity, hello.cluster));
     let cluster_name = match dev_name_record {
         Some(_) => ClusterName::provisional(hello.cluster),
         None => hello.cluster.into(),

@@ -26,9 +26,7 @@ use crate::config::NodeConfig;
 use crate::node::core::replica::{LogGrowthPolicy, ReplicaInput};
 use crate::node::core::stop::{StopReason, chain};
 use crate::node::io::inbox::InboxLane;
-use crate::node::{
-    Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread, sharing,
-};
+use crate::node::{Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread};
 
 /// The node id of every private map.
 pub(in crate::node) const PRIVATE_NODE_ID: u64 = 1;
@@ -113,13 +111,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Begins the kind of open that the options ask for. See [`StartFuture`] for why the future is boxed.
-    #[inline(never)]
-    fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
-        if private.is_shared {
-            return sharing::open(dir, private);
-        }
-
+    /// Begins to open a private map that is not shared.
+    pub(in crate::node) fn open_unshared(dir: PathBuf, private: OpenOptions) -> StartFuture {
         let options = private_map_node_options(dir, private);
         if options.is_read_only() {
             return directory::start_in_directory(options, Self::open_read_only);

@@ -4,16 +4,15 @@
 //! A node's *identity* is its certificate, its key and the authorities that it trusts. The certificate also carries the
 //! *cluster name*, which must be the same on all members. A node without a configured identity uses the *development
 //! identity*, which works only on loopback addresses. All such nodes on a machine share one authority, so their cluster
-//! name comes from their log instead. They publish that name in a [`DevNameRecord`].
+//! name comes from their log instead. They publish that name in a
+//! [`DevNameRecord`](crate::node::io::cluster_name::DevNameRecord).
 
-use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap_net::identity::{record_dev_cluster_id_at_port, recorded_dev_cluster_id_at_port};
+use raftmap_net::identity::recorded_dev_cluster_id_at_port;
 use raftmap_net::{BoundPort, CertificateRole, Identity, dev_identity_beside, is_loopback};
-use raftmap_process::ParentOnly;
 use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
@@ -74,40 +73,6 @@ pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) 
         options.join.iter().filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
     let published = join_ports.find_map(recorded_dev_cluster_id_at_port);
     ClusterId(published.unwrap_or(identity.cluster()).0)
-}
-
-/// The published cluster name of a node with the development identity. The record is a locked file that belongs to the
-/// node's port, and is valid until this value is dropped.
-///
-/// A joining node reads the record when it starts, which saves it a refused handshake. Releases up to 0.5.0 cannot
-/// learn the name from a handshake, and depend on the record.
-pub(in crate::node) struct DevNameRecord {
-    /// The port that the node listens on, under which other nodes look for the record.
-    port: u16,
-    /// The cluster name in the development certificate. Other nodes assume this name, so it needs no record.
-    identity_name: ClusterId,
-    /// The locked file. `None` if the name needs no record, or if the file could not be written.
-    _lock: Option<ParentOnly<File>>,
-}
-
-impl DevNameRecord {
-    /// Publishes `name`. Returns `None` if the node has a configured identity, whose certificate carries the name.
-    pub(in crate::node) fn new(options: &NodeOptions, identity: &Identity, name: ClusterId) -> Option<Self> {
-        if options.config.identity.is_some() {
-            return None;
-        }
-
-        let identity_name = ClusterId(identity.cluster().0);
-        let mut record = Self { port: options.config.listen.port(), identity_name, _lock: None };
-        record.publish(name);
-        Some(record)
-    }
-
-    /// Replaces the published name.
-    pub(in crate::node) fn publish(&mut self, name: ClusterId) {
-        let other_name = (name != self.identity_name).then_some(raftmap_net::ClusterId(name.0));
-        self._lock = record_dev_cluster_id_at_port(self.port, other_name);
-    }
 }
 
 /// Binds the node's listen address. If the address is in use, waits for its release, because the holder is probably an

@@ -15,6 +15,8 @@ use tokio::sync::mpsc::{Sender, channel};
 use tokio::task::unconstrained;
 
 use crate::kv::{SnapshotDecodeError, SnapshotDecoder, StateMachine};
+use crate::node::core::effects::ReplicaInput;
+use crate::node::core::stop::{StopReason, chain};
 use crate::node::core::tables::memory::MemoryShortage;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
@@ -167,6 +169,47 @@ pub(in crate::node) fn read_configuration_of_cluster(
         return Err(SnapshotLoadError::OtherCluster { found, ours: cluster });
     }
     Ok(Arc::new(read_snapshot_configuration(reader)?))
+}
+
+/// Why a snapshot is refused.
+#[derive(Debug)]
+pub struct SnapshotReceiveError {
+    /// The message for the sender.
+    pub message: String,
+    /// The input that tells the replica that the disk has failed or lacks space. `None` if the replica need not know of
+    /// the refusal.
+    pub input: Option<Box<ReplicaInput>>,
+}
+
+impl From<String> for SnapshotReceiveError {
+    fn from(message: String) -> Self {
+        Self { message, input: None }
+    }
+}
+
+impl From<SnapshotError> for SnapshotReceiveError {
+    fn from(error: SnapshotError) -> Self {
+        let message = chain(&error);
+        let input = if error.is_final() {
+            Some(Box::new(ReplicaInput::Failed(StopReason::Storage(message.clone()))))
+        } else {
+            None
+        };
+        Self { message, input }
+    }
+}
+
+impl From<SnapshotLoadError> for SnapshotReceiveError {
+    fn from(error: SnapshotLoadError) -> Self {
+        match error {
+            SnapshotLoadError::File(error) => error.into(),
+            error @ (SnapshotLoadError::Content(_)
+            | SnapshotLoadError::Configuration(_)
+            | SnapshotLoadError::Memory(_)
+            | SnapshotLoadError::OtherCluster { .. }
+            | SnapshotLoadError::OtherPosition { .. }) => chain(&error).into(),
+        }
+    }
 }
 
 #[cfg(test)]

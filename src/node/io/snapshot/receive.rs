@@ -42,17 +42,17 @@ use std::sync::{Arc, Mutex};
 
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{CHUNK, SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
+use raftmap_storage::snapshot::{CHUNK, SnapshotFileReader, SnapshotFileReceiver};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
 use super::load::SnapshotMapBuilder;
+pub use super::load::SnapshotReceiveError;
 use super::load::{self, SnapshotLoadError};
 use super::stream::incoming::IncomingSnapshotStream;
 use super::tables::{TableConverter, bytes_needed_to_convert_snapshot, table_format_at};
 use crate::kv::StateMachine;
 use crate::node::core::effects::{ReceivedSnapshot, ReplicaInput};
-use crate::node::core::stop::{StopReason, chain};
 use crate::node::core::tables::budget::{DiskBudget, with_margin};
 use crate::node::core::tables::intake::RefusedSnapshot;
 use crate::node::io::cluster_name::ClusterName;
@@ -168,47 +168,6 @@ pub struct SnapshotReceiveProgress {
     pub received_bytes: u64,
     /// The length of the whole transfer in bytes.
     pub total_bytes: u64,
-}
-
-/// Why a snapshot is refused.
-#[derive(Debug)]
-pub struct SnapshotReceiveError {
-    /// The message for the sender.
-    pub message: String,
-    /// The input that tells the replica that the disk has failed or lacks space. `None` if the replica need not know of
-    /// the refusal.
-    pub input: Option<Box<ReplicaInput>>,
-}
-
-impl From<String> for SnapshotReceiveError {
-    fn from(message: String) -> Self {
-        Self { message, input: None }
-    }
-}
-
-impl From<SnapshotError> for SnapshotReceiveError {
-    fn from(error: SnapshotError) -> Self {
-        let message = chain(&error);
-        let input = if error.is_final() {
-            Some(Box::new(ReplicaInput::Failed(StopReason::Storage(message.clone()))))
-        } else {
-            None
-        };
-        Self { message, input }
-    }
-}
-
-impl From<SnapshotLoadError> for SnapshotReceiveError {
-    fn from(error: SnapshotLoadError) -> Self {
-        match error {
-            SnapshotLoadError::File(error) => error.into(),
-            error @ (SnapshotLoadError::Content(_)
-            | SnapshotLoadError::Configuration(_)
-            | SnapshotLoadError::Memory(_)
-            | SnapshotLoadError::OtherCluster { .. }
-            | SnapshotLoadError::OtherPosition { .. }) => chain(&error).into(),
-        }
-    }
 }
 
 impl<F: Fs> Clone for SnapshotReceiver<F> {

@@ -27,8 +27,7 @@ use super::{
     extend_crc,
 };
 use crate::kv::{Limits, SnapshotDecoder, StateMachine, map_key_length};
-use crate::node::io::snapshot::load::{SnapshotLoadError, complete_loaded_map};
-use crate::node::io::snapshot::receive::SnapshotReceiveError;
+use crate::node::io::snapshot::load::{SnapshotLoadError, SnapshotReceiveError, complete_loaded_map};
 use crate::node::io::snapshot::tables::snapshot_needs_tables;
 
 /// The receiver's side of a stream, which checks each record and writes it to a table. Dropping it unfinished deletes

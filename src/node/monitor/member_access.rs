@@ -43,7 +43,7 @@ impl RefUnwindSafe for MemberAccess {}
 
 /// This process's part in running the member.
 #[derive(Clone, Debug)]
-pub(super) enum OwnPart {
+pub(in crate::node) enum OwnPart {
     /// Another process runs the member, or none does at the moment.
     Client,
     /// This process runs the member as this node.
@@ -53,7 +53,7 @@ pub(super) enum OwnPart {
 }
 
 impl MemberAccess {
-    pub(super) fn new(options: &NodeOptions, connector: Connector) -> Self {
+    pub(in crate::node) fn new(options: &NodeOptions, connector: Connector) -> Self {
         Self {
             id: options.config.id,
             addresses: [options.address_on_own_machine().into(), options.advertised_address()],
@@ -63,7 +63,7 @@ impl MemberAccess {
         }
     }
 
-    pub(super) fn set_own_part(&self, part: OwnPart) {
+    pub(in crate::node) fn set_own_part(&self, part: OwnPart) {
         *lock(&self.state) = part;
         *lock(&self.idle_connection) = None;
     }
@@ -114,7 +114,7 @@ impl MemberAccess {
     }
 
     /// Returns whether another process runs the member, and answers at once.
-    pub(super) async fn answers(&self) -> bool {
+    pub(in crate::node) async fn answers(&self) -> bool {
         self.request_over_network(&self.addresses[0], RequestBody::Status).await.is_ok()
     }
 
