@@ -38,7 +38,7 @@ impl Source {
 }
 
 /// Whether `path` is `place` or lies below it.
-fn is_within(path: &str, place: &str) -> bool {
+pub(crate) fn is_within(path: &str, place: &str) -> bool {
     path.strip_prefix(place).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -47,7 +47,7 @@ fn is_within_any(path: &str, places: &[&str]) -> bool {
 }
 
 /// In [`ALLOWED_IMPORTS`]: the items that `src/lib.rs` re-exports and does not hide, by their names at the crate's root or in `results`
-/// and its siblings. A module that has its own file is not included, so that [`find_import_cycles`] sees every arrow to one.
+/// and its siblings. A module that has its own file is not included.
 const PUBLIC_API: &str = "the public API";
 
 /// The project's modules that each path may import. The first entry that contains a file applies. A crate's own name is
@@ -123,7 +123,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/local.rs", &["crate::local", "crate::config", "crate::node"]),
     ("src/member.rs", &["crate::member", "crate::admin", PUBLIC_API, "raftmap_net::listen"]),
     ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net", "raftmap_storage::types"]),
-    ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::compat", "crate::wire", "raftmap_net"]),
+    ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net"]),
     (
         "src/backup",
         &[
@@ -249,27 +249,6 @@ pub(crate) fn find_forbidden_imports(source: &Source) -> Vec<String> {
         .filter(wrong)
         .map(|path| source.violation_at(path.line, &format!("may not import {}", path.name)))
         .collect()
-}
-
-/// The folders of `src` that may import each other in a circle, by [`ALLOWED_IMPORTS`].
-pub(crate) fn find_import_cycles(arrows: &[(&str, &[&str])]) -> Vec<String> {
-    let folder = |place: &str| {
-        Some(
-            place.strip_prefix("src/").filter(|name| !name.contains('/'))?.trim_end_matches(".rs").to_owned(),
-        )
-    };
-    let imported = |path: &&str| Some(path.strip_prefix("crate::")?.split("::").next()?.to_owned());
-    let mut edges: Vec<(String, String)> = arrows
-        .iter()
-        .filter_map(|(place, allowed)| Some((folder(place)?, allowed)))
-        .flat_map(|(from, allowed)| allowed.iter().filter_map(imported).map(move |to| (from.clone(), to)))
-        .filter(|(from, to)| from != to)
-        .collect();
-    // An import of a folder that imports nothing is on no circle.
-    while let Some(at) = edges.iter().position(|(_, to)| edges.iter().all(|(from, _)| from != to)) {
-        edges.swap_remove(at);
-    }
-    edges.into_iter().map(|(from, to)| format!("{from} imports {to}, which leads into a circle")).collect()
 }
 
 /// Code without clock, file, thread, socket, randomness and async of its own.

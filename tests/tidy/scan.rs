@@ -15,12 +15,14 @@ pub(crate) struct Token {
     pub(crate) literal: bool,
 }
 
-/// A path as its first segment, resolved to `crate` or to a package, and the rest; a rename does not show.
+/// A path as its first segment, resolved to `crate` or to a package, and the rest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Path {
     pub(crate) name: String,
     pub(crate) line: usize,
     pub(crate) imported: bool,
+    /// The name under which a `use` brings the path into scope.
+    pub(crate) binding: Option<String>,
 }
 
 impl Path {
@@ -194,6 +196,7 @@ impl PathFinder<'_> {
     fn consume_use_tree(&mut self, mut at: usize, prefix: &[String]) -> usize {
         let line = self.tokens.get(at).map_or(0, |token| token.line);
         let mut segments = prefix.to_vec();
+        let mut rename = None;
         loop {
             match self.text(at) {
                 "::" => at += 1,
@@ -203,14 +206,18 @@ impl PathFinder<'_> {
                     at += 1;
                 }
                 "self" if !segments.is_empty() => at += 1,
-                "as" => at += 2,
+                "as" => {
+                    rename = Some(self.text(at + 1).to_owned());
+                    at += 2;
+                }
                 _ if self.is_word(at) => {
                     segments.push(self.text(at).to_owned());
                     at += 1;
                 }
                 end => {
                     let behind = at + usize::from(end == ";");
-                    self.add(&segments, line, true);
+                    let name = self.resolve(&segments).join("::");
+                    self.paths.push(Path { name, line, imported: true, binding: rename.or(segments.pop()) });
                     return behind;
                 }
             }
@@ -233,7 +240,7 @@ impl PathFinder<'_> {
 
     fn add(&mut self, segments: &[String], line: usize, imported: bool) {
         let name = self.resolve(segments).join("::");
-        self.paths.push(Path { name, line, imported });
+        self.paths.push(Path { name, line, imported, binding: None });
     }
 
     fn resolve(&self, segments: &[String]) -> Vec<String> {
