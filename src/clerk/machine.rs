@@ -52,9 +52,8 @@
 //! | `search`         | finds the successor of a silent leader                               |
 //! | `members`        | keeps the list of servers up to date                                 |
 //! | `cluster`        | checks each server's cluster id, and handles a change of cluster     |
-//! | `sessions`       | opens and closes the session                                         |
+//! | `sessions`       | opens and closes the session, and builds the requests of writes      |
 //! | `sequences`      | hands out sequence numbers                                           |
-//! | `writes`         | builds a write's request, or blocks the write until it has a number  |
 //! | `batches`        | sends concurrent writes as one request                               |
 //! | `cancellations`  | settles a write in doubt that the leader refuses                     |
 //! | `turns`          | starts the reads and the commit of an interactive transaction        |
@@ -63,26 +62,18 @@
 //! | `read_snapshots` | remembers which server holds each read snapshot                      |
 //! | `responses`      | handles responses and refusals                                       |
 //! | `failures`       | ends the calls that get no result, and explains why                  |
-//! | `private`        | has the special rules for a private map, which has no network        |
-//! | `guest`          | has the rules for a *guest*, whose private map another process runs  |
-//! | `own_member`     | has the rules for a member that several processes share              |
-//! | `read_only`      | refuses the writes to a read-only map                                |
-//! | `close`          | ends calls when the client is closed                                 |
+//! | `private`        | has the rules for a private map, also a shared or read-only one      |
 
 mod batches;
 mod calls;
 mod cancellations;
-mod close;
 mod cluster;
 mod failures;
-mod guest;
 pub mod id_map;
 mod lent;
 mod links;
 mod members;
-mod own_member;
 mod private;
-mod read_only;
 mod read_snapshots;
 mod reads;
 mod responses;
@@ -91,7 +82,6 @@ pub mod sequences;
 pub mod servers;
 mod sessions;
 mod turns;
-mod writes;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -105,10 +95,10 @@ use self::calls::{CallKind, CallState, CallTable, ClientCall, WritePayload};
 use self::cluster::CurrentCluster;
 pub use self::cluster::ServerClusterInfo;
 use self::failures::Obstacle;
-use self::guest::GuestState;
 use self::id_map::IdMap;
 pub use self::lent::{LentClock, LentMap, ReadFreshnessFloor};
 use self::members::MemberListRefresh;
+use self::private::GuestState;
 pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
 use self::read_snapshots::ReadSnapshotLocations;
 pub use self::reads::Reads;

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::{ClientMachine, Reads};
+use super::Reads;
 use crate::kv::{
     LogTime, ReadResult, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotStates, SelectTarget, StateMachine,
 };
@@ -184,18 +184,5 @@ impl LentMap {
             snapshots: self.snapshots.blocking_clone_of(snapshot),
             ..*self
         }
-    }
-}
-
-impl ClientMachine {
-    /// Returns what this client has seen of the log, and so what its reads must see.
-    pub fn read_floor(&self) -> ReadFreshnessFloor {
-        ReadFreshnessFloor { seen: self.seen, confirmed: self.confirmed }
-    }
-
-    /// Records that a caller has read a lent map at `index`, so that no later read sees an older state.
-    pub fn record_lent_read(&mut self, index: Index) {
-        self.mark_cluster_used();
-        self.record_response_index(index);
     }
 }

@@ -37,7 +37,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::calls::{CallKind, CallState, ClientCall, FirstServerChoice};
-use super::{CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
+use super::{CallId, CallOutcome, ClientAction, ClientMachine, ReadFreshnessFloor, ServerId};
 use crate::kv::MirrorLoadProgress;
 use crate::wire::client::{Query, ReadStamp, ResponseBody};
 
@@ -259,5 +259,16 @@ impl ClientMachine {
             // The search may have ended at a server that is down. Go back to a connected server, if there is one.
             self.servers.switch_to_connected_except(self.now, &[]);
         }
+    }
+
+    /// Returns what this client has seen of the log, and so what its reads must see.
+    pub fn read_floor(&self) -> ReadFreshnessFloor {
+        ReadFreshnessFloor { seen: self.seen, confirmed: self.confirmed }
+    }
+
+    /// Records that a caller has read a lent map at `index`, so that no later read sees an older state.
+    pub fn record_lent_read(&mut self, index: Index) {
+        self.mark_cluster_used();
+        self.record_response_index(index);
     }
 }
