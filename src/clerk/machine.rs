@@ -42,24 +42,33 @@
 //!
 //! # Submodules
 //!
-//! This file has the entry points, the timers and the sending of requests. The submodules have the rest:
+//! These submodules each have a type with a state of its own, and know nothing of the machine:
 //!
 //! | module           | job                                                                  |
 //! |------------------|----------------------------------------------------------------------|
 //! | `calls`          | stores the calls in flight, with their states and timers             |
-//! | `links`          | handles connection events, and chooses the server for a call         |
 //! | `servers`        | tracks the known servers, and which of them is current               |
-//! | `search`         | finds the successor of a silent leader                               |
-//! | `members`        | keeps the list of servers up to date                                 |
-//! | `cluster`        | checks each server's cluster id, and handles a change of cluster     |
-//! | `sessions`       | opens and closes the session, and builds the requests of writes      |
+//! | `members`        | decides when to fetch the list of members, and which list counts     |
+//! | `cluster_id`     | decides whether a server's cluster is accepted, refused or followed  |
+//! | `opener`         | decides when to ask for a session                                    |
 //! | `sequences`      | hands out sequence numbers                                           |
+//! | `freshness`      | decides how fresh a read must be, and which servers may serve it     |
+//! | `read_snapshots` | remembers which server holds each read snapshot                      |
+//! | `lent`           | serves reads directly from the map of a node in this process         |
+//!
+//! The machine connects those types. This file has its entry points, its timers and the sending of requests, and these
+//! submodules have the rest:
+//!
+//! | module           | job                                                                  |
+//! |------------------|----------------------------------------------------------------------|
+//! | `links`          | handles connection events, and chooses the server for a call         |
+//! | `search`         | finds the successor of a silent leader                               |
+//! | `cluster`        | accepts or refuses a server, and carries out a change of cluster     |
+//! | `sessions`       | opens and closes the session, and builds the requests of writes      |
 //! | `batches`        | sends concurrent writes as one request                               |
 //! | `cancellations`  | settles a write in doubt that the leader refuses                     |
 //! | `turns`          | starts the reads and the commit of an interactive transaction        |
-//! | `reads`          | decides how fresh a read must be, and which servers may serve it     |
-//! | `lent`           | serves reads directly from the map of a node in this process         |
-//! | `read_snapshots` | remembers which server holds each read snapshot                      |
+//! | `reads`          | starts reads, retries stale ones, and closes unused read snapshots   |
 //! | `responses`      | handles responses and refusals                                       |
 //! | `failures`       | ends the calls that get no result, and explains why                  |
 //! | `private`        | has the rules for a private map, also a shared or read-only one      |
@@ -68,11 +77,14 @@ mod batches;
 mod calls;
 mod cancellations;
 mod cluster;
+mod cluster_id;
 mod failures;
+mod freshness;
 pub mod id_map;
 mod lent;
 mod links;
 mod members;
+mod opener;
 mod private;
 mod read_snapshots;
 mod reads;
@@ -87,25 +99,24 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap_storage::types::Index;
-
 pub(super) use self::batches::BATCHABLE_WRITE_BYTES_MAX;
 use self::batches::WriteBatcher;
 use self::calls::{CallKind, CallState, CallTable, ClientCall, WritePayload};
-use self::cluster::CurrentCluster;
-pub use self::cluster::ServerClusterInfo;
+use self::cluster_id::CurrentCluster;
+pub use self::cluster_id::ServerClusterInfo;
 use self::failures::Obstacle;
+use self::freshness::ReadFreshness;
+pub use self::freshness::{ReadFreshnessFloor, Reads};
 use self::id_map::IdMap;
-pub use self::lent::{LentClock, LentMap, ReadFreshnessFloor};
+pub use self::lent::{LentClock, LentMap};
 use self::members::MemberListRefresh;
+use self::opener::SessionOpener;
 use self::private::GuestState;
 pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
 use self::read_snapshots::ReadSnapshotLocations;
-pub use self::reads::Reads;
 use self::sequences::SequenceNumbers;
 use self::servers::ServerList;
 pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, ServerId};
-use self::sessions::SessionOpening;
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
@@ -205,16 +216,12 @@ pub struct ClientMachine {
     /// The open session, if any. It hands out the writes' sequence numbers, and tracks which of them have no outcome
     /// yet.
     numbers: SequenceNumbers,
+    /// The attempts to open a session.
+    opener: SessionOpener,
 
-    /// Why the latest attempt to open a session was refused.
-    open_refusal: Option<Refusal>,
     /// The latest explanation from a node that serves no requests at present. A call that finds no leader reports this
     /// explanation.
     obstacle: Option<Obstacle>,
-    /// The request to open a session, while one is in flight.
-    opening: Option<SessionOpening>,
-    /// The earliest time at which another request to open a session may be sent.
-    open_not_before: Duration,
 
     /// The calls in flight, except for the writes in `batches`.
     calls: CallTable,
@@ -231,20 +238,8 @@ pub struct ClientMachine {
     /// The call that each unanswered request belongs to, by request id.
     requests: IdMap<u64, CallId>,
 
-    /// The highest log index known to this client: from its own responses, or passed on from another client through
-    /// `raise_seen_index`. Reads should not return an older state. `reads.rs` maintains this field and the next four.
-    seen: Index,
-    /// The highest log index in this client's own responses. Never above `seen`.
-    seen_in_responses: Index,
-    /// The first call that began after `raise_seen_index` last reported an index above `seen_in_responses`. Only this
-    /// call and later calls can show that the reported index is wrong (see `reads.rs`).
-    first_call_after_raise: CallId,
-    /// The time at which the latest successful linearizable read began. `seen` covers all writes that were acknowledged
-    /// before that time.
-    confirmed: Option<Duration>,
-    /// Whether a stale read found no server that had applied `seen`, and no response since has been up to date. Further
-    /// stale reads then do not wait for a server to catch up.
-    found_no_fresh_server: bool,
+    /// What this client has seen of the log, and so how fresh its reads must be.
+    freshness: ReadFreshness,
 
     /// Whether every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
@@ -288,21 +283,15 @@ impl ClientMachine {
             servers: ServerList::new(servers),
             cluster: CurrentCluster::default(),
             numbers: SequenceNumbers::new(window, random),
-            open_refusal: None,
+            opener: SessionOpener::default(),
             obstacle: None,
-            opening: None,
-            open_not_before: Duration::ZERO,
             calls: CallTable::default(),
             batches: WriteBatcher::default(),
             member_refresh: MemberListRefresh::default(),
             snapshot_holders: ReadSnapshotLocations::default(),
             probes: BTreeMap::new(),
             requests: IdMap::default(),
-            seen: Index(0),
-            seen_in_responses: Index(0),
-            first_call_after_raise: CallId(0),
-            confirmed: None,
-            found_no_fresh_server: false,
+            freshness: ReadFreshness::new(),
             is_refused_by_all: false,
             is_read_only: false,
             is_private: false,
@@ -335,7 +324,7 @@ impl ClientMachine {
             self.calls.next_timer_at(),
             connect_at,
             self.batches.next_timeout_at(),
-            self.session_open_due_at(),
+            self.opener.due_at(self.now, self.calls.first_awaiting_sequence_number().is_some()),
             self.member_refresh.next_refresh_at(),
         ];
         let earliest = timers.into_iter().flatten().chain(self.servers.leader_search_due_at()).min();
@@ -738,7 +727,7 @@ impl ClientMachine {
     pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentRequestReason) {
         self.begin_input(now);
         self.split_batch_of_request(request);
-        self.on_session_open_unsent(request);
+        self.opener.on_unsent(self.now, request);
 
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(call) = self.calls.get_mut(id) else { return };

@@ -254,7 +254,7 @@ impl ClientMachine {
             let answer = to_response(index, result);
             match self.take_batched_write(request) {
                 Some(id) => {
-                    self.record_response_index(index);
+                    self.freshness.record_response(index);
                     self.outputs.push(ClientAction::Finish(id, CallOutcome::Done(answer)));
                 }
                 // The write's batch has been split, or an earlier write of that batch has not ended.

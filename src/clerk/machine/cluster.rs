@@ -1,35 +1,7 @@
-//! Keeps a client from mixing the data of two clusters.
+//! Accepts or refuses each server that reports its cluster, and carries out a change of cluster.
 //!
-//! A client may outlive its cluster: the same addresses can later lead to a cluster that was bootstrapped again or
-//! restored from a backup. Log indexes, versions and sessions of the old cluster mean nothing there. So each server
-//! reports which cluster it belongs to: when a connection begins, and again before the first response after a change.
-//!
-//! - The *cluster id* is drawn at random at each bootstrap and each restore. An empty server has none yet.
-//! - The *era*, which messages call the *restore epoch*, counts the restores. It tells which of two clusters is the
-//!   later one.
-//! - To *change cluster* is to drop the session and all known log indexes, and to end the calls that depend on the old
-//!   cluster.
-//! - A *pinned* client was given a cluster id by the application, and never changes cluster.
-//! - A *node's own client* is embedded in the same process as a node, its *own node*, and follows that node's cluster.
-//!
-//! For example, a client uses cluster A at era 0, and an operator restores a backup, which creates cluster B at era 1.
-//! The first server that reports B makes the client change cluster. If a forgotten server of A answers later, its era
-//! is the earlier one, and the client refuses it.
-//!
-//! These are all the cases:
-//!
-//! | the server has          | an ordinary client                     | a pinned client | a node's own client              |
-//! |-------------------------|----------------------------------------|-----------------|----------------------------------|
-//! | the client's id         | accepts                                | accepts         | accepts                          |
-//! | an earlier era          | refuses                                | refuses         | refuses                          |
-//! | a later era             | changes                                | refuses         | changes while its node is empty  |
-//! | another id              | changes once its own cluster is silent | refuses         | changes while its node has no id |
-//! | no id yet               | accepts, but not for stale reads       | refuses         | as an ordinary client            |
-//! | version 0.2.0 or before | accepts                                | refuses         | accepts                          |
-//!
-//! An ordinary client cannot refuse a server without an id, because that server may lead the client's own cluster
-//! during a rolling upgrade. A write cannot take effect in another cluster through such a server, because its session
-//! is unknown there.
+//! [`CurrentCluster`](super::CurrentCluster) decides among the three, and `cluster_id.rs` has its rules and terms. A
+//! *change of cluster* drops the session and all known log indexes, and ends the calls that depend on the old cluster.
 //!
 //! # Refusing a server
 //!
@@ -45,81 +17,33 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::calls::{CallKind, ClientCall, WritePayload};
+use super::cluster_id::{ServerClusterInfo, ServerClusterVerdict, ServerView};
 use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
 use crate::kv::Command;
 use crate::wire::client::{ReportedClusterId, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
-/// What a server reports about its cluster and its release.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ServerClusterInfo {
-    /// How often the server's log was restored. `None` for an in-process node that has no log.
-    pub era: Option<u32>,
-    /// The server's cluster id.
-    pub cluster: ReportedClusterId,
-    /// Whether the server supports client protocol 4, of release 0.4.0, which added the requests of interactive
-    /// transactions.
-    pub is_since_0_4: bool,
-    /// Whether the server supports client protocol 5, of release 0.5.0, which added further kinds of reads and larger
-    /// transactions.
-    pub is_since_0_5: bool,
-}
-
-/// What the client knows about the cluster that it currently uses.
-#[derive(Debug, Default)]
-pub(super) struct CurrentCluster {
-    /// The cluster id. `None` until a server has reported it.
-    id: Option<ClusterUuid>,
-    /// How often the cluster was restored.
-    era: u32,
-    /// Whether `id` was given by the application, and never changes.
-    is_pinned: bool,
-    /// The latest report of the in-process node, if the client has such a node.
-    own_node: Option<ServerClusterInfo>,
-    /// Whether the cluster has returned data or a session. Until it has, a change of cluster mixes nothing and is not
-    /// counted.
-    is_used: bool,
-    /// The number of times that the client has left a cluster that it had used.
-    changes: u64,
-}
-
-/// What the client does about a server that has reported its cluster.
-enum ServerClusterVerdict {
-    /// Use the server, and stay in the current cluster.
-    Accept,
-    /// Leave the current cluster for the server's cluster.
-    Change,
-    /// Disconnect. The text gives the reason, and follows the server's address in the error message.
-    Refuse(ConnectFailureKind, String),
-}
-
 impl ClientMachine {
     /// Makes the client refuse every server that does not report this cluster id. Call this before any other input.
     pub fn pin_cluster(&mut self, id: ClusterUuid) {
-        self.cluster.id = Some(id);
-        self.cluster.is_pinned = true;
+        self.cluster.pin(id);
     }
 
     /// Returns the id of this client's current cluster, if it is known.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        self.cluster.id
+        self.cluster.id()
     }
 
     /// Returns how often this client has changed cluster. Indexes and versions are comparable only while this count
     /// stays the same.
     pub fn cluster_changes(&self) -> u64 {
-        self.cluster.changes
+        self.cluster.changes()
     }
 
     /// Returns whether the in-process node has reported a cluster id.
     pub fn has_local_cluster_id(&self) -> bool {
-        self.cluster.own_node.is_some_and(|own| own.cluster.id().is_some())
-    }
-
-    /// Makes this an ordinary client again, because its in-process node has stopped and may run elsewhere.
-    pub(super) fn forget_own_node(&mut self) {
-        self.cluster.own_node = None;
+        self.cluster.own_node_has_id()
     }
 
     /// Makes a change of cluster end the call, even if the call has not been sent by then.
@@ -139,13 +63,17 @@ impl ClientMachine {
             // A repeat does count if the client is waiting for another process to take over a map that several
             // processes share. That process repeats its predecessor's report, and the report marks its connection as
             // up.
-            let previous = self.cluster.own_node.replace(info);
-            if previous == Some(info) && !self.awaits_host() {
+            let is_repeat = self.cluster.record_own_node(info);
+            if is_repeat && !self.awaits_host() {
                 return;
             }
         }
 
-        match self.judge_server_cluster(server, info) {
+        let view = ServerView {
+            is_own_node: self.is_own_node(server),
+            another_may_respond: self.servers.another_server_may_respond(self.now, server),
+        };
+        match self.cluster.judge(view, info) {
             ServerClusterVerdict::Accept => self.accept_server(server, info),
             ServerClusterVerdict::Change => {
                 self.change_cluster(server, info);
@@ -159,77 +87,6 @@ impl ClientMachine {
     #[inline]
     fn is_own_node(&self, server: ServerId) -> bool {
         self.servers.address(server).is_none()
-    }
-
-    /// Decides whether to accept `server`, refuse it, or change to its cluster. The comments name the rows of the table
-    /// in the module docs.
-    fn judge_server_cluster(&self, server: ServerId, info: ServerClusterInfo) -> ServerClusterVerdict {
-        let ours = &self.cluster;
-        let their_id = info.cluster.id();
-
-        // Row "the client's id".
-        if their_id.is_some() && their_id == ours.id {
-            return ServerClusterVerdict::Accept;
-        }
-
-        // Column "a pinned client": it accepts nothing but its own id.
-        if let Some(pinned) = ours.id
-            && ours.is_pinned
-        {
-            return refusal_by_pinned_client(pinned, info.cluster);
-        }
-
-        // Rows "no id yet" and "version 0.2.0": accept a report that does not contradict what the client knows. An
-        // unknown era or id contradicts nothing. This also accepts a new client's first server at era 0.
-        let era = info.era.unwrap_or(ours.era);
-        let ids_conflict = their_id.is_some() && ours.id.is_some();
-        if era == ours.era && !ids_conflict {
-            return ServerClusterVerdict::Accept;
-        }
-
-        // The table is about remote servers. The client always follows its own node.
-        if self.is_own_node(server) {
-            return ServerClusterVerdict::Change;
-        }
-
-        // Row "an earlier era": members from before a restore may still form a quorum, with a different history.
-        if era < ours.era {
-            let why = format!(
-                "has restore epoch {era}, and this client has seen a cluster with epoch {}: if that one was abandoned, \
-                 restart this client",
-                ours.era
-            );
-            return ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
-        }
-
-        // Rows "a later era" and "another id": the server belongs to a later restore, or to an unrelated cluster.
-        if !self.must_stay_in_cluster(server, era) {
-            return ServerClusterVerdict::Change;
-        }
-
-        let why = match (their_id, ours.id) {
-            (Some(theirs), Some(ours)) => {
-                format!("belongs to cluster {theirs}, and this client uses cluster {ours}")
-            }
-            _ => format!("has restore epoch {era}, and this client's node has epoch {}", ours.era),
-        };
-        ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why)
-    }
-
-    /// Returns whether the client keeps its cluster although `server` belongs to another. `era` is the server's era,
-    /// which is the client's or a later one.
-    fn must_stay_in_cluster(&self, server: ServerId, era: u32) -> bool {
-        let is_later_epoch = era > self.cluster.era;
-        match self.cluster.own_node {
-            // A node's own client stays if the node has a cluster id. If the node has a log but no id, the client only
-            // refuses to follow a restore, which that log does not belong to.
-            Some(own_node) => {
-                let has_log = own_node.era.is_some();
-                own_node.cluster.id().is_some() || (is_later_epoch && has_log)
-            }
-            // Any other client follows a restore at once. Otherwise it stays while its cluster may still respond.
-            None => era == self.cluster.era && self.servers.another_server_may_respond(self.now, server),
-        }
     }
 
     /// Disconnects from a server of the wrong cluster, and treats that as a failed attempt to connect.
@@ -250,8 +107,7 @@ impl ClientMachine {
     /// Records what an accepted server has reported, and starts to use its connection.
     fn accept_server(&mut self, server: ServerId, info: ServerClusterInfo) {
         self.is_refused_by_all = false;
-        self.cluster.id = info.cluster.id().or(self.cluster.id);
-        self.cluster.era = self.cluster.era.max(info.era.unwrap_or(0));
+        self.cluster.accept(info);
 
         self.servers.set_reported_cluster_id(server, info.cluster);
         self.servers.set_supported_requests(server, info.is_since_0_4, info.is_since_0_5);
@@ -273,42 +129,32 @@ impl ClientMachine {
             self.disconnect_for_wrong_cluster(other);
         }
         self.servers.forget_failures();
-        self.reset_member_list_index();
-
-        let from = std::mem::replace(&mut self.cluster.id, info.cluster.id());
-        self.cluster.era = info.era.unwrap_or(self.cluster.era);
+        self.cancel_member_refresh();
+        self.member_refresh.forget_cluster();
 
         // If the old cluster never returned anything, the client has nothing to forget.
-        let was_used = std::mem::take(&mut self.cluster.is_used);
+        let from = self.cluster.id();
+        let was_used = self.cluster.change_to(info);
         if !was_used {
             return;
         }
 
         tracing::warn!(
             from = %describe_cluster_id(from),
-            to = %describe_cluster_id(self.cluster.id),
-            era = self.cluster.era,
+            to = %describe_cluster_id(self.cluster.id()),
+            era = self.cluster.era(),
             "the servers belong to another cluster now: it was restored or bootstrapped again"
         );
-        self.cluster.changes += 1;
 
-        // End the calls and the session of the old cluster. Also forget a pending request to open a session
-        // (`opening`), and why the last such request was refused (`open_refusal`).
+        // End the calls and the session of the old cluster.
         for id in self.calls.ids() {
             self.detach_from_old_cluster(id);
         }
         if let Some(session) = self.numbers.session_id() {
             self.numbers.end_session(session);
         }
-        self.opening = None;
-        self.open_refusal = None;
-
-        // Log indexes of the old cluster mean nothing in the new one. Reset what decides how fresh a read must be: the
-        // highest known indexes, the time of the latest linearizable read, and whether all servers lagged.
-        self.seen = Index(0);
-        self.seen_in_responses = Index(0);
-        self.confirmed = None;
-        self.found_no_fresh_server = false;
+        self.opener.forget_cluster();
+        self.freshness.forget_cluster();
     }
 
     /// Ends a call that depends on the old cluster. Any other call goes on, without that cluster's sequence numbers and
@@ -349,43 +195,23 @@ impl ClientMachine {
         // A server of release 0.2.0 does not announce a change of cluster. If it was empty when the connection began,
         // its era only shows in the list of members. Treat a later era there as that server's report.
         if let ResponseBody::Members(members) = answer
-            && members.era > self.cluster.era
+            && members.era > self.cluster.era()
             && self.servers.reported_cluster_id(server) == ReportedClusterId::NotReported
         {
             let info = ServerClusterInfo { era: Some(members.era), ..ServerClusterInfo::default() };
             self.on_server_cluster_info(self.now, server, info);
         }
 
-        // The cluster counts as used once it has returned data, opened a session or granted an admin request.
-        let has_data = answer.index().is_some();
-        self.cluster.is_used |=
-            has_data || matches!(answer, ResponseBody::Opened { .. } | ResponseBody::Granted);
-    }
-
-    /// Records that the cluster has returned data.
-    pub(super) fn mark_cluster_used(&mut self) {
-        self.cluster.is_used = true;
+        self.cluster.record_response(answer);
     }
 
     /// Returns whether this client has a cluster id while the remote `server` has none yet, so that the server may turn
     /// out to belong to another cluster.
     pub(super) fn has_unknown_cluster_id(&self, server: ServerId) -> bool {
-        self.cluster.id.is_some()
+        self.cluster.id().is_some()
             && self.servers.reported_cluster_id(server) == ReportedClusterId::NoId
             && !self.is_own_node(server)
     }
-}
-
-/// Returns the refusal of a server that has `reported` something other than the `pinned` cluster id.
-fn refusal_by_pinned_client(pinned: ClusterUuid, reported: ReportedClusterId) -> ServerClusterVerdict {
-    let (cause, what) = match reported {
-        ReportedClusterId::Id(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
-        ReportedClusterId::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
-        ReportedClusterId::NotReported => {
-            (ConnectFailureKind::Refusal, "is too old to report its cluster id".into())
-        }
-    };
-    ServerClusterVerdict::Refuse(cause, format!("{what}, and this client is pinned to cluster {pinned}"))
 }
 
 /// Formats a cluster id for the log.

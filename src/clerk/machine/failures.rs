@@ -141,8 +141,8 @@ impl ClientMachine {
         }
 
         // 3. Use the latest refusal. A write that waits for a session was never sent, so for that write it is
-        //    `open_refusal`, the refusal of the request to open the session.
-        let fallback = match &self.open_refusal {
+        //    the refusal of the request to open the session.
+        let fallback = match self.opener.refusal() {
             Some(refusal) if is_blocked => Some(CallOutcome::NotDone(refusal.clone())),
             _ => call.and_then(|call| call.fallback.clone()),
         };

@@ -25,9 +25,7 @@
 
 use std::time::Duration;
 
-use raftmap_storage::types::Index;
-
-use super::Reads;
+use super::{ReadFreshnessFloor, Reads};
 use crate::kv::{
     LogTime, ReadResult, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotStates, SelectTarget, StateMachine,
 };
@@ -74,23 +72,6 @@ impl LentClock {
 
         let counted_ms = age.min(self.runs_for).as_millis() as u64;
         Some(LogTime(self.log_time.0.saturating_add(counted_ms)))
-    }
-}
-
-/// What a client has already seen of the log. Its reads must not see an older state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReadFreshnessFloor {
-    /// The highest log index that the client knows.
-    pub seen: Index,
-    /// The time at which the client's latest linearizable read began. `seen` covers all writes that were acknowledged
-    /// before that time.
-    pub confirmed: Option<Duration>,
-}
-
-impl ReadFreshnessFloor {
-    /// Returns whether `seen` is known to cover every write that was acknowledged more than `age` before `now`.
-    pub(super) fn is_fresher_than(self, age: Duration, now: Duration) -> bool {
-        self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age)
     }
 }
 

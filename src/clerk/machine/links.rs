@@ -31,8 +31,10 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::calls::{CallKind, CallState, FirstServerChoice};
+use super::members::MEMBER_REFRESH_TIMEOUT;
 use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
-use crate::wire::client::Refusal;
+use crate::wire::client::{Refusal, RequestBody};
+use crate::wire::members::Address;
 
 impl ClientMachine {
     /// Returns the server for a call's next attempt.
@@ -98,7 +100,7 @@ impl ClientMachine {
             self.servers.assume_no_cluster_id(server);
         }
 
-        self.refresh_members_soon();
+        self.member_refresh.bring_forward(self.now);
         if let Some((_, address)) = leader {
             self.probe_if_suspect(address);
         }
@@ -112,7 +114,7 @@ impl ClientMachine {
         self.servers.mark_connected(server);
         // For a shared map, this connection leads to the new host, so calls need not fail for lack of one.
         self.on_host_found();
-        self.refresh_members_soon();
+        self.member_refresh.bring_forward(self.now);
         self.send_ready_calls();
     }
 
@@ -192,7 +194,7 @@ impl ClientMachine {
 
         // Another process may run a shared member next.
         if self.servers.leave_own_member(server) {
-            self.forget_own_node();
+            self.cluster.forget_own_node();
         }
         self.servers.mark_disconnected(self.now, server);
     }
@@ -201,10 +203,7 @@ impl ClientMachine {
     /// session there is given up.
     pub(super) fn requeue_calls_in_doubt(&mut self, server: ServerId) {
         self.split_all_batches();
-        // `opening` is the request to open a session, while one is in flight.
-        if self.opening.is_some_and(|opening| opening.server == server) {
-            self.opening = None;
-        }
+        self.opener.on_server_left(server);
 
         for id in self.calls_sent_to(server) {
             if let Some(call) = self.calls.get_mut(id) {
@@ -255,5 +254,42 @@ impl ClientMachine {
         if prefers_nearest {
             self.outputs.extend(self.servers.own_member_due_to_connect(self.now).map(ClientAction::Connect));
         }
+    }
+
+    // ---- The list of members ----
+
+    /// Starts refreshing the list of servers periodically.
+    pub fn enable_periodic_member_refresh(&mut self) {
+        self.member_refresh.schedule_next(self.now);
+    }
+
+    /// Requests the list of members if a refresh is due, and schedules the next refresh.
+    pub(super) fn refresh_members_if_due(&mut self) {
+        if !self.member_refresh.is_due(self.now) {
+            return;
+        }
+
+        self.member_refresh.schedule_next(self.now);
+        self.cancel_member_refresh();
+
+        // An unused client does not connect just to refresh the list.
+        if !self.servers.any_is_up() {
+            return;
+        }
+
+        let call = self.start_node_call(self.now, self.now + MEMBER_REFRESH_TIMEOUT, RequestBody::Members);
+        self.member_refresh.record_call(call);
+    }
+
+    /// Cancels the refresh in flight, if any.
+    pub(super) fn cancel_member_refresh(&mut self) {
+        if let Some(call) = self.member_refresh.take_call() {
+            self.remove_call(call);
+        }
+    }
+
+    /// Adds a member's address to the known servers, even if the latest list of members lacks it.
+    pub fn add_server(&mut self, member: &Address) {
+        self.servers.find_or_add(member);
     }
 }

@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use super::{CallId, ClientMachine};
-use crate::wire::client::RequestBody;
+use super::CallId;
 use crate::wire::members::{Address, MemberRole, Members};
 
 /// The time between two refreshes: half the default time after which a dead member is replaced. During a longer
@@ -19,7 +18,7 @@ const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const MEMBER_REFRESH_DELAY_AFTER_REDIRECT: Duration = Duration::from_secs(1);
 
 /// How long a request for the list of members may take.
-const MEMBER_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const MEMBER_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the periodic refresh of the list of members.
 #[derive(Debug, Default)]
@@ -37,72 +36,51 @@ impl MemberListRefresh {
     pub(super) fn next_refresh_at(&self) -> Option<Duration> {
         self.due
     }
-}
 
-impl ClientMachine {
-    /// Starts refreshing the list of servers periodically.
-    pub fn enable_periodic_member_refresh(&mut self) {
-        self.member_refresh.due = Some(self.now + MEMBER_REFRESH_INTERVAL);
+    /// Returns whether the list should be requested at `now`.
+    pub(super) fn is_due(&self, now: Duration) -> bool {
+        self.due.is_some_and(|due| due <= now)
+    }
+
+    /// Schedules a refresh one interval after `now`.
+    pub(super) fn schedule_next(&mut self, now: Duration) {
+        self.due = Some(now + MEMBER_REFRESH_INTERVAL);
     }
 
     /// Brings the next refresh forward, because the membership may have changed.
-    pub(super) fn refresh_members_soon(&mut self) {
-        let soon = self.now + MEMBER_REFRESH_DELAY_AFTER_REDIRECT;
-        if let Some(due) = self.member_refresh.due {
-            self.member_refresh.due = Some(due.min(soon));
+    pub(super) fn bring_forward(&mut self, now: Duration) {
+        if let Some(due) = self.due {
+            self.due = Some(due.min(now + MEMBER_REFRESH_DELAY_AFTER_REDIRECT));
         }
     }
 
-    /// Requests the list of members if a refresh is due, and schedules the next refresh.
-    pub(super) fn refresh_members_if_due(&mut self) {
-        let Some(due) = self.member_refresh.due else { return };
-        if self.now < due {
-            return;
-        }
-
-        self.member_refresh.due = Some(self.now + MEMBER_REFRESH_INTERVAL);
-        self.cancel_member_refresh();
-
-        // An unused client does not connect just to refresh the list.
-        if !self.servers.any_is_up() {
-            return;
-        }
-
-        let call = self.start_node_call(self.now, self.now + MEMBER_REFRESH_TIMEOUT, RequestBody::Members);
-        self.member_refresh.in_flight = Some(call);
+    /// Records that `call` requests the list.
+    pub(super) fn record_call(&mut self, call: CallId) {
+        self.in_flight = Some(call);
     }
 
-    /// Cancels the refresh in flight, if any.
-    pub(super) fn cancel_member_refresh(&mut self) {
-        if let Some(call) = self.member_refresh.in_flight.take() {
-            self.remove_call(call);
-        }
-    }
-
-    /// Adds a member's address to the known servers, even if the latest list of members lacks it.
-    pub fn add_server(&mut self, member: &Address) {
-        self.servers.find_or_add(member);
+    /// Takes the call of the latest refresh, which may have ended already.
+    pub(super) fn take_call(&mut self) -> Option<CallId> {
+        self.in_flight.take()
     }
 
     /// Forgets how new the latest list of members was. After a change of cluster, the next list has an index from
     /// another log.
-    pub(super) fn reset_member_list_index(&mut self) {
-        self.cancel_member_refresh();
-        self.member_refresh.latest = (0, 0);
+    pub(super) fn forget_cluster(&mut self) {
+        self.latest = (0, 0);
     }
 
-    /// Updates the known servers from a list of members, unless the list is empty or older than an earlier one.
-    pub(super) fn update_servers_from(&mut self, members: &Members) {
+    /// Records a list of members, and returns the addresses that the client should know from now on. Returns `None` if
+    /// the list is empty or older than an earlier one.
+    pub(super) fn record_list(&mut self, members: &Members) -> Option<Vec<Address>> {
         let version = (members.era, members.index);
-        if version < self.member_refresh.latest || members.members.is_empty() {
-            return;
+        if version < self.latest || members.members.is_empty() {
+            return None;
         }
-        self.member_refresh.latest = version;
+        self.latest = version;
 
         let staying = members.members.iter().filter(|member| member.role != MemberRole::Leaving);
-        let addresses: Vec<Address> =
-            staying.filter_map(|member| member.address.clone()).filter(is_dialable).collect();
-        self.servers.set_members(&addresses);
+        Some(staying.filter_map(|member| member.address.clone()).filter(is_dialable).collect())
     }
 }
 
@@ -113,5 +91,24 @@ fn is_dialable(address: &Address) -> bool {
         Some(socket) => !socket.ip().is_unspecified() && socket.port() > 0,
         // The address is a host name.
         None => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirects_bring_a_refresh_forward_but_neither_enable_nor_postpone_it() {
+        let mut refresh = MemberListRefresh::default();
+        refresh.bring_forward(Duration::ZERO);
+        assert_eq!(refresh.next_refresh_at(), None);
+
+        let soon = MEMBER_REFRESH_DELAY_AFTER_REDIRECT;
+        refresh.schedule_next(Duration::ZERO);
+        assert!(!refresh.is_due(soon));
+        refresh.bring_forward(Duration::ZERO);
+        refresh.bring_forward(soon / 2);
+        assert!(refresh.is_due(soon));
     }
 }

@@ -125,7 +125,7 @@ impl ClientMachine {
             self.numbers.mark_resolved(number);
         }
         if let Some(index) = index {
-            self.record_response_index(index);
+            self.freshness.record_response(index);
         }
     }
 
@@ -193,7 +193,7 @@ impl ClientMachine {
 
         // A call that times out reports its latest refusal, its `fallback`, or else the refusal to open a session.
         // Forget that the old host was stopping, or the caller would be told that the map is closed.
-        self.open_refusal.take_if(|refusal| *refusal == Refusal::Stopping);
+        self.opener.on_host_found();
         for id in self.calls.ids() {
             if let Some(call) = self.calls.get_mut(id) {
                 call.fallback.take_if(|fallback| *fallback == CallOutcome::NotDone(Refusal::Stopping));

@@ -1,4 +1,4 @@
-//! Routes the requests of read snapshots, and closes the snapshots that no caller uses.
+//! Routes the requests of read snapshots, and finds the snapshots that no caller uses.
 //!
 //! A *read snapshot* is a past state of the map that one server holds for this client. Its id consists of the state's
 //! log index and a *token* that the client chose for the request to open it. The snapshot's requests go to that server
@@ -20,10 +20,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::ServerId;
 use super::calls::CallKind;
-use super::{ClientAction, ClientMachine, NO_DEADLINE, Reads, ServerId};
 use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse};
-use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
+use crate::wire::client::{Query, Refusal, ResponseBody};
 
 /// The maximum number of read snapshots that a client remembers. Beyond that, the oldest is forgotten, and may be
 /// reported as expired.
@@ -31,6 +31,18 @@ const TRACKED_READ_SNAPSHOTS_MAX: usize = 16_384;
 
 /// How long a client tries to close a read snapshot.
 pub(in crate::clerk) const READ_SNAPSHOT_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What the client does with a read snapshot that a server has just opened.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum OpenedSnapshotVerdict {
+    /// Leave the snapshot open, because a caller has received it.
+    Keep,
+    /// Close the snapshot with an ordinary call.
+    Close,
+    /// Send a single request to the snapshot's server. A caller has a snapshot with the same id at another server, to
+    /// which an ordinary call would be routed.
+    CloseDirectly,
+}
 
 /// The servers of a client's read snapshots.
 #[derive(Debug, Default)]
@@ -92,60 +104,28 @@ impl ReadSnapshotLocations {
             self.held.remove(id);
         }
     }
-}
 
-impl ClientMachine {
-    /// Closes the snapshots that were opened with `token`. `except` is the snapshot that the caller has received, if
-    /// any, and stays open.
-    pub fn close_surplus_read_snapshots(
+    /// Returns the snapshots that were opened with `token`, other than `except`.
+    pub(super) fn surplus(&self, token: u64, except: Option<ReadSnapshotId>) -> Vec<ReadSnapshotId> {
+        self.held.keys().copied().filter(|id| id.token == token && Some(*id) != except).collect()
+    }
+
+    /// Decides on the snapshot `id` that `server` has just opened. If the id has no holder yet, `server` becomes its
+    /// holder, so that the close is routed there.
+    pub(super) fn adopt_if_unclaimed(
         &mut self,
-        now: Duration,
-        token: u64,
-        except: Option<ReadSnapshotId>,
-    ) {
-        self.begin_input(now);
-
-        let held = self.snapshot_holders.held.keys().copied();
-        let surplus: Vec<_> = held.filter(|id| id.token == token && Some(*id) != except).collect();
-        for id in surplus {
-            self.close_read_snapshot(id);
-        }
-    }
-
-    /// Closes a snapshot that `server` has just opened, unless a caller has received it. This runs after the call has
-    /// handled the response, so a snapshot that a caller has received is already in `held`.
-    pub(super) fn close_unclaimed_snapshot(&mut self, server: ServerId, id: ReadSnapshotId) {
-        match self.snapshot_holders.held.get(&id) {
-            // A caller has received this very snapshot.
-            Some(holder) if *holder == server => {}
-            // The caller has a snapshot with the same id at another server. An ordinary close would be routed to that
-            // server, so send this one directly.
-            Some(_) => {
-                let request = Request {
-                    id: self.next_request_id(),
-                    body: RequestBody::Stale(close_read_snapshot_query(id)),
-                };
-                self.outputs.push(ClientAction::Send(server, request));
-            }
+        server: ServerId,
+        id: ReadSnapshotId,
+    ) -> OpenedSnapshotVerdict {
+        match self.held.get(&id) {
+            Some(holder) if *holder == server => OpenedSnapshotVerdict::Keep,
+            Some(_) => OpenedSnapshotVerdict::CloseDirectly,
             None => {
-                // Record the holder, so that the close is routed to it.
-                self.snapshot_holders.held.insert(id, server);
-                self.close_read_snapshot(id);
+                self.held.insert(id, server);
+                OpenedSnapshotVerdict::Close
             }
         }
     }
-
-    /// Starts a call that closes a read snapshot. No caller waits for its result.
-    fn close_read_snapshot(&mut self, id: ReadSnapshotId) {
-        // A private map has no network and no other server to try, so the call simply waits for the node.
-        let deadline = if self.is_private { NO_DEADLINE } else { self.now + READ_SNAPSHOT_CLOSE_TIMEOUT };
-        // Closing counts as a read. It needs no quorum, so any state will do.
-        self.start_read(self.now, deadline, close_read_snapshot_query(id), Reads::Any);
-    }
-}
-
-fn close_read_snapshot_query(id: ReadSnapshotId) -> Query {
-    Query::Snapshot(ReadSnapshotRequest::Close(id).into())
 }
 
 /// Returns the request in `call`, if the call opens, reads or closes a read snapshot.
@@ -159,4 +139,49 @@ fn read_snapshot_request(call: &CallKind) -> Option<&ReadSnapshotRequest> {
 
     let Query::Snapshot(request) = query else { return None };
     Some(request)
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::Index;
+
+    use super::*;
+
+    const ID: ReadSnapshotId = ReadSnapshotId { index: Index(500), token: 99 };
+
+    fn call(request: ReadSnapshotRequest) -> CallKind {
+        CallKind::Read { query: Query::Snapshot(request.into()), begun: Duration::ZERO, stamp: None }
+    }
+
+    fn opened() -> ResponseBody {
+        ResponseBody::Snapshot { index: ID.index, response: ReadSnapshotResponse::Opened }
+    }
+
+    #[test]
+    fn a_snapshot_that_no_caller_received_is_closed_at_its_server() {
+        let mut locations = ReadSnapshotLocations::default();
+        locations.record_request(&call(ReadSnapshotRequest::Open { token: ID.token }), 17);
+        assert_eq!(locations.take_opened_snapshot(17, &Ok(opened())), Some(ID));
+        assert_eq!(locations.adopt_if_unclaimed(ServerId(2), ID), OpenedSnapshotVerdict::Close);
+
+        let close = call(ReadSnapshotRequest::Close(ID));
+        assert_eq!(locations.server_holding_snapshot_for(&close), Some(ServerId(2)));
+        locations.record_call_end(&close);
+        assert_eq!(locations.server_holding_snapshot_for(&close), None);
+    }
+
+    #[test]
+    fn a_snapshot_with_the_same_id_at_another_server_leaves_the_callers_open() {
+        let mut locations = ReadSnapshotLocations::default();
+        locations.record_response(
+            &call(ReadSnapshotRequest::Open { token: ID.token }),
+            ServerId(1),
+            &opened(),
+        );
+
+        assert_eq!(locations.adopt_if_unclaimed(ServerId(2), ID), OpenedSnapshotVerdict::CloseDirectly);
+        assert_eq!(locations.adopt_if_unclaimed(ServerId(1), ID), OpenedSnapshotVerdict::Keep);
+        assert_eq!(locations.surplus(ID.token, Some(ID)), []);
+        assert_eq!(locations.surplus(ID.token, None), [ID]);
+    }
 }

@@ -118,9 +118,8 @@ impl ClientMachine {
             self.on_undecodable_request(server);
         }
 
-        // `self.opening` is the request in flight that opens a session, if there is one.
-        if self.opening.is_some_and(|opening| opening.request == request) {
-            self.opening = None;
+        let opens_session = self.opener.take_request(request);
+        if opens_session {
             self.on_session_open_response(server, body);
         } else if let Ok(ResponseBody::Opened { session }) = body {
             // The client had given up on the request that opened this session.
@@ -212,8 +211,10 @@ impl ClientMachine {
 
     /// Handles a successful response to the call `id`.
     fn on_success(&mut self, server: ServerId, id: CallId, answer: ResponseBody) {
-        if let ResponseBody::Members(members) = &answer {
-            self.update_servers_from(members);
+        if let ResponseBody::Members(members) = &answer
+            && let Some(addresses) = self.member_refresh.record_list(members)
+        {
+            self.servers.set_members(&addresses);
         }
         if answer == ResponseBody::Closed {
             return self.on_session_closed(id);
@@ -239,7 +240,7 @@ impl ClientMachine {
         }
 
         if answer.index().is_some() {
-            self.record_call_result_index(id, index);
+            self.freshness.record_result(id, self.calls.get(id).map(|call| &call.kind), index);
         }
         self.finish_call(id, CallOutcome::Done(answer));
     }

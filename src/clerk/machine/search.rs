@@ -75,7 +75,7 @@ impl ClientMachine {
             | CallState::Parked => None,
         });
         let batch = self.batches.next_timeout_at().map(|due| due.saturating_sub(SERVER_SILENCE_TIMEOUT));
-        let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
+        let opening = self.opener.awaited_since(current);
 
         // A recent request counts even if its call has ended, because calls with short deadlines may all have ended.
         let unanswered_since = self.servers.current_server_unanswered_since();
@@ -131,7 +131,7 @@ impl ClientMachine {
                 self.probes.clear();
                 self.requeue_calls_in_doubt(self.servers.current());
                 self.servers.switch_to_new_leader(self.now, server);
-                self.refresh_members_soon();
+                self.member_refresh.bring_forward(self.now);
             }
             // A follower's redirect may be out of date, so only add the node that it names to those that are probed.
             Err(Refusal::NotLeader { leader: Some((node, address)) })

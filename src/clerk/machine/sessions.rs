@@ -4,16 +4,7 @@
 //! log, so a client only does that for its first write, and again after its session has ended. Writes are *blocked*
 //! until the session is open.
 //!
-//! The request to open a session belongs to no call, and has its own timer and retries. It is not idempotent: if the
-//! client gives up on a request and sends another, both may open a session. The client uses the first session that
-//! arrives, and closes any other.
-//!
-//! The state is in these fields of [`ClientMachine`]:
-//!
-//! - `numbers` has the open session, if any.
-//! - `opening` has the one request that the client waits for.
-//! - `open_not_before` is the end of the pause after a failed request.
-//! - `open_refusal` is the latest refusal, which a blocked write reports if its deadline passes.
+//! `opener.rs` decides when a session is requested, and `sequences.rs` has the open session.
 //!
 //! # Numbering writes
 //!
@@ -27,36 +18,24 @@
 use std::time::Duration;
 
 use super::calls::{CallKind, CallState, ClientCall, WritePayload};
-use super::{BUSY_BACKOFF_MAX, BUSY_BACKOFF_MIN, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
+use super::opener::SessionOpening;
+use super::{CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::clerk::error::Limit;
 use crate::kv::{RequestId, SessionId, Transact, Write};
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
-
-/// An unanswered request to open a session.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SessionOpening {
-    /// The request id.
-    pub(super) request: u64,
-    /// The server that the request was sent to.
-    pub(super) server: ServerId,
-    /// The time at which the request was sent.
-    pub(super) at: Duration,
-    /// The time at which to check next whether the server is silent.
-    check_at: Duration,
-}
 
 impl ClientMachine {
     /// Sends a request to open a session if blocked writes need one, unless such a request is in flight or must wait
     /// for a pause to end.
     pub(super) fn open_session_if_needed(&mut self) {
         let is_needed = self.calls.first_awaiting_sequence_number().is_some() && !self.numbers.has_session();
-        if !is_needed || self.opening.is_some() || self.now < self.open_not_before {
+        if !is_needed || !self.opener.may_send(self.now) {
             return;
         }
 
         let request = self.next_request_id();
         let server = self.servers.current();
-        self.opening = Some(SessionOpening {
+        self.opener.wait_for(SessionOpening {
             request,
             server,
             at: self.now,
@@ -67,47 +46,18 @@ impl ClientMachine {
         self.outputs.push(ClientAction::Send(server, Request { id: request, body: RequestBody::Open }));
     }
 
-    /// Returns the time at which the request in flight must be checked, or at which a failed request may be retried.
-    pub(super) fn session_open_due_at(&self) -> Option<Duration> {
-        if let Some(opening) = self.opening {
-            return Some(opening.check_at);
-        }
-
-        let has_blocked_writes = self.calls.first_awaiting_sequence_number().is_some();
-        if has_blocked_writes && self.now < self.open_not_before { Some(self.open_not_before) } else { None }
-    }
-
     /// Checks on the request to open a session, if that is due. If it has taken too long, the next request goes to
     /// another server.
     pub(super) fn check_session_open_timeout(&mut self) {
-        let Some(opening) = &mut self.opening else { return };
-        if self.now < opening.check_at {
-            return;
-        }
+        let Some(opening) = self.opener.due_for_check(self.now) else { return };
 
         let server = opening.server;
         match self.servers.next_attempt_check_at(self.now, server, opening.at) {
-            Some(check_at) => opening.check_at = check_at,
+            Some(check_at) => self.opener.wait_for(SessionOpening { check_at, ..opening }),
             None => {
-                self.abandon_session_open();
+                self.opener.abandon();
                 self.servers.switch_away_from(self.now, server);
             }
-        }
-    }
-
-    /// Stops waiting for the request to open a session. Its response may still arrive.
-    fn abandon_session_open(&mut self) {
-        let abandoned = self.opening.take();
-        if abandoned.is_some() {
-            sometimes!("a clerk stopped waiting for a session to open");
-        }
-    }
-
-    /// Schedules a retry if `request`, which could not be sent, was the request to open a session.
-    pub(super) fn on_session_open_unsent(&mut self, request: u64) {
-        if self.opening.is_some_and(|opening| opening.request == request) {
-            self.opening = None;
-            self.open_not_before = self.now + BUSY_BACKOFF_MIN;
         }
     }
 
@@ -120,7 +70,7 @@ impl ClientMachine {
             // In the next three cases, waiting would not get the blocked writes a session: the node lacks disk space or
             // file descriptors, or it is the only server of a map without a network.
             Err(refusal @ (Refusal::NoSpace | Refusal::NoDescriptors)) => {
-                self.open_not_before = self.now + BUSY_BACKOFF_MAX;
+                self.opener.on_node_exhausted(self.now);
                 self.fail_blocked_writes(&refusal);
             }
             Err(refusal @ Refusal::SessionTableFull) if self.is_private => self.fail_blocked_writes(&refusal),
@@ -130,9 +80,7 @@ impl ClientMachine {
             // Retry at the leader, or at the next server.
             Err(refusal) => {
                 let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);
-                let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF_MAX } else { pause };
-                self.open_not_before = self.now + pause;
-                self.open_refusal = Some(refusal);
+                self.opener.on_refused(self.now, refusal, pause);
             }
         }
     }
@@ -140,7 +88,7 @@ impl ClientMachine {
     /// Starts to number writes in `session`.
     fn begin_session(&mut self, session: SessionId) {
         self.numbers.open_session(session);
-        self.open_refusal = None;
+        self.opener.on_opened();
     }
 
     /// Handles a session that was opened by a request which the client had given up on.
@@ -154,7 +102,7 @@ impl ClientMachine {
             self.outputs.push(ClientAction::Send(server, request));
         } else {
             self.begin_session(session);
-            self.abandon_session_open();
+            self.opener.abandon();
         }
     }
 

@@ -35,7 +35,11 @@ impl ClientMachine {
     pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
         // `seen` is the highest log index that this client knows, and the read must not return an older state.
         // `start_node_call` sends the request as it is, and repeats it if needed.
-        self.start_node_call(now, deadline, RequestBody::ReadAtLeader { at_least: self.seen, query })
+        self.start_node_call(
+            now,
+            deadline,
+            RequestBody::ReadAtLeader { at_least: self.freshness.floor().seen, query },
+        )
     }
 
     /// Starts the commit of `transaction`, which ends `turn`.
