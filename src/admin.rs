@@ -25,12 +25,14 @@ pub use self::init::{InitError, Initialized, init, init_with_progress};
 use crate::clerk::connection::names;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, ConnectOptions};
-#[doc(hidden)]
-pub use crate::compat::in_admin::*;
 use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Address, Members, NodeInfo};
 use crate::wire::report::{NodeReport, Readiness};
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::{metrics as figures, node_info as about};
 
 /// Returns the status of the node at `server`.
 ///

@@ -4,6 +4,8 @@
 //! are hidden from the documentation and cause no warning. The exceptions are `insert` and `insert_for`, which are
 //! deprecated: they store under a *new* key, and code that is ported from another map must not call them by mistake.
 //!
+//! `admin` has its two old names itself, so that no module but the crate's root imports this one.
+//!
 //! The tests in `tests/released/face` compile against each of these names.
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "the new names have the documentation")]
@@ -21,11 +23,6 @@ pub use crate::typed::TypedMirror as TypedFollower;
 pub use crate::typed::*;
 use crate::{Attempt, Clerk, Keys, Node, NodeOptions, Pair, Result, Transaction, blocking};
 pub use crate::{cluster::*, errors::*, results::*, settings::*};
-
-/// The old names that the module `admin` re-exports.
-pub(crate) mod in_admin {
-    pub use crate::admin::{metrics as figures, node_info as about};
-}
 
 /// The old names that the module `results` re-exports.
 pub(crate) mod in_results {

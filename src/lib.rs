@@ -173,7 +173,7 @@ mod source;
 #[cfg(feature = "json")]
 pub mod typed;
 
-// Internals, public only for this project's tests and fuzz targets. They have no stability guarantee.
+// Internals, public only for this project's command, tests and fuzz targets. They have no stability guarantee.
 #[doc(hidden)]
 pub mod check;
 #[doc(hidden)]
