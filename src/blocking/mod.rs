@@ -85,7 +85,6 @@ macro_rules! wrapper {
     };
 }
 
-mod bulk;
 mod executor;
 mod lease;
 mod local;

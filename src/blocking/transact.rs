@@ -21,50 +21,18 @@ use std::sync::{Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use super::Map;
 use super::runtime::BlockingRuntime;
 use crate::results::PushedKey;
 use crate::{Clerk, Condition, Error, Keys, Pair, Result, Versioned};
 
 wrapper! {
-    /// One run of the closure given to [`Map::transact`].
+    /// One run of the closure given to [`Map::transact`](super::Map::transact).
     ///
     /// The attempt's reads see one state of the map, and the attempt's own writes. Writes return at once, because they
     /// are only buffered. They take effect together if the closure returns `Ok` and nothing that the attempt read has
     /// changed.
     #[derive(Clone)]
     Attempt(crate::Attempt)
-}
-
-impl Map {
-    /// Runs `body` as an optimistic transaction, and returns its result once its writes are on disk.
-    ///
-    /// If something that `body` read has changed meanwhile, `body` runs again, so its other side effects may repeat. If
-    /// `body` returns an error, nothing is written.
-    ///
-    /// ```
-    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::blocking::Map::open(dir.path())?;
-    /// let is_new = map.transact(|t| {
-    ///     let is_new = t.get("user/ada")?.is_none();
-    ///     if is_new {
-    ///         t.put("user/ada", "admin");
-    ///         t.add("users", 1);
-    ///     }
-    ///     Ok::<_, raftmap::Error>(is_new)
-    /// });
-    /// assert!(is_new?);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`Clerk::transact`].
-    pub fn transact<T, E: From<Error>>(
-        &self,
-        mut body: impl FnMut(&Attempt) -> Result<T, E>,
-    ) -> Result<T, E> {
-        self.runtime.transact(&self.inner, |attempt| body(&self.runtime.wrap_as_blocking(attempt)))
-    }
 }
 
 /// The content of the mailbox between the async body and the thread that runs the closure.

@@ -50,10 +50,10 @@ mod reads;
 mod restarts;
 mod same_map;
 mod sharing;
+mod single_keys;
 mod transaction;
 mod ttl;
 pub mod watch;
-mod writes;
 
 #[cfg(test)]
 mod tests;
@@ -91,13 +91,13 @@ pub use self::pairs::Pairs;
 pub use self::pending::Pending;
 pub use self::read_snapshot::Snapshot;
 pub(crate) use self::restarts::Restarts;
+pub use self::single_keys::{Compared, Written};
 pub use self::transaction::attempt::Attempt;
 pub use self::transaction::turn::Turn;
 pub use self::transaction::write_set::PushedKey;
 pub use self::watch::cursor::{Change, Event, Update, View};
 pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
-pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, Limits, SESSION_WINDOW_MIN};
 use crate::wire::client::{Refusal, RequestBody, ResponseBody, ServerTiming};
 
@@ -274,40 +274,6 @@ impl Clerk {
     /// connects.
     pub(crate) fn set_local_node_timing(&self, node: NodeId, timing: ServerTiming) {
         self.shared.apply_input(|state, _| state.machine.on_welcome(ServerId(0), node, Some(timing)));
-    }
-
-    /// Returns a handle to the same client, with another deadline for its calls. With `Duration::MAX` the calls have no
-    /// deadline, which is the default for a private map.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// let patient = map.with_deadline(std::time::Duration::from_secs(60));
-    /// patient.put("color", "green").await?;
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { deadline, ..self.clone() }
-    }
-
-    /// Closes this client's session, if it has one. Later writes open a new session, and a [`Pending`] of the closed
-    /// one can no longer be resolved. Dropping the last clone of a client also closes its session, but without
-    /// confirmation.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// map.put("color", "green").await?;
-    /// map.close_session().await?; // the next write opens another one
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// No server responded before the deadline. The session may have been closed anyway; if not, it expires.
-    pub async fn close_session(&self) -> Result<()> {
-        self.run_call(|machine, now, deadline| machine.close_session(now, deadline)).await.map(drop)
     }
 
     /// Starts a call with [`start_call`](Self::start_call), and waits for its response. Writes use `finish_write`

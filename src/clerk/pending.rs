@@ -7,6 +7,8 @@
 //! 2. [`Clerk::finish_write`] returns a [`Pending`], which owns the parked call.
 //! 3. [`Pending::resolve`] sends the write again with the same number. The cluster returns the recorded result, or
 //!    executes the write if no earlier attempt was applied.
+//!
+//! The calls that bound how long an outcome can be learned are here too: `with_deadline`, `resolving` and `close_session`.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
 use super::machine::{CallId, CallOutcome};
-use super::writes::{Written, into_written};
+use super::single_keys::{Written, into_written};
 use super::{CallGuard, Clerk, NodeFailure, StartedCall};
 use crate::wire::client::ResponseBody;
 
@@ -124,6 +126,21 @@ impl Drop for Pending {
 }
 
 impl Clerk {
+    /// Returns a handle to the same client, with another deadline for its calls. With `Duration::MAX` the calls have no
+    /// deadline, which is the default for a private map.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let patient = map.with_deadline(std::time::Duration::from_secs(60));
+    /// patient.put("color", "green").await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Self {
+        Self { deadline, ..self.clone() }
+    }
+
     /// Returns a handle to the same client that resolves unknown outcomes by itself.
     ///
     /// A write that was sent and has no response at its deadline is retried with the same sequence number, for up to
@@ -143,6 +160,25 @@ impl Clerk {
     #[must_use]
     pub fn resolving(&self, timeout: Duration) -> Self {
         Self { resolves_for: timeout, ..self.clone() }
+    }
+
+    /// Closes this client's session, if it has one. Later writes open a new session, and a [`Pending`] of the closed
+    /// one can no longer be resolved. Dropping the last clone of a client also closes its session, but without
+    /// confirmation.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// map.put("color", "green").await?;
+    /// map.close_session().await?; // the next write opens another one
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// No server responded before the deadline. The session may have been closed anyway; if not, it expires.
+    pub async fn close_session(&self) -> Result<()> {
+        self.run_call(|machine, now, deadline| machine.close_session(now, deadline)).await.map(drop)
     }
 
     /// Resumes the parked call `id` for at most `deadline`, and returns the channel on which its outcome arrives.

@@ -30,6 +30,107 @@ use crate::kv::{
 use crate::wire::client::{Query, ResponseBody};
 
 impl Clerk {
+    /// Returns the number of pairs. A handle from [`within`](Self::within) counts the pairs under its prefix, which
+    /// takes time in proportion to their number.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// map.put("color", "green").await?;
+    /// assert_eq!(map.len().await?, 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn len(&self) -> Result<u64> {
+        if !self.prefix.is_empty() {
+            return self.count_within_prefix().await;
+        }
+
+        match self.run_query(Query::Len, self.reads).await? {
+            ResponseBody::Len { pairs, .. } => Ok(pairs),
+            other => Err(unexpected_response(&other)),
+        }
+    }
+
+    /// Returns a page of pairs in key order. Each page is linearizable by itself.
+    ///
+    /// [`Scan::next`] returns the scan for the next page. [`pairs`](Self::pairs) does the paging, and a
+    /// [`snapshot`](Self::snapshot) reads all pages from one state.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// map.put("user/ada", "1").await?;
+    /// map.put("user/bob", "2").await?;
+    /// let (mut keys, mut rest) = (Vec::new(), Some(raftmap::results::Scan::prefix("user/")));
+    /// while let Some(scan) = rest {
+    ///     let page = map.scan(scan.clone()).await?;
+    ///     rest = scan.next(&page);
+    ///     keys.extend(page.pairs.into_iter().map(|pair| pair.key));
+    /// }
+    /// assert_eq!(keys, ["user/ada", "user/bob"]);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn scan(&self, scan: Scan) -> Result<Page> {
+        match self.run_query(Query::Scan(scan), self.reads).await? {
+            ResponseBody::Page { page, .. } => Ok(page),
+            other => Err(unexpected_response(&other)),
+        }
+    }
+
+    /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every
+    /// entry up to the index, so a key that is found has a version at or below it.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// let version = map.put("color", "green").await?;
+    /// let (index, found) = map.get_with_index("shape").await?;
+    /// assert!(found.is_none() && index >= version); // absent, in a state that has the color
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn get_with_index(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)> {
+        self.get_with_consistency(key.as_ref(), self.reads).await
+    }
+
+    /// As [`get`](Self::get), but the value may be stale: it comes from the applied state of the in-process node, or of
+    /// the server that this client is connected to.
+    ///
+    /// The value is no older than what this client and its clones have written and read: a node that has not applied
+    /// all of that is skipped. If no such up-to-date node is found within half the deadline, and at most a second, the
+    /// stale value is returned, so that a node stays readable after a permanent loss of quorum.
+    ///
+    /// For example, a client writes through nodes 1 and 2, and both die before node 3 has that write: the next
+    /// `get_stale` waits a second, and returns node 3's value. Until a member has caught up, later reads try only the
+    /// connected members.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// // For a page that may show the banner of a moment ago.
+    /// let banner = map.get_stale("banner").await?;
+    /// assert!(banner.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// No server responded before the deadline.
+    pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
+        self.get_value(key.as_ref(), Reads::Any).await
+    }
+
     /// Returns a handle to the same client whose reads, snapshots, watches and mirrors use the consistency level
     /// `reads`, so that any member may serve them. [`transact`](Self::transact) and locks always read the newest state.
     ///
@@ -88,128 +189,6 @@ impl Clerk {
         self.shared.apply_input(|state, _| state.machine.raise_seen_index(Index(index)));
     }
 
-    /// Returns the value of `key` and its version, or `None` if the key is absent.
-    ///
-    /// The read is linearizable: a quorum confirms the leader after this call began. [`with_reads`](Self::with_reads)
-    /// selects a weaker consistency level.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// let version = map.put("color", "green").await?;
-    /// let found = map.get("color").await?.ok_or("absent")?;
-    /// assert_eq!((found.version, &found.value[..]), (version, &b"green"[..]));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// No server responded before the deadline, or all of them refused.
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        self.get_value(key.as_ref(), self.reads).await
-    }
-
-    /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every
-    /// entry up to the index, so a key that is found has a version at or below it.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// let version = map.put("color", "green").await?;
-    /// let (index, found) = map.get_with_index("shape").await?;
-    /// assert!(found.is_none() && index >= version); // absent, in a state that has the color
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn get_with_index(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)> {
-        self.get_with_consistency(key.as_ref(), self.reads).await
-    }
-
-    /// As [`get`](Self::get), but the value may be stale: it comes from the applied state of the in-process node, or of
-    /// the server that this client is connected to.
-    ///
-    /// The value is no older than what this client and its clones have written and read: a node that has not applied
-    /// all of that is skipped. If no such up-to-date node is found within half the deadline, and at most a second, the
-    /// stale value is returned, so that a node stays readable after a permanent loss of quorum.
-    ///
-    /// For example, a client writes through nodes 1 and 2, and both die before node 3 has that write: the next
-    /// `get_stale` waits a second, and returns node 3's value. Until a member has caught up, later reads try only the
-    /// connected members.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// // For a page that may show the banner of a moment ago.
-    /// let banner = map.get_stale("banner").await?;
-    /// assert!(banner.is_none());
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// No server responded before the deadline.
-    pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        self.get_value(key.as_ref(), Reads::Any).await
-    }
-
-    /// Returns a page of pairs in key order. Each page is linearizable by itself.
-    ///
-    /// [`Scan::next`] returns the scan for the next page. [`pairs`](Self::pairs) does the paging, and a
-    /// [`snapshot`](Self::snapshot) reads all pages from one state.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// map.put("user/ada", "1").await?;
-    /// map.put("user/bob", "2").await?;
-    /// let (mut keys, mut rest) = (Vec::new(), Some(raftmap::results::Scan::prefix("user/")));
-    /// while let Some(scan) = rest {
-    ///     let page = map.scan(scan.clone()).await?;
-    ///     rest = scan.next(&page);
-    ///     keys.extend(page.pairs.into_iter().map(|pair| pair.key));
-    /// }
-    /// assert_eq!(keys, ["user/ada", "user/bob"]);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn scan(&self, scan: Scan) -> Result<Page> {
-        match self.run_query(Query::Scan(scan), self.reads).await? {
-            ResponseBody::Page { page, .. } => Ok(page),
-            other => Err(unexpected_response(&other)),
-        }
-    }
-
-    /// Returns the number of pairs. A handle from [`within`](Self::within) counts the pairs under its prefix, which
-    /// takes time in proportion to their number.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// map.put("color", "green").await?;
-    /// assert_eq!(map.len().await?, 1);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn len(&self) -> Result<u64> {
-        if !self.prefix.is_empty() {
-            return self.count_within_prefix().await;
-        }
-
-        match self.run_query(Query::Len, self.reads).await? {
-            ResponseBody::Len { pairs, .. } => Ok(pairs),
-            other => Err(unexpected_response(&other)),
-        }
-    }
-
     /// Returns a log index that covers every write acknowledged before this call, as a quorum confirms. The call reads
     /// no key. It always asks the leader, and so also shows that the leader responds.
     ///
@@ -232,7 +211,7 @@ impl Clerk {
     }
 
     /// Reads `key` at the consistency level `reads`. Only this read may use a board, whose log indexes are old.
-    async fn get_value(&self, key: &[u8], reads: Reads) -> Result<Option<Versioned>> {
+    pub(super) async fn get_value(&self, key: &[u8], reads: Reads) -> Result<Option<Versioned>> {
         // A task that never needs a request would otherwise never yield to the other tasks of its thread.
         consume_budget().await;
 

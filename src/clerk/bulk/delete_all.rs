@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::GuardedWrite;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::writes::into_written;
+use crate::clerk::single_keys::into_written;
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{
     AbortReason, Aborted, Command, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Pair, PrefixableKeys, Scan,

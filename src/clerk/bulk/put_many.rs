@@ -19,7 +19,7 @@ use raftmap_process::error::{apply, debug_with_message};
 
 use super::GuardedWrite;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::writes::into_written;
+use crate::clerk::single_keys::into_written;
 use crate::clerk::{Clerk, copy_to_bytes};
 
 /// The maximum number of puts that one call has in flight. This leaves half of the client's limit on writes to other

@@ -1,4 +1,4 @@
-//! Single-key writes and their results.
+//! The basic calls on a single key, and the results of writes. `reads.rs` has the path that `get` takes.
 //!
 //! A write has two halves. `begin_write` checks the command and hands it to the client's state machine, which gives it
 //! a sequence number so that retries are applied once. `finish_write`, in `pending.rs`, waits for the outcome. Bulk
@@ -10,11 +10,32 @@ use super::error::{Error, Result};
 use super::machine::BATCHABLE_WRITE_BYTES_MAX;
 use super::{Clerk, StartedCall, copy_to_bytes, too_large_error, unexpected_response};
 use crate::kv::{
-    Command, CommandRef, Limits, MapCommandKind, PrefixableKeys, Reply, Transacted, UnencodedWrite,
+    Command, CommandRef, Limits, MapCommandKind, PrefixableKeys, Reply, Transacted, UnencodedWrite, Versioned,
 };
 use crate::wire::client::ResponseBody;
 
 impl Clerk {
+    /// Returns the value of `key` and its version, or `None` if the key is absent.
+    ///
+    /// The read is linearizable: a quorum confirms the leader after this call began. [`with_reads`](Self::with_reads)
+    /// selects a weaker consistency level.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// let version = map.put("color", "green").await?;
+    /// let found = map.get("color").await?.ok_or("absent")?;
+    /// assert_eq!((found.version, &found.value[..]), (version, &b"green"[..]));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// No server responded before the deadline, or all of them refused.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
+        self.get_value(key.as_ref(), self.reads).await
+    }
+
     /// Stores `value` under `key`, and returns its version once a quorum has it on disk.
     ///
     /// ```
@@ -36,24 +57,6 @@ impl Clerk {
         self.finish_write(call).await.and_then(into_written)?.put()
     }
 
-    /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// map.append("journal", "one line\n").await?;
-    /// map.append("journal", "and another\n").await?;
-    /// assert_eq!(map.get("journal").await?.ok_or("absent")?.value, "one line\nand another\n");
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`put`](Self::put); also [`Error::TooLarge`] if the result would exceed the limit on value size.
-    pub async fn append(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
-        self.write(Command::Append { key: copy_to_bytes(key), value: copy_to_bytes(value) }).await?.append()
-    }
-
     /// Removes `key`, and returns whether it existed.
     ///
     /// ```
@@ -70,6 +73,24 @@ impl Clerk {
     /// As [`put`](Self::put).
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool> {
         self.write(Command::Delete { key: copy_to_bytes(key) }).await?.delete()
+    }
+
+    /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// map.append("journal", "one line\n").await?;
+    /// map.append("journal", "and another\n").await?;
+    /// assert_eq!(map.get("journal").await?.ok_or("absent")?.value, "one line\nand another\n");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`put`](Self::put); also [`Error::TooLarge`] if the result would exceed the limit on value size.
+    pub async fn append(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
+        self.write(Command::Append { key: copy_to_bytes(key), value: copy_to_bytes(value) }).await?.append()
     }
 
     /// Stores `value` if `key` is at `version`, where 0 means absent. This is a compare-and-swap.
