@@ -153,6 +153,14 @@ macro_rules! sample {
     };
 }
 
+// rustdoc lists the methods of `Clerk` in the order of these modules. The blank lines keep rustfmt from sorting them.
+// `clerk` is one of the internals, like the hidden modules below.
+#[doc(hidden)]
+pub mod clerk;
+
+#[cfg(feature = "json")]
+pub mod typed;
+
 pub mod admin;
 pub mod backup;
 pub mod blocking;
@@ -170,14 +178,10 @@ mod progress;
 pub mod redis;
 pub mod restore;
 mod source;
-#[cfg(feature = "json")]
-pub mod typed;
 
 // Internals, public only for this project's command, tests and fuzz targets. They have no stability guarantee.
 #[doc(hidden)]
 pub mod check;
-#[doc(hidden)]
-pub mod clerk;
 #[doc(hidden)]
 pub mod codec;
 #[doc(hidden)]

@@ -1,5 +1,19 @@
 //! raftmap's transport: framed messages over QUIC with mTLS.
 //!
+//! # What an application needs
+//!
+//! Nodes and clients run the transport by themselves, so an application meets only these items:
+//!
+//! | to                                        | use                                                         |
+//! |-------------------------------------------|-------------------------------------------------------------|
+//! | create the secret of a new cluster        | [`identity::new_cluster`]                                   |
+//! | issue certificates                        | [`issue_node`], [`issue_client`], [`Authority`]             |
+//! | limit what a client may do                | [`identity::issue_restricted_client`], [`identity::Rights`] |
+//! | tell why a node or a client did not start | [`IdentityError`], [`TransportStartError`]                  |
+//! | cut links or lose packets in a test       | [`relay::Relay`]                                            |
+//!
+//! # How nodes and clients use the rest
+//!
 //! This crate knows nothing of Raft or of storage. A message is a kind and an opaque payload, sent as a *frame* in the
 //! format that [`frame`] describes.
 //!

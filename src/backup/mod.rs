@@ -227,6 +227,7 @@ async fn hold_image_on_servers(
     hold_cluster_image(&clerk, servers, &endpoint, timeout).await
 }
 
+/// # Backups
 impl Clerk {
     /// Writes a backup of the whole map to `file`, while reads and writes go on. The backup contains every write that
     /// was acknowledged before the call, also outside the prefix of [`within`](Self::within). An existing file is

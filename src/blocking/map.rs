@@ -44,6 +44,7 @@ wrapper! {
     Map(Clerk)
 }
 
+/// # Single keys
 impl Map {
     forward! { Clerk;
         /// Returns the value of `key` and its version, or `None` if it is absent. Sees every write that had returned
@@ -85,6 +86,7 @@ impl Map {
     }
 }
 
+/// # Ranges and read snapshots
 impl Map {
     forward! { Clerk;
         /// Returns an iterator over the pairs of a range in ascending key order. It reads page by page, so it may see
@@ -135,6 +137,7 @@ impl Map {
     }
 }
 
+/// # Keys that expire
 impl Map {
     forward! { Clerk;
         /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
@@ -149,6 +152,7 @@ impl Map {
     }
 }
 
+/// # Transactions, counters and queues
 impl Map {
     /// Runs `body` as an optimistic transaction, and returns its result once its writes are on disk.
     ///
@@ -210,6 +214,7 @@ impl Map {
     }
 }
 
+/// # Watches and mirrors
 impl Map {
     forward! { Clerk;
         /// Starts to watch `keys`, and returns an iterator over their changes after the log index `after`, or from now
@@ -233,6 +238,7 @@ impl Map {
     }
 }
 
+/// # Locks, elections and service registration
 impl Map {
     forward! { Clerk;
         /// Creates a lease, which acquires locks and renews them in the background. They expire at most `ttl` after
@@ -276,6 +282,7 @@ impl Map {
     }
 }
 
+/// # Bulk writes
 impl Map {
     /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair
     /// `(key, value)`, or a `Result` of one. The rows take effect in order, up to 1,024 at a time, so the last value of
@@ -332,6 +339,7 @@ impl Map {
     }
 }
 
+/// # Namespaces and typed maps
 impl Map {
     forward! { Clerk;
         /// Returns a handle to the same map that prepends `prefix` to all keys, and returns keys without it.
@@ -359,6 +367,7 @@ impl Map {
     }
 }
 
+/// # Consistency of reads
 impl Map {
     forward! { Clerk;
         /// Returns the value of `key` as the nearest member has it, which may be out of date. Works without a quorum.
@@ -380,6 +389,7 @@ impl Map {
     }
 }
 
+/// # Deadlines and unknown outcomes
 impl Map {
     forward! { Clerk;
         /// Returns a handle to the same map whose calls give up after `deadline`. A write may then end with an unknown
@@ -407,6 +417,7 @@ impl Map {
     }
 }
 
+/// # Backups, limits and the quota
 impl Map {
     /// Writes a backup of the whole map to `file`, while other threads go on reading and writing. The backup contains
     /// every write that was acknowledged before the call. An existing file is replaced only once the new file is
@@ -457,6 +468,7 @@ impl Map {
     }
 }
 
+/// # The cluster and its members
 impl Map {
     forward! { Clerk;
         /// Returns the members of the cluster and their state, as the leader knows them.
@@ -479,6 +491,7 @@ impl Map {
     }
 }
 
+/// # Async calls
 impl Map {
     /// Returns the async client behind this map, with the same prefix and deadline. It does not keep the map open.
     pub fn clerk(&self) -> &Clerk {

@@ -85,12 +85,15 @@ macro_rules! wrapper {
     };
 }
 
+// rustdoc lists the methods of `Map` in the order of these modules. The blank lines keep rustfmt from sorting them.
+mod open;
+
+mod map;
+
 mod executor;
 mod lease;
 mod local;
-mod map;
 mod node;
-mod open;
 mod reads;
 mod runtime;
 mod transact;

@@ -24,6 +24,7 @@ wrapper! {
     ClusterChanges(cluster::ClusterChanges)
 }
 
+/// # The node in this process
 impl Map {
     /// Returns the node that runs in this process, or `None` for a map from [`connect`](Self::connect).
     ///

@@ -23,6 +23,7 @@ use crate::errors::{ConnectError, StartError};
 use crate::member::NO_LIST_OF_MEMBERS;
 use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
 
+/// # Opening and closing
 impl Map {
     /// Opens or creates the map in `dir`, and returns once the map accepts calls. Only this process can use the map,
     /// because it has no socket and the directory is locked. [`Node::open`] has the details.

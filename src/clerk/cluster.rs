@@ -12,6 +12,7 @@ use super::Clerk;
 use super::error::Error;
 use crate::wire::cluster::ClusterUuid;
 
+/// # The cluster id
 impl Clerk {
     /// Returns the id of this client's current cluster. Returns `None` before the first call, and if the servers have
     /// no id or run version 0.2.0 or earlier.

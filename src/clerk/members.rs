@@ -117,6 +117,7 @@ impl MemberError {
     }
 }
 
+/// # Members and administration
 impl Clerk {
     /// Returns the members of the cluster and their state, as the leader knows them.
     ///

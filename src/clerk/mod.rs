@@ -30,30 +30,47 @@
 //! - A *bound* handle fails after such a change, instead of following the client to the new cluster. Calls that consist
 //!   of several requests use one.
 
+// rustdoc lists the methods of `Clerk` in the order of these modules. The blank lines keep rustfmt from sorting them.
+mod single_keys;
+
+pub(crate) mod connection;
+
+pub(crate) mod pairs;
+
+mod reads;
+
+mod read_snapshot;
+
+mod ttl;
+
+mod transaction;
+
+pub mod watch;
+
+pub mod lease;
+
 mod bulk;
+
+mod prefix;
+
+mod pending;
+
+mod cluster;
+
+mod members;
+
+mod quota;
+
+// These modules add nothing to the page of `Clerk`.
 pub(crate) mod clock;
 mod close;
-mod cluster;
-pub(crate) mod connection;
 pub(crate) mod deadline;
 pub(super) mod error;
-pub mod lease;
 pub mod machine;
-mod members;
-pub(crate) mod pairs;
-mod pending;
-mod prefix;
-mod quota;
-mod read_snapshot;
 mod readiness;
-mod reads;
 mod restarts;
 mod same_map;
 mod sharing;
-mod single_keys;
-mod transaction;
-mod ttl;
-pub mod watch;
 
 #[cfg(test)]
 mod tests;

@@ -56,6 +56,7 @@ pub(super) enum ScanPageSource {
     Snapshot(Snapshot, Direction),
 }
 
+/// # Ranges
 impl Clerk {
     /// Returns the pairs of a range in ascending key order, read page by page. Each page is linearizable by itself, so
     /// the stream may see writes that happen meanwhile. A [`snapshot`](Self::snapshot) reads all pages from one state.

@@ -125,6 +125,7 @@ impl Drop for Pending {
     }
 }
 
+/// # Deadlines and unknown outcomes
 impl Clerk {
     /// Returns a handle to the same client, with another deadline for its calls. With `Duration::MAX` the calls have no
     /// deadline, which is the default for a private map.

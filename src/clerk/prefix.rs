@@ -10,6 +10,7 @@ use super::error::{Error, Limit, Result};
 use crate::kv::{Keys, Page, ReadSnapshotResponse, Scan, SelectResult};
 use crate::wire::client::ResponseBody;
 
+/// # Namespaces
 impl Clerk {
     /// Returns a handle to the same client that prepends `prefix` to all keys, including the keys of transactions,
     /// mirrors and locks. Keys are returned without the prefix.

@@ -15,6 +15,7 @@ const QUOTA_BYTES_MIN: u64 = 65;
 /// The quota that freezes the map's size.
 const QUOTA_FORBIDDING_GROWTH: u64 = 1;
 
+/// # The quota
 impl Clerk {
     /// Returns the size of the map, and the size at which writes that grow it fail with
     /// [`Error::QuotaExceeded`](crate::Error::QuotaExceeded).

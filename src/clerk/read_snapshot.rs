@@ -63,6 +63,7 @@ struct OpenReadSnapshot {
     id: ReadSnapshotId,
 }
 
+/// # Read snapshots
 impl Clerk {
     /// Opens a read snapshot of the map, as fresh as a [`get`](Self::get). One member holds the state, and nothing is
     /// copied.

@@ -29,6 +29,7 @@ use crate::kv::{
 };
 use crate::wire::client::{Query, ResponseBody};
 
+/// # Other reads, and their consistency
 impl Clerk {
     /// Returns the number of pairs. A handle from [`within`](Self::within) counts the pairs under its prefix, which
     /// takes time in proportion to their number.

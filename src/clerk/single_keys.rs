@@ -14,6 +14,7 @@ use crate::kv::{
 };
 use crate::wire::client::ResponseBody;
 
+/// # Single keys
 impl Clerk {
     /// Returns the value of `key` and its version, or `None` if the key is absent.
     ///

@@ -21,6 +21,7 @@ pub(super) struct Committed {
     pub(super) number: i64,
 }
 
+/// # Keys that expire
 impl Clerk {
     /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, which may take several reads. The results
     /// are in the order of `pairs`.

@@ -84,6 +84,7 @@ impl<K, V> AsRef<Self> for TypedMap<K, V> {
     }
 }
 
+/// # Typed maps
 impl Clerk {
     /// Returns the typed map whose keys have `name` and a slash as their prefix. Needs the feature `json`.
     ///

@@ -1,6 +1,19 @@
 //! raftmap's storage layer. It keeps a node's durable state in a *data directory*: the write-ahead log (term, vote and
 //! entries), snapshot files, and the tables of a map that is larger than memory.
 //!
+//! # What an application needs
+//!
+//! A map opens and maintains its data directory by itself, so an application meets only these items:
+//!
+//! | to                                        | use                                                 |
+//! |-------------------------------------------|-----------------------------------------------------|
+//! | tell why a map did not open               | [`OpenError`], with its [`Damage`]; [`StoreError`]  |
+//! | check a data directory that is not open   | [`verify()`], on the real file system, [`os::OsFs`] |
+//! | learn which process has a directory open  | [`in_use`]                                          |
+//! | read the ids and log indexes in a status  | [`types::NodeId`], [`types::Index`], [`types::Term`] |
+//!
+//! # How a node uses the rest
+//!
 //! The crate knows nothing of Raft's roles or of the network, and starts no threads. [`types`] holds the basic types
 //! that the whole project shares. `FORMAT.md` in the crate's root specifies the on-disk format.
 //!

@@ -19,6 +19,7 @@ use crate::kv::{
 /// The maximum number of single deletes in flight, when a page cannot be cleared by one transaction.
 const DELETES_IN_FLIGHT_MAX: usize = 64;
 
+/// # Deleting a range
 impl Clerk {
     /// Removes all of `keys`, however many, and returns their number.
     ///

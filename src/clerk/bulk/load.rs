@@ -149,6 +149,7 @@ impl<E: fmt::Debug + fmt::Display, P> std::error::Error for LoadError<E, P> {
     }
 }
 
+/// # Bulk loads
 impl Clerk {
     /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair
     /// `(key, value)`, or a `Result` of one. The rows take effect in order, so the last value of a repeated key wins.

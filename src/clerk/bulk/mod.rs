@@ -3,9 +3,12 @@
 //! None of these calls is atomic. `load` stores rows in order, in large transactions. `put_many` keeps many independent
 //! puts in flight, and returns a version for each. `delete_all` removes a range page by page.
 
-mod delete_all;
+// rustdoc lists the methods of `Clerk` in the order of these modules. The blank lines keep rustfmt from sorting them.
 pub(super) mod load;
+
 pub(super) mod put_many;
+
+mod delete_all;
 
 use super::{CallGuard, Clerk, StartedCall};
 

@@ -78,6 +78,7 @@ struct PutInFlight<'a> {
     write: Result<GuardedWrite<'a>>,
 }
 
+/// # Many independent puts
 impl Clerk {
     /// Stores many pairs, hundreds at a time, and returns their versions. The puts are independent, not atomic
     /// together: each has its own version and deadline. Puts of the same key take effect in order, and puts of

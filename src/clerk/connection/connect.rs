@@ -70,6 +70,7 @@ impl ConnectOptions {
     }
 }
 
+/// # Connecting to a cluster
 impl Clerk {
     /// Creates a client of the cluster that `servers` belong to. One server is enough, but it is better to list all.
     /// The first call connects.

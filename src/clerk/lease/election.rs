@@ -28,6 +28,7 @@ pub struct Election {
     holder: Option<Versioned>,
 }
 
+/// # Observing an election
 impl Clerk {
     /// Observes the election or lock `name`. Changes are noticed as by a watch, without polling.
     ///

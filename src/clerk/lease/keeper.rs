@@ -106,6 +106,7 @@ pub(in crate::clerk) struct LeaseKeeper {
 /// needed because two clusters may assign the same key and version.
 pub(super) type RenewedKeyId = (u64, LeasedKey);
 
+/// # Leases, for locks and elections
 impl Clerk {
     /// Creates a lease for locks. Its locks expire at most `ttl` after this process dies, and usually take nearly that
     /// long. A shorter TTL frees a lock sooner, but survives only shorter outages.

@@ -446,6 +446,7 @@ impl Lock {
     }
 }
 
+/// # The holder of a lock
 impl Clerk {
     /// Returns the value that the holder of the lock `name` has published, with its fencing token as the version.
     /// Returns `None` if the lock has no holder.

@@ -44,6 +44,7 @@ struct RegistrationRenewer {
     ttl: Duration,
 }
 
+/// # Service registration
 impl Clerk {
     /// Stores `value` under `key` and keeps renewing its TTL. The key expires `ttl` after this process dies or is cut
     /// off, and is stored again when the process reconnects. A value that another client stores under the key is left

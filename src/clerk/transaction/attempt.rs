@@ -485,6 +485,7 @@ impl Attempt {
     }
 }
 
+/// # Interactive transactions
 impl Clerk {
     /// Runs `body` as an optimistic transaction. Its writes are committed if nothing that it read has changed;
     /// otherwise `body` runs again. The transaction takes effect atomically and exactly once. Other side effects of

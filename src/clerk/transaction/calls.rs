@@ -39,6 +39,7 @@ pub(in crate::clerk) struct LeaderRead {
     pub(in crate::clerk) is_confirmed: bool,
 }
 
+/// # One-shot transactions, counters and queues
 impl Clerk {
     /// Applies all steps of a transaction or none, in one log entry and exactly once. Returns once a quorum has it on
     /// disk.

@@ -138,6 +138,7 @@ impl SharedMirror {
     }
 }
 
+/// # Mirrors
 impl Clerk {
     /// Creates a local copy of `keys` that stays up to date. On return the copy is complete, and as fresh as a
     /// [`get`](Self::get).

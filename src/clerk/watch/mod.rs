@@ -10,8 +10,11 @@
 //! | `poll` | the requests, and their retries |
 //! | `feed` | the channel from a task to its reader |
 
+// rustdoc lists the methods of `Clerk` in the order of these modules. The blank lines keep rustfmt from sorting them.
+pub(super) mod stream;
+
+pub(super) mod mirror;
+
 pub mod cursor;
 pub(super) mod feed;
-pub(super) mod mirror;
 pub(super) mod poll;
-pub(super) mod stream;

@@ -60,6 +60,7 @@ pub struct Watch {
     hurry: Arc<Notify>,
 }
 
+/// # Watches
 impl Clerk {
     /// Watches `keys` for changes after the log index `after`, or from now on with `None`. Changes arrive in order and
     /// never twice, across reconnects, leader changes and membership changes. [`Event::Gap`] reports changes that are
