@@ -7,12 +7,14 @@
 //! - `args` has the flags and parsers that several subcommands share.
 //! - `terminal` has standard output, standard error, progress lines and signals.
 //!
-//! The doc comments on the types that derive clap's traits are the text of `--help`.
+//! The doc comments on the types that derive clap's traits are the text of `--help`. A new subcommand also needs a
+//! place in [`help::COMMAND_GROUPS`].
 
 mod allocator;
 mod args;
 mod commands;
 mod exit;
+mod help;
 mod invocation;
 mod logging;
 mod random;
@@ -25,6 +27,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::builder::{BoolishValueParser, Resettable};
+use clap::error::ErrorKind;
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use self::args::private_keys;
@@ -176,10 +179,23 @@ fn parse_command_line() -> Cli {
 }
 
 fn try_parse_command_line() -> Result<Cli, clap::Error> {
-    let matches =
-        ignore_empty_env_variables(Cli::command()).try_get_matches_from(invocation::command_line())?;
+    let matches = match_arguments(&invocation::command_line())?;
     private_keys::refuse_keys_as_paths(&matches)?;
     Cli::from_arg_matches(&matches)
+}
+
+/// Matches `arguments` against the definition of the command line. clap returns a help as an error.
+fn match_arguments(arguments: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
+    let command = || ignore_empty_env_variables(Cli::command());
+    let matches = command().try_get_matches_from(arguments);
+
+    // Grouping renders the list of subcommands, which only a run that prints a help should pay for.
+    match matches.as_ref().map_err(clap::Error::kind) {
+        Err(ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) => {
+            help::with_command_groups(command()).try_get_matches_from(arguments)
+        }
+        _ => matches,
+    }
 }
 
 /// Makes `command` and its subcommands treat an empty environment variable as unset.

@@ -51,7 +51,7 @@ fn the_help_of_every_subcommand_matches_its_snapshot_file() {
         let below = command.get_subcommands_mut().filter(|command| command.get_name() != "help");
         below.fold(own, |all, command| format!("{all}\n{}\n{}", "=".repeat(100), help(command)))
     }
-    let mut root = Cli::command();
+    let mut root = help::with_command_groups(Cli::command());
     root.build();
     assert_snapshot("help/raftmap", &root.render_long_help().to_string());
     for command in root.get_subcommands_mut().filter(|command| command.get_name() != "help") {
@@ -67,6 +67,42 @@ fn the_help_of_every_subcommand_matches_its_snapshot_file() {
             })
             .collect::<String>();
         assert_snapshot(&name, &lines);
+    }
+}
+
+#[test]
+fn every_subcommand_is_in_exactly_one_group() {
+    let mut root = Cli::command();
+    root.build();
+    let mut defined = Vec::from_iter(root.get_subcommands().map(clap::Command::get_name));
+    let mut grouped = Vec::from_iter(help::COMMAND_GROUPS.iter().flat_map(|group| group.names).copied());
+    defined.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(grouped, defined, "COMMAND_GROUPS must name each subcommand once");
+}
+
+#[test]
+fn every_flag_of_serve_has_a_heading() {
+    let root = Cli::command();
+    let serve = root.find_subcommand("serve").expect("a subcommand");
+    for flag in serve.get_arguments().filter(|flag| !flag.is_hide_set()) {
+        assert!(flag.get_help_heading().is_some(), "give `{}` a help_heading", flag.get_id());
+    }
+}
+
+#[test]
+fn every_way_to_ask_for_help_shows_the_groups() {
+    for (line, exit_code, title) in [
+        ("raftmap", 2, "Get started:"),
+        ("raftmap -h", 0, "Get started:"),
+        ("raftmap --help", 0, "Get started:"),
+        ("raftmap help", 0, "Get started:"),
+        ("raftmap serve -h", 0, "This node:"),
+        ("raftmap help serve", 0, "This node:"),
+    ] {
+        let help = match_arguments(&Vec::from_iter(line.split(' ').map(OsString::from))).expect_err(line);
+        assert_eq!(help.exit_code(), exit_code, "{line}");
+        assert!(help.to_string().contains(title), "{line}: {help}");
     }
 }
 

@@ -34,6 +34,16 @@ const USUAL_LOG_BYTES_MIN: u64 = 64 << 10;
 /// The smallest `--limit-value` that causes no warning, in bytes. Any number up to 1,024 may have been meant as KiB.
 const USUAL_VALUE_BYTES_MIN: u64 = 1_025;
 
+// The headings of the flags in the help, which shows them in the order of the fields.
+const NODE_FLAGS: &str = "This node";
+const CLUSTER_FLAGS: &str = "Its cluster";
+const RESOURCES_FLAGS: &str = "Memory and disk";
+const MONITORING_FLAGS: &str = "Monitoring";
+const REDIS_FLAGS: &str = "Redis listener";
+const TIMING_FLAGS: &str = "Timing";
+const LIMITS_FLAGS: &str = "Limits fixed at bootstrap";
+const MAINTENANCE_FLAGS: &str = "Repair and upgrades";
+
 const SERVE_HELP: &str = "\
 Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending requests are answered unless the disk takes longer), 2 invalid \
 configuration, 4 network error, 5 storage error, or the data directory is in use.
@@ -80,93 +90,85 @@ Examples:
 pub(crate) struct ServeArgs {
     /// This member's id
     #[arg(long, env = "RAFTMAP_ID", value_parser = clap::value_parser!(u64).range(1..), requires_all = ["dir", "listen"])]
+    #[arg(help_heading = NODE_FLAGS)]
     pub(super) id: Option<u64>,
     /// Data directory for the write-ahead log and snapshots: on a local disk, one per node; created if missing
     #[arg(long, env = "RAFTMAP_DIR", value_name = "DIR")]
+    #[arg(help_heading = NODE_FLAGS)]
     dir: Option<PathBuf>,
     /// Listen address (UDP) for members and clients; :PORT means every interface, with IPv4 and IPv6
     #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT")]
+    #[arg(help_heading = NODE_FLAGS)]
     listen: Option<ListenAddress>,
+    /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
+    #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
+    #[arg(help_heading = NODE_FLAGS)]
+    identity: Option<PathBuf>,
+
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
     #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member))]
     #[arg(requires_all = ["id", "dir", "listen"])]
+    #[arg(help_heading = CLUSTER_FLAGS)]
     peers: Vec<CommaList<(u64, Address)>>,
     /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
     #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = comma_list_parser(parse_server_address))]
     #[arg(requires_all = ["id", "dir", "listen"])]
+    #[arg(help_heading = CLUSTER_FLAGS)]
     join: Vec<CommaList<Address>>,
     /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
     #[arg(long, env = "RAFTMAP_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server_address)]
+    #[arg(help_heading = CLUSTER_FLAGS)]
     advertise: Option<Address>,
     /// Replace the member with this id: that member is removed when this node becomes a voter
     #[arg(long, env = "RAFTMAP_REPLACE", alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
+    #[arg(help_heading = CLUSTER_FLAGS)]
     replace: Option<u64>,
     /// Join as a learner: hold a replica for reads, and never vote
     #[arg(long, env = "RAFTMAP_LEARNER", requires = "join", conflicts_with = "replace")]
+    #[arg(help_heading = CLUSTER_FLAGS)]
     learner: bool,
     /// Vote, but transfer leadership as soon as another voter can take it: for a small third machine beside two large ones
     #[arg(long, env = "RAFTMAP_NO_LEAD")]
+    #[arg(help_heading = CLUSTER_FLAGS)]
     no_lead: bool,
-    /// Refuse to start from a damaged data directory, instead of rebuilding it from the other members
-    #[arg(long, env = "RAFTMAP_NO_REPAIR")]
-    no_repair: bool,
-    /// The running time in which all tables of a map that is larger than memory are read once, to find damage. Default: a week
-    #[arg(long, env = "RAFTMAP_SCRUB_PERIOD", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
-    scrub_period: Option<Duration>,
-    /// How long the startup check waits for voters that are down: they may know that this data directory is stale. A restored
-    /// node waits as long for its --join addresses. Default and minimum: twice --election-max
-    #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
-    startup_wait: Option<Duration>,
-    /// Highest protocol version to use. While any member is limited to 1, 2, 3, 4 or 5, all members can be rolled back to release
-    /// 0.1.0, 0.2.0, 0.3.0, 0.4.0 or 0.5.0 and later. Membership changes need 2. Concurrent writes share log entries with 3, and transactions
-    /// with 4. TTLs on disk and compressed tables need 5. Telling two histories apart after a rollback needs 6
-    #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", alias = "speak", value_name = "VERSION")]
-    max_protocol: Option<u32>,
-    /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.
-    /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
-    #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_size_limit)]
-    max_raft_state: Option<SizeLimit>,
-    /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
-    #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
-    identity: Option<PathBuf>,
-    /// The leader's heartbeat interval [default: 50ms]
-    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_short_duration)]
-    heartbeat: Option<Duration>,
-    /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_short_duration)]
-    election_min: Option<Duration>,
-    /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_short_duration)]
-    election_max: Option<Duration>,
-    /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
-    #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
-    limit_key: Option<BootstrapSetting<u32>>,
-    /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
-    #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size::<64>)]
-    limit_value: Option<BootstrapSetting<u32>>,
-    /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
-    #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
-    session_ttl: Option<BootstrapSetting<Duration>>,
-    /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
-    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_size_with_unit::<{ 1 << 20 }>)]
-    pub(super) disk_quota: Option<u64>,
+
     /// Memory that this node may use on a shared machine; a larger map goes on in tables on disk. At least 16MiB. Default: the
     /// smallest of RAM, the cgroup limit and ulimit
     #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_size_with_unit::<{ 16 << 20 }>)]
+    #[arg(help_heading = RESOURCES_FLAGS)]
     pub(in crate::cli) memory: Option<u64>,
+    /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
+    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_size_with_unit::<{ 1 << 20 }>)]
+    #[arg(help_heading = RESOURCES_FLAGS)]
+    pub(super) disk_quota: Option<u64>,
+    /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.
+    /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
+    #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_size_limit)]
+    #[arg(help_heading = RESOURCES_FLAGS)]
+    max_raft_state: Option<SizeLimit>,
+
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
     #[arg(long, env = "RAFTMAP_HTTP", value_name = "IP:PORT")]
+    #[arg(help_heading = MONITORING_FLAGS)]
     pub(super) http: Option<ListenAddress>,
+    /// The format of everything on standard error; `json` is one object per line
+    #[arg(long, env = "RAFTMAP_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    #[arg(help_heading = MONITORING_FLAGS)]
+    pub(in crate::cli) log_format: LogFormat,
+
     /// Serve the Redis protocol (strings only) on this TCP address. Except on loopback, requires --redis-tls and either a
     /// password or client certificates
     #[arg(long, env = "RAFTMAP_REDIS", value_name = "IP:PORT")]
+    #[arg(help_heading = REDIS_FLAGS)]
     redis: Option<ListenAddress>,
     /// Directory with cert.pem and key.pem for the Redis listener; if it also has a ca.pem, clients need certificates
     #[arg(long, env = "RAFTMAP_REDIS_TLS", value_name = "DIR", requires = "redis")]
+    #[arg(help_heading = REDIS_FLAGS)]
     redis_tls: Option<PathBuf>,
     /// File whose first line is the Redis password
     #[arg(long, env = "RAFTMAP_REDIS_PASSWORD_FILE", value_name = "FILE", requires = "redis")]
+    #[arg(help_heading = REDIS_FLAGS)]
     redis_password_file: Option<PathBuf>,
     /// Keep the keys of Redis clients under this prefix, so that they neither see nor flush other keys. Give several for
     /// databases 0, 1 and so on, the same on every member. Default: one database with all keys
@@ -177,16 +179,63 @@ pub(crate) struct ServeArgs {
         value_delimiter = ',',
         requires = "redis"
     )]
+    #[arg(help_heading = REDIS_FLAGS)]
     redis_prefix: Vec<String>,
     /// The address of the Redis listener that SENTINEL gives to clients. Default: the one at which their connection arrived
     #[arg(long, env = "RAFTMAP_REDIS_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server_address, requires = "redis")]
+    #[arg(help_heading = REDIS_FLAGS)]
     redis_advertise: Option<Address>,
     /// Refuse the Lua scripts of Redis clients (EVAL)
     #[arg(long, env = "RAFTMAP_REDIS_NO_SCRIPTS")]
+    #[arg(help_heading = REDIS_FLAGS)]
     redis_no_scripts: bool,
-    /// The format of everything on standard error; `json` is one object per line
-    #[arg(long, env = "RAFTMAP_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
-    pub(in crate::cli) log_format: LogFormat,
+
+    /// The leader's heartbeat interval [default: 50ms]
+    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_short_duration)]
+    #[arg(help_heading = TIMING_FLAGS)]
+    heartbeat: Option<Duration>,
+    /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
+    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_short_duration)]
+    #[arg(help_heading = TIMING_FLAGS)]
+    election_min: Option<Duration>,
+    /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
+    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_short_duration)]
+    #[arg(help_heading = TIMING_FLAGS)]
+    election_max: Option<Duration>,
+    /// How long the startup check waits for voters that are down: they may know that this data directory is stale. A restored
+    /// node waits as long for its --join addresses. Default and minimum: twice --election-max
+    #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
+    #[arg(help_heading = TIMING_FLAGS)]
+    startup_wait: Option<Duration>,
+
+    /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
+    #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
+    #[arg(help_heading = LIMITS_FLAGS)]
+    limit_key: Option<BootstrapSetting<u32>>,
+    /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
+    #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size::<64>)]
+    #[arg(help_heading = LIMITS_FLAGS)]
+    limit_value: Option<BootstrapSetting<u32>>,
+    /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
+    #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
+    #[arg(help_heading = LIMITS_FLAGS)]
+    session_ttl: Option<BootstrapSetting<Duration>>,
+
+    /// Refuse to start from a damaged data directory, instead of rebuilding it from the other members
+    #[arg(long, env = "RAFTMAP_NO_REPAIR")]
+    #[arg(help_heading = MAINTENANCE_FLAGS)]
+    no_repair: bool,
+    /// The running time in which all tables of a map that is larger than memory are read once, to find damage. Default: a week
+    #[arg(long, env = "RAFTMAP_SCRUB_PERIOD", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
+    #[arg(help_heading = MAINTENANCE_FLAGS)]
+    scrub_period: Option<Duration>,
+    /// Highest protocol version to use. While any member is limited to 1, 2, 3, 4 or 5, all members can be rolled back to release
+    /// 0.1.0, 0.2.0, 0.3.0, 0.4.0 or 0.5.0 and later. Membership changes need 2. Concurrent writes share log entries with 3, and transactions
+    /// with 4. TTLs on disk and compressed tables need 5. Telling two histories apart after a rollback needs 6
+    #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", alias = "speak", value_name = "VERSION")]
+    #[arg(help_heading = MAINTENANCE_FLAGS)]
+    max_protocol: Option<u32>,
+
     /// Stop at EOF on standard input, so that the node exits with a parent that holds the pipe, even if the parent is killed
     #[arg(long, hide = true)]
     pub(super) exit_with_stdin: bool,
