@@ -242,10 +242,12 @@ const WITHOUT_A_CLUSTER: &[&str] = &[
 /// The subcommands at and below `args`, as `--help` lists them.
 fn subcommands(args: &[&str]) -> Vec<String> {
     let help = run(&[args, &["--help"]].concat()).expect_code(0);
-    let Some((_, listed)) = help.stdout_text().split_once("\nCommands:\n") else {
+    let first_title = if args.is_empty() { "\nGet started:\n" } else { "\nCommands:\n" };
+    let Some((_, listed)) = help.stdout_text().split_once(first_title) else {
         return vec![args.join(" ")];
     };
-    let names = listed.lines().map_while(|line| line.strip_prefix("  ")?.split(' ').next());
+    let lines = listed.lines().take_while(|line| *line != "Options:");
+    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names = names.filter(|name| !["", "help"].contains(name));
     names.flat_map(|name| subcommands(&[args, &[name]].concat())).collect()
 }

@@ -6,6 +6,7 @@
 
 mod absent;
 mod clocks;
+mod cycles;
 mod faults;
 mod figures;
 mod guest;
@@ -91,16 +92,6 @@ fn assert_no_violations(violations: Vec<String>) {
 #[test]
 fn imports_follow_the_allowed_dependencies() {
     assert_rule_holds(rules::find_forbidden_imports);
-}
-
-#[test]
-fn no_folders_import_each_other_in_a_circle() {
-    assert_no_violations(rules::find_import_cycles(rules::ALLOWED_IMPORTS));
-    assert_eq!(
-        rules::find_import_cycles(&[("src/a", &["crate::b::B"]), ("src/b.rs", &["crate::a", "crate::c"])])
-            .len(),
-        2
-    );
 }
 
 #[test]

@@ -29,6 +29,8 @@ const PRIVATE_MAP_PATHS: &[&str] = &[
     "src/node/core/log/",
     "src/node/options.rs",
     "src/node/core/replica/",
+    "src/node/core/tables/apply.rs",
+    "src/node/core/wall_clock",
     "src/node/shutdown.rs",
     "src/node/io/snapshot/",
     "src/node/start/",

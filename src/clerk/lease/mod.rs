@@ -14,10 +14,12 @@
 //! | `register` | a single key that renews itself, and is stored again after it has expired |
 //! | `timeout` | timeouts for calls that wait for other clients |
 
-pub(super) mod election;
-mod held;
+// Rustdoc lists the methods of `Clerk` in this order.
 pub(super) mod keeper;
 pub(super) mod lock;
+
+pub(super) mod election;
+mod held;
 pub mod queue;
 pub(super) mod register;
 mod timeout;
