@@ -66,9 +66,15 @@ pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>
 }
 
 /// Returns whether the kernel can populate a range of `map`, as Linux 5.14 and later can. An empty range is the probe.
+///
+/// qemu-user, which runs the containers of other processors, accepts any advice and ignores it. A real kernel refuses
+/// advice that does not exist.
 #[cfg(target_os = "linux")]
 fn can_populate(map: &Mmap) -> bool {
-    map.advise_range(Advice::PopulateRead, 0, 0).is_ok()
+    const UNKNOWN_ADVICE: libc::c_int = -1;
+    // SAFETY: the range is empty.
+    let ignores_advice = unsafe { libc::madvise(map.as_ptr().cast_mut().cast(), 0, UNKNOWN_ADVICE) } == 0;
+    !ignores_advice && map.advise_range(Advice::PopulateRead, 0, 0).is_ok()
 }
 
 /// A memory map that populates each range before touching it.
