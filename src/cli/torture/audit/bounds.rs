@@ -5,12 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Once;
 use std::time::Duration;
 
 use raftmap::NodeStatus;
 use tokio::time::{Instant, sleep};
 
 use super::AUDIT_POLL_INTERVAL;
+use crate::cli::terminal::output::print_note;
 use crate::cli::torture::cluster::nodes::NodeProcesses;
 use crate::cli::torture::large::excess_memory_use;
 use crate::cli::torture::settings::{
@@ -56,7 +58,14 @@ pub(crate) async fn check_resource_bounds(
             ));
         }
 
-        let Some(memory) = nodes.pid(id).and_then(peak_resident_bytes) else { continue };
+        let Some(process) = nodes.pid(id) else { continue };
+        let Some(memory) = peak_resident_bytes(process) else {
+            static NOTE: Once = Once::new();
+            NOTE.call_once(|| {
+                print_note("raftmap: a node's peak memory is checked only on Linux without an emulator")
+            });
+            continue;
+        };
         let memory_fits = stats.memory.record_and_is_within(memory, NODE_PEAK_MEMORY_BYTES_MAX);
         if !memory_fits {
             stats.add_problem(format!(
@@ -109,6 +118,12 @@ pub(crate) fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
 
 /// Returns the peak resident memory of the process with this id, or `None` if the system does not report it.
 fn peak_resident_bytes(process: u32) -> Option<u64> {
+    // An emulator's own memory would count as the node's. It writes the code that it runs, which raftmap never does.
+    let mappings = std::fs::read(format!("/proc/{process}/maps")).ok()?;
+    if String::from_utf8_lossy(&mappings).contains(" rwxp ") {
+        return None;
+    }
+
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
