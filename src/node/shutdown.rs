@@ -69,7 +69,7 @@ pub(super) fn supervise_threads<F: Fs>(
         }
     };
     let (stopper, _detached) = worker::start_worker("raftmap-stop", threading, run)?;
-    handle.spawn(boxed(async move { _ = stopper.send(replica.await) }));
+    handle.spawn(boxed(async move { stopper.send(replica.await) }));
     Ok(receiver)
 }
 

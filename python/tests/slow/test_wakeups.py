@@ -1,7 +1,8 @@
-"""Which threads a guest's writes wake. A stall of the disk wakes more, so each test repeats until there is none."""
+"""Which threads a guest's writes wake. A slow sync wakes more, so the map is in memory, and each test repeats."""
 
 import re
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -40,11 +41,11 @@ def hardly_wakes(pid, thread, call):
 
 
 @pytest.fixture
-def shared(tmp_path):
-    with Programs(tmp_path) as programs:
+def shared():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder, Programs(Path(folder)) as programs:
         process = programs.call(host)
         process.wait_for_lines(1)
-        with raftmap.open(tmp_path / "map") as guest:
+        with raftmap.open(Path(folder, "map")) as guest:
             yield process.pid, guest
 
 
