@@ -1,6 +1,5 @@
 //! The transport on real sockets: friends, strangers, restarts, bursts and hostile bytes. `nodes` attacks whole nodes.
-//! The bounds on its times are in
-//! `tests/timed/transport.rs`.
+//! The bounds on its times are in `tests/timed/transport.rs`.
 
 #![expect(
     clippy::unwrap_used,
