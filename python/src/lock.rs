@@ -76,12 +76,13 @@ impl Lock {
             let lock = lease.lock_timeout([&[LOCK_KEY_BYTE], &name[..]].concat(), left).await?;
             Ok((lock, lease))
         };
+        let deadline = timeout.saturating_add(SLOW_CALL);
         let (lock, lease) = tokio::select! {
             biased;
             _closed = shared.open.acquire() => Err(Error::Stopped),
             acquired = acquire => acquired,
             // `lock_timeout` limits only the wait for other holders, and not the wait for a stopped host.
-            () = tokio::time::sleep(timeout.saturating_add(SLOW_CALL)) => Err(Error::NoAnswer { deadline: timeout }),
+            () = tokio::time::sleep(deadline) => Err(Error::NoAnswer { deadline }),
             never = warn_of_silent_host(&shared) => match never {},
         }?;
 

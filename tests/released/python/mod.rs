@@ -31,7 +31,17 @@ fn build_current_package() -> PathBuf {
 
     // With these packages and a test, the libraries have the features that they were built with for this test.
     let mut cargo = support::cargo_build();
-    cargo.args(["-p", "raftmap-python", "-p", "raftmap", "-p", "raftmap-tests", "--lib", "--test", "offline"]);
+    cargo.args([
+        "-p",
+        "raftmap-python",
+        "-p",
+        "raftmap",
+        "-p",
+        "raftmap-tests",
+        "--lib",
+        "--test",
+        "offline",
+    ]);
     assert!(cargo.status().unwrap().success());
 
     let folder = target.join("released/current-python");
