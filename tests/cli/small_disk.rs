@@ -25,3 +25,17 @@ fn a_map_at_its_default_quota_is_overwritten_and_deleted() {
     node.call(&["delete", "--all"]).expect_code(0);
     import(0..200).expect_code(0);
 }
+
+/// Each segment of the log must hold the largest value, so the smallest log takes over a third of this disk.
+#[test]
+fn a_map_at_its_default_quota_leaves_a_tiny_disk_space_for_its_log() {
+    let node = SingleNode::start(&["--memory", "1GiB", "--disk-quota", "8MiB"]);
+    let value = "v".repeat(80_000);
+    let put = |key: u32| node.call(&["put", &key.to_string(), &value]);
+
+    let keys = (0..100).take_while(|key| put(*key).code == Some(0)).count();
+    assert!((20..30).contains(&keys), "{keys} values fit");
+    for _ in 0..60 {
+        support::eventually_blocking("an overwrite", || put(0).code == Some(0));
+    }
+}

@@ -91,10 +91,9 @@ impl Replica {
             most_memory,
             own_id: self.membership.node_id(),
             own_sizes: *self.tables.sizes(),
-            own_snapshot_disk: self
-                .tables
-                .snapshot_capacity(&self.map)
-                .and_then(|bytes| DiskBudget::new(bytes).reported_capacity()),
+            own_snapshot_disk: self.tables.snapshot_capacity(&self.map).and_then(|bytes| {
+                DiskBudget::new(bytes).beside_log(self.config.log_floor_bytes).reported_capacity()
+            }),
             // Only a snapshot writes a table, and only a bounded log has regular snapshots.
             moves_to_tables: may_use_tables && self.config.max_raft_state.is_some(),
             cluster_allows_tables: view.cluster_allows_tables,
