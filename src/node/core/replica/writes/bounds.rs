@@ -92,7 +92,9 @@ impl Replica {
             own_id: self.membership.node_id(),
             own_sizes: *self.tables.sizes(),
             own_snapshot_disk: self.tables.snapshot_capacity(&self.map).and_then(|bytes| {
-                DiskBudget::new(bytes).beside_log(self.config.log_floor_bytes).reported_capacity()
+                // A node that starts on a full disk has only the space of its log, which still takes some writes.
+                let log_bytes = self.config.log_floor_bytes.min(bytes / 2);
+                DiskBudget::new(bytes).beside_log(log_bytes).reported_capacity()
             }),
             // Only a snapshot writes a table, and only a bounded log has regular snapshots.
             moves_to_tables: may_use_tables && self.config.max_raft_state.is_some(),
