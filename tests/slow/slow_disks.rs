@@ -34,6 +34,8 @@ async fn start_nodes_with_full_disks(fs: impl Fs, count: u64) -> Nodes {
     // Every file of a segment is a little more than a value may have.
     let nodes = start_nodes_on(&QuotaFs::new(fs, 6 << 20), count, 4 << 20, TIMING).await;
     nodes[1].put("key", "value").await.unwrap();
+    // The default quota may refuse the writes before the disks are full.
+    eventually("a larger quota", async || nodes[1].set_quota(Some(4 << 20)).await).await;
     let leader = async || &nodes[nodes.leader().await];
     eventually("a full disk", async || {
         let written = put_all(&leader().await.with_deadline(Duration::from_secs(2)), 300, 60_000).await;
