@@ -26,8 +26,6 @@ const ENTANGLED: &[&str] = &[
     "src/cli/commands/import",
     // The folders add methods to the state machine and its store, which hold their types.
     "src/kv",
-    // Admission, addresses and siblings all judge a peer's handshake, whose record holds admission's verdict.
-    "src/node/core/membership",
     // The folders work on the core's state, which holds their types, as the messages do.
     "src/raft",
     // The table of commands names the handlers, and handlers and scripts look commands up.

@@ -34,17 +34,29 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use self::callers::DialledClusters;
-pub use self::checks::{HandshakeRefusal, HandshakeRefusalCause};
+pub use self::checks::HandshakeRefusal;
 pub(super) use self::log_summary::AdmissionLogSummary;
 pub(super) use self::shared::SharedAdmission;
 use super::lineage::RestoreLineage;
-use super::peers::{PeerHandshake, PeerTable};
-use super::siblings::SiblingWait;
+use super::peers::{HandshakeRefusalCause, PeerHandshake, PeerTable};
 use crate::raft::Incarnation;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
+
+/// What a restored node waits for before it serves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SiblingWait {
+    /// The node waits for nothing, and serves.
+    #[default]
+    Nothing,
+    /// The node waits for an answer from each address on its command line.
+    Answers,
+    /// The node has found another restored cluster, or another cluster's node with its own id. It waits until only one
+    /// of the two is left.
+    Sibling,
+}
 
 /// The parts of a node's handshake that come from its settings and its process, and not from its log.
 #[derive(Clone, Debug)]

@@ -40,7 +40,7 @@ use std::net::SocketAddr;
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use super::admission::HandshakeRefusalCause;
+use super::peers::HandshakeRefusalCause;
 use crate::node::core::effects::{MeasurementEffects, MembershipEffects};
 use crate::node::core::stop::StopReason;
 use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::admission::HandshakeRefusalCause;
 use super::files::{PeerStartRecord, PeerStartRecords};
 use super::peer_errors::RecentErrors;
 use crate::raft::Incarnation;
@@ -77,6 +76,31 @@ pub(super) struct Peer {
     pub(super) has_confirmed_mark: bool,
     /// The commit mark that the peer has asked this node to confirm, while the entry is being read from disk.
     pub(super) mark_to_compare: Option<CommittedEntryFingerprint>,
+}
+
+/// The consequence of a refusal for the node that refuses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandshakeRefusalCause {
+    /// The peer differs in version, certificate authority or settings. This has no consequence for this node.
+    Incompatible,
+    /// The peer belongs to another cluster. This node logs an error.
+    OtherCluster,
+    /// The peer may belong to another cluster, whose other members could not be told apart from this cluster's members.
+    /// This node stops.
+    Indistinguishable,
+    /// This node started a new cluster, or led alone, because no peer responded, and the peer proves that decision
+    /// wrong. This node is fenced.
+    Fenced,
+    /// The peer's cluster was restored from a backup of this node's cluster. This node is fenced once it has no leader.
+    Successor,
+    /// The peer is connected to another process of this node's data directory. This node is *suspended*: it takes no
+    /// part in Raft.
+    SecondProcess,
+    /// This node is already suspended, and leaves the peer to the other process. This has no further consequence.
+    Suspended,
+    /// This node has no log, and was dialled by a cluster that does not list it as a member. Since a cluster exists,
+    /// this node never starts a new one.
+    Uninvited,
 }
 
 /// Why and when a peer's handshake was refused.

@@ -8,7 +8,17 @@
 use raftmap_storage::types::DiskId;
 
 use super::admission::dialling::can_be_dialled;
+use super::lineage::RestoreLineage;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
+
+/// The files of a corrupt or stale log that were *quarantined*: moved to the folder `damaged`.
+#[derive(Clone, Copy, Debug)]
+pub struct QuarantinedFiles {
+    /// The cluster id in the quarantined files, if it can still be read.
+    pub cluster_id: Option<ClusterUuid>,
+    /// The quarantined `LINEAGE`, if the files belong to a restored cluster.
+    pub lineage: Option<RestoreLineage>,
+}
 
 /// A member's data directory, address and cluster, as either the node itself or the leader knows them.
 #[derive(Clone, Copy, Debug)]

@@ -27,7 +27,6 @@ mod writes;
 use self::sightings::{Callers, Sightings};
 pub(super) use self::stop::SiblingStop;
 use self::wait::Seeds;
-pub use self::wait::SiblingWait;
 use super::CLUSTER_FILE_RETRY_TICKS;
 use super::admission::PeerAdmission;
 use crate::raft::membership::configuration::MEMBERS_MAX;

@@ -33,6 +33,7 @@ use super::join::JoinState;
 use super::lineage::RestoreLineage;
 use super::peers::PeerTable;
 use super::refresh::LogHistory;
+use super::repair::QuarantinedFiles;
 use super::roster::Roster;
 use super::siblings::Siblings;
 use super::{Membership, bootstrap, id_entry};
@@ -84,15 +85,6 @@ pub struct RecoveredMembership {
     pub bootstrapped_alone: bool,
     /// How new the backup was from which this log was restored, and whether the log has had a write since. This is the
     /// file `LINEAGE`, brought up to date with the log. Only a member of a restored cluster has that file.
-    pub lineage: Option<RestoreLineage>,
-}
-
-/// The files of a corrupt or stale log that were *quarantined*: moved to the folder `damaged`.
-#[derive(Clone, Copy, Debug)]
-pub struct QuarantinedFiles {
-    /// The cluster id in the quarantined files, if it can still be read.
-    pub cluster_id: Option<ClusterUuid>,
-    /// The quarantined `LINEAGE`, if the files belong to a restored cluster.
     pub lineage: Option<RestoreLineage>,
 }
 

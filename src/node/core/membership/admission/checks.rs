@@ -41,7 +41,7 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use super::{PeerAdmission, legacy};
-use crate::node::core::membership::peers::PeerHandshake;
+use crate::node::core::membership::peers::{HandshakeRefusalCause, PeerHandshake};
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::wire::handshake::{ClusterIdLocation, Handshake, HandshakeExtension};
 use crate::wire::hello::MemberHello;
@@ -53,31 +53,6 @@ pub struct HandshakeRefusal {
     pub cause: HandshakeRefusalCause,
     /// The reason, for the logs of both sides.
     pub message: String,
-}
-
-/// The consequence of a refusal for the node that refuses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HandshakeRefusalCause {
-    /// The peer differs in version, certificate authority or settings. This has no consequence for this node.
-    Incompatible,
-    /// The peer belongs to another cluster. This node logs an error.
-    OtherCluster,
-    /// The peer may belong to another cluster, whose other members could not be told apart from this cluster's members.
-    /// This node stops.
-    Indistinguishable,
-    /// This node started a new cluster, or led alone, because no peer responded, and the peer proves that decision
-    /// wrong. This node is fenced.
-    Fenced,
-    /// The peer's cluster was restored from a backup of this node's cluster. This node is fenced once it has no leader.
-    Successor,
-    /// The peer is connected to another process of this node's data directory. This node is *suspended*: it takes no
-    /// part in Raft.
-    SecondProcess,
-    /// This node is already suspended, and leaves the peer to the other process. This has no further consequence.
-    Suspended,
-    /// This node has no log, and was dialled by a cluster that does not list it as a member. Since a cluster exists,
-    /// this node never starts a new one.
-    Uninvited,
 }
 
 impl HandshakeRefusalCause {

@@ -14,11 +14,10 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::{AdmissionLogSummary, PeerAdmission};
+use super::{AdmissionLogSummary, PeerAdmission, SiblingWait};
 use crate::node::core::effects::MembershipEffects;
 use crate::node::core::membership::lineage::RestoreLineage;
 use crate::node::core::membership::peers::Peer;
-use crate::node::core::membership::siblings::SiblingWait;
 use crate::wire::hello::MemberHello;
 
 /// The current admission state, with the answers that are cached from it.

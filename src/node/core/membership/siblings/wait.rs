@@ -37,21 +37,8 @@ use super::Siblings;
 use super::sightings::{Conflict, DIAL_BACK_TICKS};
 use super::verdict::Verdict;
 use crate::node::core::membership::AddressProbeResult;
-use crate::node::core::membership::admission::PeerAdmission;
+use crate::node::core::membership::admission::{PeerAdmission, SiblingWait};
 use crate::raft::membership::configuration::Address;
-
-/// What a restored node waits for before it serves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SiblingWait {
-    /// The node waits for nothing, and serves.
-    #[default]
-    Nothing,
-    /// The node waits for an answer from each address on its command line.
-    Answers,
-    /// The node has found another restored cluster, or another cluster's node with its own id. It waits until only one
-    /// of the two is left.
-    Sibling,
-}
 
 /// Why this node does not serve.
 #[derive(Debug)]

@@ -16,9 +16,8 @@
 
 use raftmap_storage::types::{Entry, Index};
 
-use super::SiblingWait;
 use crate::kv::StateMachine;
-use crate::node::core::membership::admission::{PeerAdmission, SharedAdmission};
+use crate::node::core::membership::admission::{PeerAdmission, SharedAdmission, SiblingWait};
 use crate::node::core::membership::lineage;
 use crate::node::core::membership::lineage::RestoreLineage;
 use crate::node::core::membership::peers::PeerHandshake;
