@@ -247,6 +247,8 @@ def test_a_signal_handler_may_use_the_map_and_the_interrupted_wait_goes_on(tmp_p
 @pytest.mark.parametrize("role", ["host", "successor"])
 def test_sigterm_reaches_a_program_that_blocks_it_after_the_open_and_calls_sigwait(tmp_path, role):
     def program(path):
+        # The mask is inherited, and a profiler that runs the tests leaves a signal in it.
+        signal.pthread_sigmask(signal.SIG_SETMASK, [])
         m = raftmap.open(path)
         assert not signal.pthread_sigmask(signal.SIG_BLOCK, []), "the open has left signals blocked"
         say("open")
