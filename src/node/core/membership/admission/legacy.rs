@@ -266,8 +266,10 @@ pub(in crate::node::core::membership) fn directory_change_warning(
     }
 
     // The disk id has changed. That does no harm once the configuration has a cluster id, because such a configuration
-    // also lists the members' disk ids, and gives another directory no vote.
-    if ours.cluster_id_fingerprint().is_some() {
+    // also lists the members' disk ids, and gives another directory no vote. A node without a log has no configuration
+    // yet, and will get the peer's.
+    let holder_of_configuration = if ours.has_log() { ours } else { theirs };
+    if holder_of_configuration.cluster_id_fingerprint().is_some() {
         return None;
     }
 

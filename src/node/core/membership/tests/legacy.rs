@@ -227,6 +227,8 @@ fn a_peer_with_a_stale_wiped_or_earlier_data_directory_is_logged_as_an_error() {
     let voter = |id| NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS));
     check(voter(1).with_known_peer(3, 3), voter(3).on_disk(4), None);
     check(voter(1).with_known_peer(3, 3), voter(3).with_boot_count(2), Some(earlier));
+    // An empty node meets a restored one before and after that has given way to a third.
+    check(NodeSetup::joiner(1).with_known_peer(3, 3), voter(3).on_disk(4), None);
 }
 
 #[test]
