@@ -213,7 +213,15 @@ pub(in crate::cli) fn fault_tolerance_text(members: &Members) -> String {
         voters => format!("of {voters} voters"),
     };
     match members.tolerates {
-        None => format!("{} voters, and no leader answers", members.voters()),
+        None => match members.leader {
+            Some(leader) => {
+                format!(
+                    "{} voters; their leader, node {leader}, was not asked or does not answer",
+                    members.voters()
+                )
+            }
+            None => format!("{} voters, and no leader answers", members.voters()),
+        },
         Some(0) => {
             format!("{voters} {}", if members.voters() == 1 { "may not fail" } else { "none may fail" })
         }
@@ -342,7 +350,11 @@ mod tests {
         check(Some(1), 3, "of 3 voters 1 may fail");
         check(Some(0), 2, "of 2 voters none may fail");
         check(Some(0), 1, "the only voter may not fail");
-        check(None, 3, "3 voters, and no leader answers");
+        check(None, 3, "3 voters; their leader, node 1, was not asked or does not answer");
+
+        let mut without_leader = members(None, &[MemberRole::Voter; 3]);
+        without_leader.leader = None;
+        assert_eq!(fault_tolerance_text(&without_leader), "3 voters, and no leader answers");
     }
 
     #[test]
