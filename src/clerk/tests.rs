@@ -32,6 +32,7 @@ use super::machine::{
 use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::AdminError;
+use crate::wire::turn::HELD_WRITE_SEQUENCE_LAG_MAX;
 
 const A: ServerId = ServerId(0);
 const B: ServerId = ServerId(1);
@@ -58,7 +59,12 @@ fn put_command(value: &str) -> Command {
 
 /// Three servers; the first is connected and has opened session 7.
 fn client_with_session() -> ClientMachine {
-    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], 4);
+    client_with_window(4)
+}
+
+/// As [`client_with_session`], with this many sequence numbers in the session's window.
+fn client_with_window(window: u64) -> ClientMachine {
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], window);
     let call = machine.start_write(ms(0), ms(1_000), put_command("first"));
     assert_eq!(machine.take_outputs(), vec![ClientAction::Connect(A)]);
     machine.on_link_up(ms(1), A);
@@ -243,6 +249,25 @@ fn a_write_beyond_the_session_window_waits_until_the_oldest_write_completes() {
         matches!(outputs.as_slice(), [ClientAction::Finish(..), ClientAction::Send(_, request)] if session_sequence_and_ack(request) == (7, 6, 4)),
         "{outputs:?}"
     );
+}
+
+#[test]
+fn a_write_that_is_refused_far_behind_the_others_gives_up_its_place_in_the_window() {
+    let mut machine = client_with_window(2 * HELD_WRITE_SEQUENCE_LAG_MAX);
+    machine.start_write(ms(10), ms(1_000), put_command("held"));
+    let held = take_only_request(&mut machine, A);
+    for _ in 0..HELD_WRITE_SEQUENCE_LAG_MAX {
+        let call = machine.start_write(ms(10), ms(1_000), put_command("other"));
+        let other = take_only_request(&mut machine, A);
+        respond_written(&mut machine, 10, A, other.id);
+        assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
+    }
+
+    respond(&mut machine, 11, A, held.id, Err(Refusal::Busy));
+    machine.tick(ms(100));
+
+    let next_number = 3 + HELD_WRITE_SEQUENCE_LAG_MAX;
+    assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, next_number, next_number));
 }
 
 #[test]

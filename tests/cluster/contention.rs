@@ -77,20 +77,3 @@ async fn a_transaction_that_writes_nothing_has_its_reads_confirmed() {
     assert_eq!(map.transact(body).await.unwrap().value, "new");
     assert_eq!(runs.load(Relaxed), 2);
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_write_held_back_by_a_turn_does_not_fill_the_request_window_of_its_client() {
-    let nodes = Nodes::start(1).await;
-    let (map, keys) = (nodes.clerk(), ["hot".into()]);
-    map.put("opens", "the session").await.unwrap();
-    // On a slow machine the turn may run out first.
-    support::eventually("other keys to be written during a turn", async || {
-        let turn = map.wait_for_turn(&keys, &[], std::time::Duration::MAX).await.unwrap();
-        let mut held = std::pin::pin!(map.add("hot", 1));
-        let others = map.put_many((0..1_500).map(|number| (number.to_string(), "")));
-        let are_first = tokio::select! { biased; _ = &mut held => false, others = others => others.is_ok() };
-        drop(turn);
-        are_first && held.await.is_ok()
-    })
-    .await;
-}

@@ -145,3 +145,21 @@ async fn status_connects_again_after_a_handshake_that_took_too_long() {
     let (status, ()) = tokio::join!(raftmap::admin::status(relay.address(), &options, DEADLINE), heal);
     assert_eq!(status.unwrap().id.0, 1);
 }
+
+/// The other keys must be written within the second that a turn lasts.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_held_back_by_a_turn_does_not_fill_the_request_window_of_its_client() {
+    let nodes = Nodes::start(1).await;
+    let (map, keys) = (nodes.clerk(), ["hot".into()]);
+    map.put("opens", "the session").await.unwrap();
+    // On a slow machine the turn may run out first.
+    eventually("other keys to be written during a turn", async || {
+        let turn = map.wait_for_turn(&keys, &[], Duration::MAX).await.unwrap();
+        let mut held = pin!(map.add("hot", 1));
+        let others = map.put_many((0..1_500).map(|number| (number.to_string(), "")));
+        let are_first = tokio::select! { biased; _ = &mut held => false, others = others => others.is_ok() };
+        drop(turn);
+        are_first && held.await.is_ok()
+    })
+    .await;
+}

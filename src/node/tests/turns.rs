@@ -4,7 +4,9 @@ use super::members::cluster_with_protocols;
 use super::*;
 use crate::kv::{Condition, Keys, SelectResult, SelectedKey, Transact, Transacted, Transaction, WriteBatch};
 use crate::raft::membership::request::AdminRequest;
-use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
+use crate::wire::turn::{
+    HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest,
+};
 
 struct LeaderFixture {
     world: TestCluster,
@@ -119,6 +121,20 @@ fn turns_on_one_key_are_granted_in_arrival_order_with_held_writes_between_them()
     let version = leader.granted_version(third).expect("the last turn");
     assert!(leader.commit(3, version));
     assert_eq!(leader.world.nodes[leader.leader_index].0.held_counts().turns, 0);
+}
+
+#[test]
+fn a_held_write_is_refused_as_busy_before_it_fills_the_window_of_its_session() {
+    let mut leader = LeaderFixture::new();
+    leader.request_turn(1, &["n"], &[]);
+    let held = leader.write(Transaction::new().add("n", 1));
+
+    leader.sequence += HELD_WRITE_SEQUENCE_LAG_MAX - 2;
+    leader.write(Transaction::new().add("other", 1));
+    assert_eq!(leader.take_response(held), None);
+
+    leader.write(Transaction::new().add("other", 1));
+    assert_eq!(leader.take_response(held), Some(Err(Refusal::Busy)));
 }
 
 #[test]
