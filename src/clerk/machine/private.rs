@@ -144,12 +144,19 @@ impl ClientMachine {
     /// - `AdminRequest`: the node does not support the request yet. A final refusal of this kind ends its call at once,
     ///   and does not get here.
     /// - `Stopping`, for a guest: another process is about to take over the map.
+    ///
+    /// If the node has stopped since the refusal, more time would not help, and the call reports the stop.
     pub(super) fn outcome_for_private_map(&self, outcome: CallOutcome) -> CallOutcome {
+        let has_stopped = self.ends_with_its_server() && self.servers.are_all_gone();
         match outcome {
             CallOutcome::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))
                 if self.is_private =>
             {
-                CallOutcome::NoAnswer
+                if has_stopped {
+                    CallOutcome::NotDone(Refusal::Stopping)
+                } else {
+                    CallOutcome::NoAnswer
+                }
             }
             CallOutcome::NotDone(Refusal::Stopping) if self.is_guest() => CallOutcome::NoAnswer,
             outcome => outcome,

@@ -54,6 +54,19 @@ fn private_map_calls_without_a_deadline_have_no_timer_and_are_sent_once() {
 }
 
 #[test]
+fn a_first_write_reports_the_stop_of_a_node_that_has_refused_its_session_before() {
+    for refusal in [Refusal::Lost, Refusal::NotLeader { leader: None }] {
+        let mut machine = private_client_without_session();
+        let call = machine.start_write(ms(0), NO_DEADLINE, put_command("first"));
+        let open = take_only_request(&mut machine, A);
+        respond(&mut machine, 1, A, open.id, Err(refusal));
+
+        machine.on_link_down(ms(2), A);
+        assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(Refusal::Stopping));
+    }
+}
+
+#[test]
 fn a_write_with_a_deadline_times_out_in_a_batch_of_writes_without_deadlines() {
     let mut machine = private_client_with_session();
     (0..2).for_each(|_| _ = machine.start_write(ms(10), NO_DEADLINE, put_command("x")));
