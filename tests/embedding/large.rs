@@ -156,7 +156,7 @@ fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
 fn at_cluster_version_4_ttls_are_refused_beyond_their_memory_limit_and_locks_and_elections_still_work() {
     let dir = tempfile::tempdir().unwrap();
     let options = NodeOptions::of(node_config(1, dir.path(), free_address()));
-    let map = Map::start(options.memory(16 << 20).max_protocol(4)).unwrap();
+    let map = Map::start(options.memory(16 << 20).max_protocol(4)).unwrap().with_deadline(support::DEADLINE);
     fill(&map, 0);
     fill(&map, 1);
     let hour = Duration::from_secs(3_600);
