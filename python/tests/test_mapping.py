@@ -504,8 +504,10 @@ def test_every_time_may_be_a_timedelta(open_handle, face):
 def test_a_new_open_of_an_emptied_directory_gets_a_new_map(tmp_path, has_noticed):
     old = raftmap.open(tmp_path)
     old["old"] = 1
-    for file in tmp_path.iterdir():
-        file.unlink(missing_ok=True)
+    # The map may create a file meanwhile.
+    while files := list(tmp_path.iterdir()):
+        for file in files:
+            file.unlink(missing_ok=True)
     if has_noticed:
         with suppress(raftmap.Error):
             old["old"] = 2
