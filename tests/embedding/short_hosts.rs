@@ -1,6 +1,7 @@
 //! A shared map whose hosts each live for only a moment, while a guest stays: its upkeep, and the guest's long calls.
 
 use std::future::poll_fn;
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -226,6 +227,24 @@ fn a_backup_that_cannot_connect_says_why() {
     std::fs::remove_file(dir.join("SOCKET")).unwrap();
     let refusal = raftmap::chain(&guest.backup(home.path().join("backup")).unwrap_err());
     assert!(refusal.contains("cannot be reached through `SOCKET`"), "{refusal}");
+}
+
+/// A host does that to a process that is paused for long between its connection and its hello.
+#[test]
+fn a_backup_connects_again_if_the_host_hangs_up_before_its_welcome() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, aside) = (home.path().join("map"), home.path().join("socket"));
+    let _host = open(&dir);
+    let guest = guest_of(&dir);
+    std::fs::rename(dir.join("SOCKET"), &aside).unwrap();
+    let listener = UnixListener::bind(dir.join("SOCKET")).unwrap();
+
+    let hang_up = std::thread::spawn(move || {
+        let _connection = listener.accept().unwrap();
+        std::fs::rename(aside, dir.join("SOCKET")).unwrap();
+    });
+    guest.backup(home.path().join("backup")).unwrap();
+    eventually_blocking("the first connection", || hang_up.is_finished().then_some(()));
 }
 
 #[cfg(target_os = "linux")]

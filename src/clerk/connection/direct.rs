@@ -25,9 +25,6 @@ use crate::wire::members::Address;
 /// and only a failed send reveals that it is gone.
 const LIVENESS_PROBE_DELAY: Duration = Duration::from_secs(1);
 
-/// The request id of every probe. The ids of other requests start at 1.
-const LIVENESS_PROBE_REQUEST_ID: u64 = 0;
-
 /// A connection to the in-process node, for one request at a time. Dropping it disconnects, and the node then frees
 /// what it holds for the connection.
 pub(crate) struct LocalNodeConnection {
@@ -47,15 +44,14 @@ impl LocalNodeConnection {
     }
 
     async fn send_and_wait(&mut self, body: RequestBody) -> Result<ResponseBody> {
-        self.last_request_id += 1;
         let countdown = DeadlineCountdown::start(self.deadline);
-        self.send(Request { id: self.last_request_id, body })?;
+        let id = self.send(body)?;
 
         loop {
             let wait = LIVENESS_PROBE_DELAY.min(countdown.remaining());
             let received = tokio::time::timeout(wait, self.responses.recv()).await;
             match received {
-                Ok(Some(response)) if response.id == self.last_request_id => return Ok(response.body?),
+                Ok(Some(response)) if response.id == id => return Ok(response.body?),
                 // This responds to a probe, or to an earlier request that has timed out.
                 Ok(Some(_)) => {}
                 Ok(None) => return Err(Error::Stopped),
@@ -63,15 +59,18 @@ impl LocalNodeConnection {
                     return Err(Error::NoAnswer { deadline: self.deadline });
                 }
                 // The node has been silent for a while. Send a cheap request to see whether it is still there.
-                Err(_) => self.send(Request { id: LIVENESS_PROBE_REQUEST_ID, body: RequestBody::Quota })?,
+                Err(_) => _ = self.send(RequestBody::Quota)?,
             }
         }
     }
 
-    /// Passes a request to the node. Fails if the node has stopped.
-    fn send(&self, request: Request) -> Result<()> {
-        match self.link.send(request) {
-            SendOutcome::Sent | SendOutcome::Busy => Ok(()),
+    /// Passes a request to the node, and returns its id. Fails if the node has stopped.
+    ///
+    /// Even a probe has an id of its own, because the host of a shared map hangs up on two open requests with one id.
+    fn send(&mut self, body: RequestBody) -> Result<u64> {
+        self.last_request_id += 1;
+        match self.link.send(Request { id: self.last_request_id, body }) {
+            SendOutcome::Sent | SendOutcome::Busy => Ok(self.last_request_id),
             SendOutcome::Gone => Err(Error::Stopped),
         }
     }
@@ -114,5 +113,48 @@ impl Clerk {
     /// Returns how long a call of this handle may take.
     pub(crate) fn call_timeout(&self) -> Duration {
         self.deadline
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Mutex;
+
+    use super::*;
+
+    /// A node that answers nothing, and keeps the ids of the requests.
+    #[derive(Default)]
+    struct SilentNode(Mutex<Vec<u64>>);
+
+    impl LocalServer for SilentNode {
+        fn send(&self, request: Request) -> SendOutcome {
+            self.0.lock().unwrap().push(request.id);
+            SendOutcome::Sent
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_two_probes_of_a_silent_node_share_an_id() {
+        let node = Arc::<SilentNode>::default();
+        let (sender, responses) = mpsc::unbounded_channel();
+        let mut connection = LocalNodeConnection {
+            link: node.clone(),
+            responses,
+            last_request_id: 0,
+            deadline: Duration::MAX,
+            failure: NodeFailure::default(),
+        };
+        let answer_late = async {
+            tokio::time::sleep(LIVENESS_PROBE_DELAY * 7 / 2).await;
+            let ids = node.0.lock().unwrap().clone();
+            sender.send(Response { id: ids[3], body: Ok(ResponseBody::Closed) }).unwrap();
+            sender.send(Response { id: ids[0], body: Ok(ResponseBody::Queued) }).unwrap();
+            ids
+        };
+
+        let (answer, ids) = tokio::join!(connection.request(RequestBody::Status), answer_late);
+        assert_eq!(answer.unwrap(), ResponseBody::Queued);
+        assert_eq!(BTreeSet::from_iter(&ids).len(), 4, "{ids:?}");
     }
 }

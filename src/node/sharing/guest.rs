@@ -277,14 +277,19 @@ impl LocalServer for BackupLink {
 
 /// Opens a connection for a backup. It counts against the host's limit on guests, like any other connection.
 async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError> {
-    let hello = GuestHello::new(false);
-    let as_reader = HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Read)?, hello).await;
+    let open = async |access| {
+        HostConnection::open(dir.connect()?, dir, dir.prove_access(access)?, GuestHello::new(false)).await
+    };
+
+    // A host also hangs up on a process that was paused before its hello.
+    let as_reader = match open(Access::Read).await {
+        Err(JoinError::HostLeft) => open(Access::Read).await,
+        opened => opened,
+    };
 
     // A host accepts few guests that only read. If it refuses, a process that may write can connect as a writer.
     match as_reader {
-        Err(JoinError::Refused(_)) => {
-            HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Write)?, hello).await
-        }
+        Err(JoinError::Refused(_)) => open(Access::Write).await,
         opened => opened,
     }
 }
