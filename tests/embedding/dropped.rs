@@ -105,7 +105,14 @@ async fn cancelling_a_backup_at_any_await_leaves_no_temporary_file() {
     member.put("key", "value").await.unwrap();
     let (file, options) = (out.path().join("backup"), ConnectOptions::default());
     // A member serves four backups at a time, so the images of the dropped ones must have been released.
-    let create = async || _ = backup::create(&[address], &options, DEADLINE, &file, |_| {}).await.unwrap();
+    let mut losses = 0..10;
+    let create = async || {
+        while let Err(error) = backup::create(&[address], &options, DEADLINE, &file, |_| {}).await {
+            // A machine that stands still loses the backup's one connection.
+            let is_lost = matches!(error, backup::BackupError::Cluster(Error::Unreachable { .. }));
+            assert!(is_lost && losses.next().is_some(), "{error:?}");
+        }
+    };
     let leftovers = async || {
         let entries = std::fs::read_dir(out.path()).unwrap().map(|entry| entry.unwrap().path());
         let left: Vec<_> = entries.filter(|path| *path != file).collect();

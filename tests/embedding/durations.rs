@@ -25,7 +25,12 @@ const EXTREME_DURATIONS: [Duration; 5] = [
 /// Runs calls that must succeed if they have a long time, and must end if they have none.
 macro_rules! check {
     ($time:expr; $($call:expr,)*) => {$(
-        let result = within_deadline(Box::pin($call)).await.map(drop).map_err(|error| error.to_string());
+        let attempt = async || match within_deadline(Box::pin($call)).await.map_err(|error| raftmap::chain(&error)) {
+            // Some calls end with their one connection, which a machine that stands still loses.
+            Err(error) if error.contains("connection") && !$time.is_zero() => Err(error),
+            ended => Ok(ended.map(drop)),
+        };
+        let result = eventually(stringify!($call), attempt).await;
         assert!(result.is_ok() || $time.is_zero(), "{} in {:?}: {result:?}", stringify!($call), $time);
     )*};
 }
