@@ -4,7 +4,7 @@
 
 use raftmap::{Clerk, Error, Keys};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::writes::{self, CALL_DEADLINE, PAUSE, WRITE_TIMEOUT};
 
@@ -54,7 +54,14 @@ async fn increment_hot_key(clerk: &Clerk) -> Result<u64, Error> {
         attempt.put(HOT_KEY, count.to_le_bytes());
         Ok::<_, Error>(count)
     };
-    clerk.transact(increment).await
+    let begun = Instant::now();
+    loop {
+        match clerk.transact(increment).await {
+            // A call gives up before its deadline if one of its commits was slow.
+            Err(Error::Contended) if begun.elapsed() < WRITE_TIMEOUT => {}
+            ended => return ended,
+        }
+    }
 }
 
 /// Each round has rows of its own, so a removed row that comes back is found in the next.
