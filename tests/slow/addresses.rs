@@ -1,6 +1,9 @@
 //! A member that advertises a wrong address.
 
-use support::{Cluster, THREE_IDS, TIMEOUT, eventually};
+use std::time::Duration;
+
+use raftmap::admin;
+use support::{Cluster, DEADLINE, THREE_IDS, TIMEOUT, eventually, free_address, pause};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_duplicate_advertised_address_is_reported_and_its_member_is_still_found_as_the_leader() {
@@ -26,4 +29,28 @@ async fn a_duplicate_advertised_address_is_reported_and_its_member_is_still_foun
     let wrong =
         || cluster.call_at(&THREE_IDS, TIMEOUT, &["status", "--json"]).json()["wrong_addresses"].take();
     eventually("no wrong address", async || wrong() == serde_json::json!([])).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_that_advertises_a_dead_address_keeps_its_old_one_and_reports_no_wait() {
+    let mut cluster = Cluster::start_with_init().await;
+    cluster.wait_all_voting(3).await;
+    cluster.terminate(3).await;
+    cluster.spawn_with(3, &["--advertise", &free_address().to_string()]);
+    let is_refused = async || {
+        // A leader would not ask.
+        cluster.call_as_operator(&["member", "lead", "1"]);
+        cluster.log(3).contains("node 3 cannot update its entry among the members: the leader cannot reach")
+    };
+    eventually("the refusal", is_refused).await;
+
+    // The refusal is repeated every few seconds.
+    let (own, options) = (cluster.addresses[&3], cluster.options());
+    for _ in 0..40 {
+        let waits_for = admin::node_info(own, &options, DEADLINE).await.unwrap().waits_for;
+        assert!(waits_for.as_ref().is_none_or(|why| !why.contains("cannot reach")), "{waits_for:?}");
+        pause(Duration::from_millis(100)).await;
+    }
+    let members = cluster.clerk().members().await.unwrap();
+    assert_eq!(members.get(3).unwrap().address, Some(own.into()));
 }

@@ -35,6 +35,7 @@
 //!   configuration names neither data directories nor the cluster.
 //! - Setting `fault` stops the node.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use raftmap_storage::types::NodeId;
@@ -120,14 +121,14 @@ pub(super) struct JoinState {
     is_joining: bool,
     /// Whether this node has had the role that it asked for.
     pub(super) has_reached_role: bool,
-    /// The latest log line: its topic, text and tick.
-    last_logged: Option<(JoinLogTopic, String, u64)>,
+    /// The text and tick of each topic's latest log line, since a join last began or ended.
+    last_logged: BTreeMap<JoinLogTopic, (String, u64)>,
     /// What currently blocks the join, for `status`.
     pub(super) waits_for: Option<String>,
 }
 
-/// The kind of a log line about the join. A change of topic is logged at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The kind of a log line about the join. The lines of each topic are limited separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum JoinLogTopic {
     /// The leader was found, and the join begins.
     Started,
@@ -165,7 +166,7 @@ impl JoinState {
             leaderless_checks: 0,
             is_joining: false,
             has_reached_role: false,
-            last_logged: None,
+            last_logged: BTreeMap::new(),
             waits_for: None,
         }
     }
@@ -182,15 +183,20 @@ impl JoinState {
         self.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX
     }
 
-    /// Reports progress in two places. It sets `waits_for`, which the node's status shows, to `message` if the topic is
-    /// an obstacle, and clears it otherwise. It also logs `message`, unless that repeats the previous line or follows
-    /// it too soon.
+    /// Logs progress, and sets `waits_for`, which the node's status shows, to `message` if the topic is an obstacle.
+    /// Any other topic clears it.
     fn log_progress(&mut self, now: u64, topic: JoinLogTopic, message: String) {
         self.waits_for =
             matches!(topic, JoinLogTopic::Waiting | JoinLogTopic::Failure).then(|| message.clone());
+        self.log(now, topic, message);
+    }
 
-        if let Some((last_topic, last_message, logged_at)) = &self.last_logged
-            && *last_topic == topic
+    /// Logs `message`, unless that repeats the topic's previous line or follows it too soon.
+    fn log(&mut self, now: u64, topic: JoinLogTopic, message: String) {
+        if matches!(topic, JoinLogTopic::Started | JoinLogTopic::Finished) {
+            self.last_logged.clear();
+        }
+        if let Some((last_message, logged_at)) = self.last_logged.get(&topic)
             && (*last_message == message || now < logged_at + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
         {
             return;
@@ -205,7 +211,7 @@ impl JoinState {
                 tracing::info!("{message}")
             }
         }
-        self.last_logged = Some((topic, message, now));
+        self.last_logged.insert(topic, (message, now));
     }
 }
 
@@ -467,14 +473,18 @@ impl Membership {
         let dir = &self.dir;
         let now = self.now_tick;
 
+        // A member that has its role and a leader asks only to record a new address, and must not turn unready for it.
+        let own_role = self.own_role(raft);
+        let is_settled = self.has_wanted_role(own_role) && !self.join.is_stranded();
+
         // A temporary refusal returns from within the match. A permanent refusal yields the message with which the node
         // stops.
         let why_removed = match error {
             AdminError::NotLeader { .. } => return,
             // A refusal for members that are too old, which names no member, gives the operator nothing to do.
             AdminError::Older { ids } if ids.is_empty() => return,
-            // The response is late, or concerns a new address. A ready node must not turn unready for it.
-            AdminError::UnderWay { .. } if self.own_role(raft) == OwnMemberRole::Voter => return,
+            // The response is late, or concerns a new address.
+            AdminError::UnderWay { .. } if is_settled || own_role == OwnMemberRole::Voter => return,
             AdminError::UnderWay { waits_for } => {
                 let message = format!("node {id} is not let in yet: waiting for {waits_for}");
                 return self.join.log_progress(now, JoinLogTopic::Waiting, message);
@@ -509,6 +519,10 @@ impl Membership {
                      10 s by default"
                 );
                 return self.join.log_progress(now, JoinLogTopic::Waiting, message);
+            }
+            AdminError::Refused(_) if is_settled => {
+                let message = format!("node {id} cannot update its entry among the members: {error}");
+                return self.join.log(now, JoinLogTopic::Failure, message);
             }
             AdminError::Foreign
             | AdminError::NoMajority { .. }
@@ -622,7 +636,7 @@ mod tests {
         let mut join = JoinState::new(JoinerWantedRole::Copy, false);
         let mut log = |now, topic, message: &str| {
             join.log_progress(now, topic, message.into());
-            join.last_logged.as_ref().map(|(_, message, _)| message.clone()).unwrap()
+            join.last_logged[&topic].0.clone()
         };
         log(0, JoinLogTopic::Snapshot, "1 MiB");
         assert_eq!(log(100, JoinLogTopic::Snapshot, "2 MiB"), "1 MiB");
@@ -631,5 +645,21 @@ mod tests {
             log(JOIN_PROGRESS_LOG_INTERVAL_TICKS, JoinLogTopic::Failure, "no majority"),
             "no majority"
         );
+    }
+
+    /// The leader answers so while it tries a wrong address again and again.
+    #[test]
+    fn a_refusal_that_alternates_with_a_wait_is_logged_once_in_each_join() {
+        let mut join = JoinState::new(JoinerWantedRole::Copy, false);
+        for now in (0..5_000).step_by(200) {
+            join.log_progress(now, JoinLogTopic::Waiting, "waiting for an answer".into());
+            join.log_progress(now, JoinLogTopic::Failure, "no answer".into());
+            assert_eq!(join.last_logged[&JoinLogTopic::Failure].1, 0);
+            assert_eq!(join.waits_for.as_deref(), Some("no answer"));
+        }
+
+        join.log_progress(5_000, JoinLogTopic::Started, "joins".into());
+        join.log_progress(5_000, JoinLogTopic::Failure, "no answer".into());
+        assert_eq!(join.last_logged[&JoinLogTopic::Failure].1, 5_000);
     }
 }
