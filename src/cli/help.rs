@@ -27,7 +27,8 @@ pub(super) const COMMAND_GROUPS: &[CommandGroup] = &[
 /// Gives `command`, the definition of the whole command line, a help that lists its subcommands in groups.
 pub(super) fn with_command_groups(command: clap::Command) -> clap::Command {
     let header = *command.get_styles().get_header();
-    let list = command.clone().mut_subcommands(in_group_order).help_template("{subcommands}").render_help();
+    let command = command.mut_subcommands(in_group_order);
+    let list = command.clone().help_template("{subcommands}").render_help();
 
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (plain, styled) in list.to_string().lines().zip(list.ansi().to_string().lines()) {
@@ -42,7 +43,7 @@ pub(super) fn with_command_groups(command: clap::Command) -> clap::Command {
     command.help_template(template)
 }
 
-/// Gives `subcommand` its place in clap's list.
+/// Gives `subcommand` its place in clap's list, and on the man page.
 fn in_group_order(subcommand: clap::Command) -> clap::Command {
     let names = COMMAND_GROUPS.iter().flat_map(|group| group.names);
     let place = names.take_while(|name| **name != subcommand.get_name()).count();

@@ -310,7 +310,7 @@ async fn dispatch(command: CliSubcommand, style: OutputStyle) -> Result<ProcessE
         CliSubcommand::Mapreduce(command) => boxed(mapreduce::run(command, style)).await,
         CliSubcommand::Check(args) => check::run(&args, style),
         CliSubcommand::Completions(args) => completions::run(&args, Cli::command(), style),
-        CliSubcommand::Man(args) => man::run(&args, Cli::command(), style),
+        CliSubcommand::Man(args) => man::run(&args, help::with_command_groups(Cli::command()), style),
     };
     outcome.map(ProcessExitCode::from)
 }

@@ -91,5 +91,8 @@ fn each_subcommand_has_a_man_page() {
     run(&["man", "--out", dir.path().join("man1").to_str().unwrap()]).expect_code(0);
     let page = |name: &str| std::fs::read_to_string(dir.path().join("man1").join(name)).unwrap();
     assert!(page("raftmap.1").contains("serve") && page("raftmap-cert-client.1").contains("name"));
+    let commands = page("raftmap.1");
+    let listed = commands.lines().filter_map(|line| line.strip_prefix(r"raftmap\-")?.strip_suffix("(1)"));
+    assert_eq!(Vec::from_iter(listed.take(4)), ["demo", "serve", "status", "get"], "the order of the help");
     assert!(page("raftmap-serve.1").contains("RAFTMAP_HTTP"));
 }
