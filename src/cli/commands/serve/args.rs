@@ -309,17 +309,17 @@ pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
     if let Some(bytes) = config.max_raft_state
         && bytes < USUAL_LOG_BYTES_MIN
     {
-        warn_of_missing_unit("--max-raft-state", bytes, "the whole map is written to disk every few writes");
+        warn_of_small_size("--max-raft-state", bytes, "the whole map is written to disk every few writes");
     }
 
     let value_bytes = u64::from(config.limits.value_bytes);
     if value_bytes < USUAL_VALUE_BYTES_MIN {
-        warn_of_missing_unit("--limit-value", value_bytes, "a cluster keeps that limit for good");
+        warn_of_small_size("--limit-value", value_bytes, "a cluster keeps that limit for good");
     }
 }
 
-fn warn_of_missing_unit(flag: &str, bytes: u64, consequence: &str) {
-    tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: is its unit missing?");
+fn warn_of_small_size(flag: &str, bytes: u64, consequence: &str) {
+    tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: was a larger unit meant?");
 }
 
 /// Returns whether this machine resolves `address` to loopback.
