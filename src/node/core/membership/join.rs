@@ -77,6 +77,9 @@ const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
 /// The minimum ticks between two log lines on the same topic (10 s).
 const JOIN_PROGRESS_LOG_INTERVAL_TICKS: u64 = 1_000;
 
+/// The ticks without a message on a topic after which the same message is a new event, and is logged again (1 min).
+const JOIN_LOG_MEMORY_TICKS: u64 = 6_000;
+
 /// The milliseconds of silence after which a member is probably gone. A running member is heard from several times a
 /// second.
 const RUNNING_MEMBER_SILENCE_MS_MAX: u64 = 1_000;
@@ -121,10 +124,19 @@ pub(super) struct JoinState {
     is_joining: bool,
     /// Whether this node has had the role that it asked for.
     pub(super) has_reached_role: bool,
-    /// The text and tick of each topic's latest log line, since a join last began or ended.
-    last_logged: BTreeMap<JoinLogTopic, (String, u64)>,
+    /// Each topic's latest log line, since a join last began or ended.
+    last_logged: BTreeMap<JoinLogTopic, LoggedLine>,
     /// What currently blocks the join, for `status`.
     pub(super) waits_for: Option<String>,
+}
+
+/// The latest log line on a topic.
+#[derive(Debug)]
+struct LoggedLine {
+    message: String,
+    logged_tick: u64,
+    /// The tick of the topic's latest message, whether or not that was logged.
+    active_tick: u64,
 }
 
 /// The kind of a log line about the join. The lines of each topic are limited separately.
@@ -196,9 +208,11 @@ impl JoinState {
         if matches!(topic, JoinLogTopic::Started | JoinLogTopic::Finished) {
             self.last_logged.clear();
         }
-        if let Some((last_message, logged_at)) = self.last_logged.get(&topic)
-            && (*last_message == message || now < logged_at + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
+        if let Some(last) = self.last_logged.get_mut(&topic)
+            && now < last.active_tick + JOIN_LOG_MEMORY_TICKS
+            && (last.message == message || now < last.logged_tick + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
         {
+            last.active_tick = now;
             return;
         }
 
@@ -211,7 +225,7 @@ impl JoinState {
                 tracing::info!("{message}")
             }
         }
-        self.last_logged.insert(topic, (message, now));
+        self.last_logged.insert(topic, LoggedLine { message, logged_tick: now, active_tick: now });
     }
 }
 
@@ -636,7 +650,7 @@ mod tests {
         let mut join = JoinState::new(JoinerWantedRole::Copy, false);
         let mut log = |now, topic, message: &str| {
             join.log_progress(now, topic, message.into());
-            join.last_logged[&topic].0.clone()
+            join.last_logged[&topic].message.clone()
         };
         log(0, JoinLogTopic::Snapshot, "1 MiB");
         assert_eq!(log(100, JoinLogTopic::Snapshot, "2 MiB"), "1 MiB");
@@ -654,12 +668,25 @@ mod tests {
         for now in (0..5_000).step_by(200) {
             join.log_progress(now, JoinLogTopic::Waiting, "waiting for an answer".into());
             join.log_progress(now, JoinLogTopic::Failure, "no answer".into());
-            assert_eq!(join.last_logged[&JoinLogTopic::Failure].1, 0);
+            assert_eq!(join.last_logged[&JoinLogTopic::Failure].logged_tick, 0);
             assert_eq!(join.waits_for.as_deref(), Some("no answer"));
         }
 
         join.log_progress(5_000, JoinLogTopic::Started, "joins".into());
         join.log_progress(5_000, JoinLogTopic::Failure, "no answer".into());
-        assert_eq!(join.last_logged[&JoinLogTopic::Failure].1, 5_000);
+        assert_eq!(join.last_logged[&JoinLogTopic::Failure].logged_tick, 5_000);
+    }
+
+    #[test]
+    fn a_lasting_refusal_is_logged_once_and_one_that_returns_after_a_minute_again() {
+        let mut join = JoinState::new(JoinerWantedRole::Copy, false);
+        let mut refuse = |now| {
+            join.log(now, JoinLogTopic::Failure, "no answer".into());
+            join.last_logged[&JoinLogTopic::Failure].logged_tick
+        };
+        for now in (0..=20_000).step_by(1_000) {
+            assert_eq!(refuse(now), 0);
+        }
+        assert_eq!(refuse(26_000), 26_000);
     }
 }
