@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use super::process::{after_shell_command, process_state};
+use super::process::{after_shell_command, process_state, wrapped};
 use support::{CommandOutput, RunningProcess, SingleNode, eventually_blocking, raftmap_command};
 
 /// `raftmap lock` in the node's directory, with a lease that does not expire.
@@ -148,7 +148,10 @@ fn lock_forwards_signals_and_lets_the_command_finish_while_the_lock_is_held() {
     let node = SingleNode::start(&[]);
     let script =
         "trap 'echo reloaded' HUP; trap 'sleep 6; exit 7' TERM; echo up; while true; do sleep 0.1; done";
-    let holder = start_lock_holder(&node, script);
+    // If the tests run under `nohup`, the signal would stay ignored.
+    let lock = lock_command(&node, &["job", "--", "sh", "-c", script]);
+    let holder = RunningProcess::start(&mut wrapped(&["env", "--default-signal=HUP"], &lock));
+    holder.wait_for_line("up");
     holder.signal("HUP");
     holder.wait_for_line("reloaded");
     holder.signal("TERM");
