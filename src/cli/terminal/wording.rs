@@ -8,7 +8,8 @@ use std::borrow::Cow;
 /// Pairs of a phrase in the library's messages and the text that the command shows in its place.
 ///
 /// The replacements are made in order, so a phrase must come before any shorter phrase that it contains. A replacement
-/// must have no `"` and no backslash, so that a message in JSON stays valid.
+/// must have no `"` and no backslash, so that a message in JSON stays valid. Nor may it contain a phrase, because a
+/// message can pass through this table twice.
 const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     (
         raftmap::storage::ADVICE,
@@ -25,7 +26,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
         "--listen, and give that address to --advertise",
     ),
     ("`NodeOptions::listen`", "--listen"),
-    ("`NodeOptions::shared`", "the library's `NodeOptions::shared`"),
+    ("`NodeOptions::shared`", "the library's NodeOptions::shared"),
     ("`NodeOptions::max_protocol`", "--max-protocol"),
     ("`NodeOptions::no_lead`", "--no-lead"),
     ("`NodeOptions::replacing`", "--replace"),
@@ -93,6 +94,7 @@ mod tests {
         assert!(with_flag_names(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
         for (library, command) in OPTION_NAMES_AS_FLAGS {
             assert_eq!(with_flag_names(library), *command);
+            assert_eq!(with_flag_names(command), *command);
             assert!(!command.contains(['"', '\\']), "{command}");
         }
     }
