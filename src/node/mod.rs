@@ -217,12 +217,9 @@ impl Node {
         let opened = match open_on_blocking_thread(&fs, &options, cluster).await {
             Ok(opened) => opened,
             Err(error) => {
-                let Some(members) = repair::members_to_rebuild_from(&fs, &error, &options, &identity).await
-                else {
-                    return Err(error);
-                };
-                repair::quarantine_files(&fs, &options).await?;
                 repaired_damage = repair::as_damage(&error).map(ToString::to_string);
+                let members = repair::members_to_rebuild_from(&fs, error, &options, &identity).await?;
+                repair::quarantine_files(&fs, &options).await?;
                 options = options.join(members);
                 open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
             }

@@ -32,6 +32,15 @@ pub struct Damage {
     pub what: String,
 }
 
+impl Damage {
+    /// Adds why the other members cannot rebuild this one, and what to do instead. That replaces [`ADVICE`] in the
+    /// error's message.
+    #[doc(hidden)]
+    pub fn not_rebuilt(&self, why: &str) -> Self {
+        Self { what: format!("{}{NOT_REBUILT_TEXT}{why}", self.what), ..self.clone() }
+    }
+}
+
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: offset {}: ", self.path.display(), self.offset)?;
@@ -55,7 +64,7 @@ pub enum OpenError {
         pid: Option<u32>,
     },
     /// Synced data is corrupt. The files are left unchanged.
-    #[error("damaged: {0}; {ADVICE}")]
+    #[error("{}", describe_damage(.0))]
     Damaged(Damage),
     /// The directory belongs to another member, or to another cluster.
     #[error(
@@ -216,6 +225,18 @@ pub(crate) const UNREADABLE_TEXT: &str = "the system refused a read";
 fn describe_read_failure(damage: &Damage) -> String {
     match damage.what.starts_with(UNREADABLE_TEXT) {
         true => format!("{damage}; fix the cause and start again"),
+        false => describe_damage(damage),
+    }
+}
+
+/// The words in [`Damage::what`] before the reason for which a member is not rebuilt. [`Damage`] is public and
+/// exhaustive, so it cannot get a field for that.
+const NOT_REBUILT_TEXT: &str = "; this member is not rebuilt, because ";
+
+/// Returns the message for damage, with the usual advice unless that has failed already.
+fn describe_damage(damage: &Damage) -> String {
+    match damage.what.contains(NOT_REBUILT_TEXT) {
+        true => format!("damaged: {damage}"),
         false => format!("damaged: {damage}; {ADVICE}"),
     }
 }

@@ -311,7 +311,9 @@ async fn assert_is_not_repaired(cluster: &mut Cluster, reason: &str) {
     cluster.clerk().members().await.unwrap();
     cluster.spawn(3);
     cluster.wait_exit(3).await;
-    assert!(cluster.log(3).contains(reason), "{reason}");
+    let log = cluster.log(3);
+    let error = log.lines().last().unwrap();
+    assert!(error.contains(reason) && !error.contains("it is rebuilt"), "{reason}: {error}");
     assert!(both() == before, "{reason}: the files have changed");
 }
 

@@ -57,18 +57,18 @@ async fn as_advertised<'a>(listed: Option<&'a Address>, advertised: &'a Address)
 }
 
 /// Decides whether the other members should rebuild this node, whose open has failed with `error`. Returns the
-/// addresses through which the node is to join, or `None` if its files must stay as they are.
+/// addresses through which the node is to join, or the start's error if its files must stay as they are.
 pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
     fs: &F,
-    error: &StartError,
+    error: StartError,
     options: &NodeOptions,
     identity: &Identity,
-) -> Option<Vec<Address>> {
-    let damage = as_damage(error)?;
+) -> Result<Vec<Address>, StartError> {
+    let Some(damage) = as_damage(&error) else { return Err(error) };
     let node = options.config.id;
     let dir = options.config.dir.display();
     if options.repair == Repair::Never || options.max_protocol.has_static_membership() {
-        return None;
+        return Err(error);
     }
 
     // Ask the other members for their configuration.
@@ -82,7 +82,7 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
             "cannot rebuild this node: the other members have no leader, or their membership cannot change yet; nothing was \
              touched; if the members are at other addresses, name one with `NodeOptions::join`"
         );
-        return None;
+        return Err(error);
     };
 
     // Compare what can still be read from the directory with what the cluster lists for this node.
@@ -100,12 +100,12 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         MemberRecord { disk: member.and_then(|member| member.disk), address: listed_address, cluster_id };
     if let Err(why) = check_may_quarantine(found, listed) {
         tracing::warn!(node, %dir, %damage, "{why}");
-        return None;
+        return Err(OpenError::Damaged(damage.not_rebuilt(&why)).into());
     }
 
     tracing::warn!(node, %dir, %damage, "rebuilding this node from the other members; its files are quarantined in `damaged` until it votes again");
     let listed = members.members.into_iter().filter(|member| member.id != node);
-    Some(deduplicate(listed.filter_map(|member| member.address).chain(options.join.iter().cloned())))
+    Ok(deduplicate(listed.filter_map(|member| member.address).chain(options.join.iter().cloned())))
 }
 
 /// Returns the addresses at which other members may be found: first those in the options, and then those in the damaged
