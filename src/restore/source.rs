@@ -29,6 +29,7 @@ use crate::node::core::stop::chain;
 use crate::node::core::tables::damage::TableDamage;
 use crate::node::io::snapshot::load;
 use crate::node::start::state::check_not_restoring;
+use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::source::{self, SourceKind};
@@ -280,6 +281,7 @@ fn reject_later_format(snapshot: &SnapshotFileReader, path: &Path) -> Result<(),
 
     let what = match (load::read_snapshot_configuration(snapshot), content) {
         (Err(ConfigurationError::Version(_)), _) => "a configuration format",
+        (Ok(configuration), _) if configuration.cluster_version > Version::NEWEST => "a cluster version",
         (_, Err(kv::SnapshotDecodeError::Version { .. })) => "a content format",
         _ => return Ok(()),
     };

@@ -5,7 +5,9 @@ use std::fs;
 
 use raftmap_storage::random::SplitMix64;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, Term};
+use raftmap_storage::types::{
+    Batch, ClusterId, DiskId, Entry, HardState, NodeId, Position, SnapshotMark, Term,
+};
 use raftmap_storage::{DataDirIdentity, DumpLine, Wal, WalOptions};
 
 use super::create::RESTORE_INDEX_GAP;
@@ -16,8 +18,9 @@ use crate::kv::{
 };
 use crate::node::io::snapshot::save;
 use crate::node::start::open;
+use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry};
-use crate::raft::membership::configuration::Configuration;
+use crate::raft::membership::configuration::{Configuration, Member, Role};
 
 pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub(super) const LAST: u64 = 150;
@@ -271,14 +274,26 @@ fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
     use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter, file_name};
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     member(&temp.path().join("1"), 1, &mut SplitMix64(1), LAST, &maps);
-    let membership = Configuration::from_bootstrap_voters(&[NodeId(1)].into()).membership();
+    let first = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
+    let membership = first.membership();
     let header =
         SnapshotFileHeader { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
-    let mut writer = SnapshotFileWriter::create(OsFs, temp.path(), header).unwrap();
-    writer.write(&[200; 100]).unwrap();
-    let backup = temp.path().join(file_name(writer.publish().unwrap().position));
-    let refused = look(&[temp.path().join("1"), backup]).unwrap_err();
-    assert!(matches!(refused, RestoreError::Snapshot(SnapshotError::Unsupported { .. })), "{refused}");
+    let member = Member { disk: DiskId([1; 16]), role: Role::Voter, address: "a:1".parse().ok() };
+    let cluster_version = Version(Version::NEWEST.0 + 1);
+    let later = Configuration { cluster_version, members: [(NodeId(1), member)].into(), ..first };
+
+    for (roster, expected) in
+        [(bytes::Bytes::new(), "a content format"), (later.encode().unwrap(), "a cluster version")]
+    {
+        let mut writer = SnapshotFileWriter::with_roster(OsFs, temp.path(), header.clone(), &roster).unwrap();
+        writer.write(&[200; 100]).unwrap();
+        let backup = temp.path().join(file_name(writer.publish().unwrap().position));
+        let refused = look(&[temp.path().join("1"), backup]).unwrap_err();
+        let RestoreError::Snapshot(SnapshotError::Unsupported { what, .. }) = refused else {
+            panic!("{refused}")
+        };
+        assert_eq!(what, expected);
+    }
 }
 
 #[test]

@@ -32,6 +32,9 @@ impl Version {
     /// The newest version to which a private map rises. Later versions concern only members with peers, and would keep
     /// the processes of earlier releases from taking over a shared map.
     pub(crate) const NEWEST_FOR_PRIVATE_MAPS: Self = Self::V5;
+    /// The newest version that a backup states, because nothing in a backup needs a later one. Releases up to 0.6.0
+    /// restore a cluster at whatever version they find, and no member could join it at one that they do not support.
+    pub(crate) const NEWEST_IN_BACKUPS: Self = Self::V5;
 
     /// Returns whether the members are fixed by the log's first entry, which names node ids but no data directories.
     pub fn has_static_membership(self) -> bool {

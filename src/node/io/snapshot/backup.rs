@@ -31,6 +31,7 @@ use crate::node::core::tables::jobs::TableEvent;
 use crate::node::io::cluster_name::ClusterName;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::node_state::SharedNodeState;
+use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{BACKUP_IMAGE_PART_BYTES, Refusal, Response, ResponseBody};
 
@@ -93,6 +94,7 @@ impl BackupImages {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
         let mut configuration = configuration.clone();
+        configuration.cluster_version = configuration.cluster_version.min(Version::NEWEST_IN_BACKUPS);
         LeaseMarks::add_to(&mut configuration, image.keys_held_by_leases());
         let configuration = encode_configuration(&configuration).map_err(bad_request)?;
 
