@@ -288,11 +288,12 @@ fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
         let mut writer = SnapshotFileWriter::with_roster(OsFs, temp.path(), header.clone(), &roster).unwrap();
         writer.write(&[200; 100]).unwrap();
         let backup = temp.path().join(file_name(writer.publish().unwrap().position));
-        let refused = look(&[temp.path().join("1"), backup]).unwrap_err();
+        let refused = look(&[temp.path().join("1"), backup.clone()]).unwrap_err();
         let RestoreError::Snapshot(SnapshotError::Unsupported { what, .. }) = refused else {
             panic!("{refused}")
         };
         assert_eq!(what, expected);
+        fs::remove_file(backup).unwrap();
     }
 }
 
