@@ -80,8 +80,15 @@ impl Replica {
 
         let view = self.view();
         let configuration = self.raft.configuration();
-        let voters: SmallVec<[Voter; USUAL_VOTERS_MAX]> =
+        let own_id = self.membership.node_id();
+        let mut voters: SmallVec<[Voter; USUAL_VOTERS_MAX]> =
             self.membership.voter_memory_limits().map(|(memory, id)| self.voter(id, memory)).collect();
+
+        // A voter that is leaving can still lead. If it knows no other voter's memory, its own must bound the map.
+        if voters.is_empty() && (view.is_leader || configuration.outgoing().any(|voter| voter.id == own_id)) {
+            voters.extend(self.membership.own_memory_limit().map(|memory| self.voter(own_id, memory)));
+        }
+
         let mut memories = configuration.voters().map(|voter| self.membership.memory_limit_of(voter.id));
         let most_memory = memories.try_fold(0, |most, memory| Some(memory?.max(most)));
         let may_use_tables = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
@@ -89,7 +96,7 @@ impl Replica {
         let resources = Resources {
             voters: &voters,
             most_memory,
-            own_id: self.membership.node_id(),
+            own_id,
             own_sizes: *self.tables.sizes(),
             own_snapshot_disk: self.tables.snapshot_capacity(&self.map).and_then(|bytes| {
                 // A node that starts on a full disk has only the space of its log, which still takes some writes.
