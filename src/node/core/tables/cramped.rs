@@ -124,7 +124,8 @@ impl Tables {
         let live = map.bytes_after_full_merge();
         let deleted = self.snapshots.recorded().live_bytes.saturating_sub(live);
         let gains_enough = self.contents(map).superseded + deleted > live / LOW_DISK_SUPERSEDED_DIVISOR;
-        budget.is_low() && gains_enough && !has_better_way
+        // A cramped disk need not be low: the budget counts on a flush of the deletes, which are being held back.
+        (budget.is_low() || self.is_cramped(map, view)) && gains_enough && !has_better_way
     }
 
     /// Freezes all changes in memory for a merging flush, which the next snapshot's job does.

@@ -152,6 +152,22 @@ fn what_is_called_reclaimable_is_dropped_for_a_write_that_waits() {
 }
 
 #[test]
+fn the_deletes_of_an_emptied_map_are_not_held_back_where_a_merging_flush_fits() {
+    let held = std::cell::Cell::new(0);
+    sweep(|mut member, case| {
+        for number in 0..PAIRS {
+            member.write(Command::Delete { key: format!("pair {number:03}").into() });
+        }
+        let Member { tables, map, view, .. } = &member;
+        if tables.is_cramped(map, *view) && member.budget().free() > 10_000 {
+            assert!(tables.is_merging_flush_due(map, *view), "{case}");
+            held.set(held.get() + 1);
+        }
+    });
+    assert!(held.get() > 50, "{held:?}");
+}
+
+#[test]
 fn the_merge_for_a_write_is_repeated_after_a_failure_although_the_disk_is_not_low() {
     let mut member = Member::new();
     member.put_table(0..10);
