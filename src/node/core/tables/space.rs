@@ -201,11 +201,12 @@ impl Tables {
         disk.reported_capacity()
     }
 
-    /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows.
+    /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows, or has
+    /// tables for which the disk is not ample.
     ///
     /// A small disk on one follower can limit the quota of the whole cluster. The leader then refuses writes, so the
     /// follower has no flush or merge after which it would measure. It must poll to notice that an operator has freed
-    /// space.
+    /// space. And if another program takes space, the leader must hear of that before its writes have filled the rest.
     pub(super) fn watch_disk(&mut self, map: &StateMachine, view: ReplicaView) {
         if view.is_sole_member {
             return;
@@ -213,7 +214,7 @@ impl Tables {
         let Some(capacity) = self.capacity_for_quota(map, view) else { return };
 
         let quota = DiskBudget::new(capacity).quota();
-        if map.footprint() > quota / 2 {
+        if map.footprint() > quota / 2 || (map.has_tables() && !self.is_disk_ample(map)) {
             self.sweeps.schedule();
         }
     }
