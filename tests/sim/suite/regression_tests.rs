@@ -13,6 +13,30 @@ fn seeds_that_once_found_faults_of_tight_disks_still_pass() {
     }
 }
 
+/// The disk seemed cramped and yet not low, so the deletes were neither flushed nor merged.
+#[test]
+fn an_emptied_map_frees_a_cramped_disk() {
+    World::new(Setup::draw(72_749_033_051)).run_to_end();
+}
+
+/// The map was just below half its quota, and the follower's jobs were slow.
+#[test]
+fn a_follower_notices_that_its_disk_was_taken_before_writes_fill_the_rest() {
+    World::new(Setup::draw(72_749_033_851)).run_to_end();
+}
+
+/// The next leader had no room for a merge, and refused each retry of a put that was applied.
+#[test]
+fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {
+    World::new(Setup::draw(72_749_060_571)).run_to_end();
+}
+
+/// The voters that stayed did not report their memory.
+#[test]
+fn a_leader_that_is_leaving_keeps_to_the_quota() {
+    World::new(Setup::draw(72_749_032_193)).run_to_end();
+}
+
 /// The leader kept the stream, and with it the tables that merges had replaced since.
 #[test]
 fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {

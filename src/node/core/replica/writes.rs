@@ -212,7 +212,8 @@ impl Replica {
     /// 1. It is refused as too large, or as unsupported.
     /// 2. It is a retry of a pending write, and shares that write's response.
     /// 3. On a full disk, it is answered from its session's cache, or it cancels an earlier attempt.
-    /// 4. It is refused for lack of resources or by a bound, or waits for a job to measure its growth.
+    /// 4. It is refused for lack of resources or by a bound, or waits for a job to measure its growth. A retry that a
+    ///    bound would refuse is answered from its session's cache, if that has a reply.
     /// 5. It is appended to the log.
     ///
     /// `Ok` means that the write has been or will be answered. `at` is its log time. `measured` is the write's growth,
@@ -254,6 +255,7 @@ impl Replica {
         if self.is_disk_full() {
             let is_answered = self.reply_from_session_cache(origin.requester, &write.into(), effects);
             if is_answered {
+                sometimes!("a retry on a full disk was answered from its session");
                 return Ok(());
             }
             // A client that is in doubt about an earlier attempt may cancel it. The cancellation uses up the sequence
@@ -273,10 +275,18 @@ impl Replica {
         self.check_resources_for_write()?;
         // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
         // returns through `propose_after_quota_check`.
-        let reservation = match self.check_bounds(now, write, measured)? {
-            Verdict::Fits(reservation) => Some(reservation),
-            Verdict::ChangesNothing => None,
-            Verdict::NeedsMeasurement => return self.start_cold_quota_check(origin, write.into(), effects),
+        let reservation = match self.check_bounds(now, write, measured) {
+            Ok(Verdict::Fits(reservation)) => Some(reservation),
+            Ok(Verdict::ChangesNothing) => None,
+            Ok(Verdict::NeedsMeasurement) => {
+                return self.start_cold_quota_check(origin, write.into(), effects);
+            }
+            // If an earlier attempt was applied, its client is in doubt until it gets that reply.
+            Err(_) if self.reply_from_session_cache(origin.requester, &write.into(), effects) => {
+                self.end_turn_of_commit(origin, effects);
+                return Ok(());
+            }
+            Err(refusal) => return Err(refusal),
         };
 
         let position = self.append_write(at, write, effects)?;

@@ -220,7 +220,6 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };
-        sometimes!("a retry on a full disk was answered from its session");
         requester.reply(response_for_outcome(outcome), effects);
         true
     }
