@@ -155,9 +155,12 @@ fn what_is_called_reclaimable_is_dropped_for_a_write_that_waits() {
 fn the_deletes_of_an_emptied_map_are_not_held_back_where_a_merging_flush_fits() {
     let held = std::cell::Cell::new(0);
     sweep(|mut member, case| {
-        for number in 0..PAIRS {
-            member.write(Command::Delete { key: format!("pair {number:03}").into() });
+        let first_keys = (0..40).map(|key| format!("{key:04}"));
+        for key in first_keys.chain((0..PAIRS).map(|number| format!("pair {number:03}"))) {
+            member.write(Command::Delete { key: key.into() });
         }
+        assert_eq!(member.map.len(), 0);
+
         let Member { tables, map, view, .. } = &member;
         if tables.is_cramped(map, *view) && member.budget().free() > 10_000 {
             assert!(tables.is_merging_flush_due(map, *view), "{case}");
