@@ -26,7 +26,7 @@ fn a_map_at_its_default_quota_is_overwritten_and_deleted() {
     import(0..200).expect_code(0);
 }
 
-/// Each segment of the log must hold the largest value, so the smallest log takes over a third of this disk.
+/// Each segment of the log must hold the largest value, so the smallest log takes half of this disk.
 #[test]
 fn a_map_at_its_default_quota_leaves_a_tiny_disk_space_for_its_log() {
     let node = SingleNode::start(&["--memory", "1GiB", "--disk-quota", "8MiB"]);

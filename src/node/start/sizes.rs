@@ -30,8 +30,9 @@ const MEMORY_TO_LOG_BOUND_RATIO: u64 = 8;
 /// The most segments that a compaction creates. It is worthwhile only if it frees more than that.
 const SEGMENTS_PER_COMPACTION: u64 = 2;
 
-/// The segments that even a short log spans at times: the one being written, and the one before.
-const SEGMENTS_OF_SHORT_LOG: u64 = 2;
+/// Even a short log can lie in this many segments: it crosses from one into the next, and a third takes the writes that
+/// arrive while its snapshot is written.
+const SEGMENTS_OF_SHORT_LOG: u64 = 3;
 
 /// The number of threads that read tables under a limit on address space. Each thread takes memory that the quota has
 /// promised to keys.
@@ -174,7 +175,7 @@ mod tests {
     #[test]
     fn only_a_log_of_full_segments_lowers_the_quota_of_a_disk_that_others_fill() {
         let member = NodeSizeLimits::new(Some(64 << 20), 1 << 20).limited_to_disk(Some(1 << 40));
-        assert_eq!(member.log_floor_bytes(), 48 << 20);
+        assert_eq!(member.log_floor_bytes(), 64 << 20);
         assert_eq!(member.with_growing_segments().log_floor_bytes(), 0);
     }
 }
