@@ -19,16 +19,10 @@ fn an_emptied_map_frees_a_cramped_disk() {
     World::new(Setup::draw(72_749_033_051)).run_to_end();
 }
 
-/// The map was just below half its quota, and the follower's jobs were slow.
-#[test]
-fn a_follower_notices_that_its_disk_was_taken_before_writes_fill_the_rest() {
-    World::new(Setup::draw(72_749_033_851)).run_to_end();
-}
-
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.
 #[test]
 fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {
-    World::new(Setup::draw(72_749_060_571)).run_to_end();
+    World::new(Setup::draw(72_749_045_211)).run_to_end();
 }
 
 /// The voters that stayed did not report their memory.

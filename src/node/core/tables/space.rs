@@ -201,12 +201,11 @@ impl Tables {
         disk.reported_capacity()
     }
 
-    /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows, or has
-    /// tables for which the disk is not ample.
+    /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows.
     ///
     /// A small disk on one follower can limit the quota of the whole cluster. The leader then refuses writes, so the
     /// follower has no flush or merge after which it would measure. It must poll to notice that an operator has freed
-    /// space. And if another program takes space, the leader must hear of that before its writes have filled the rest.
+    /// space.
     pub(super) fn watch_disk(&mut self, map: &StateMachine, view: ReplicaView) {
         if view.is_sole_member {
             return;
@@ -214,7 +213,7 @@ impl Tables {
         let Some(capacity) = self.capacity_for_quota(map, view) else { return };
 
         let quota = DiskBudget::new(capacity).quota();
-        if map.footprint() > quota / 2 || (map.has_tables() && !self.is_disk_ample(map)) {
+        if map.footprint() > quota / 2 {
             self.sweeps.schedule();
         }
     }
