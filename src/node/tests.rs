@@ -325,6 +325,19 @@ impl TestCluster {
         self.take_response(at, id).expect("the request has a response")
     }
 
+    /// What the node says that it waits for, and the causes whose gauges are 1.
+    fn stall(&mut self, at: usize) -> (Option<String>, Vec<String>) {
+        let Ok(ResponseBody::NodeInfo(info)) = self.call(at, RequestBody::NodeInfo) else {
+            panic!("it answers")
+        };
+        let Ok(ResponseBody::Metrics(metrics)) = self.call(at, RequestBody::Metrics) else {
+            panic!("it answers")
+        };
+        let raised = metrics.counters.into_iter().filter(|(_, value)| *value > 0);
+        let causes = raised.filter_map(|(name, _)| Some(name.strip_prefix("node_stalled_by_")?.to_owned()));
+        (info.waits_for, causes.collect())
+    }
+
     #[track_caller]
     fn open_session(&mut self, at: usize) -> SessionId {
         match self.call(at, RequestBody::Open) {

@@ -104,6 +104,11 @@ impl Raft {
         self.core.disk.durable_index()
     }
 
+    /// Returns whether a batch is on its way to the disk, and no sync has completed for more than `ticks`.
+    pub(crate) fn has_awaited_sync_for(&self, ticks: u32) -> bool {
+        self.core.disk.is_stuck(self.core.now, ticks.into())
+    }
+
     /// Returns whether the next [`Ready`](super::Ready) can deliver committed entries. Each `Ready` delivers a few
     /// hundred at most.
     pub fn has_entries_to_apply(&self) -> bool {

@@ -5,6 +5,7 @@ use raftmap_storage::types::SnapshotId;
 
 use super::members::{bootstrapped_cluster, cluster_with_log_bound};
 use super::*;
+use crate::node::core::replica::stall::{HANGING_LOG_MESSAGE, STALL_TICKS};
 
 #[test]
 fn on_a_full_disk_writes_are_refused_and_reads_are_served() {
@@ -248,4 +249,68 @@ fn the_responses_that_a_follower_queues_behind_a_hanging_sync_are_bounded() {
     while cluster.complete_sync(follower) {}
     let sent = cluster.nodes[follower].1.sent.len();
     assert!((1..=4_100).contains(&sent), "{sent} answers were kept");
+}
+
+/// Lets the disk of the node `at` hang, and sends the leader one write.
+fn hang_with_one_write(cluster: &mut TestCluster, at: usize) {
+    let leader = cluster.leader();
+    let session = cluster.open_session(leader);
+    cluster.stalled_disks = vec![at];
+    cluster.send_request(leader, append_request(session, 1, "a"));
+    cluster.run_until_idle();
+}
+
+#[test]
+fn a_node_whose_log_hangs_names_its_disk_after_five_seconds_and_until_the_disk_answers() {
+    // A single node, a leader, and a follower.
+    for (count, after_leader) in [(1, 0), (3, 0), (3, 1)] {
+        let mut cluster = TestCluster::new(count, Limits::default(), None);
+        let hanging = (cluster.leader() + after_leader) % cluster.nodes.len();
+        hang_with_one_write(&mut cluster, hanging);
+
+        cluster.run_ticks(STALL_TICKS - 10);
+        assert_eq!(cluster.stall(hanging), (None, Vec::new()));
+        cluster.run_ticks(20);
+        assert_eq!(cluster.stall(hanging), (Some(HANGING_LOG_MESSAGE.into()), vec!["disk_now".into()]));
+
+        for other in (0..cluster.nodes.len()).filter(|at| *at != hanging) {
+            assert_eq!(cluster.stall(other), (None, Vec::new()));
+            let leader = cluster.leader();
+            let session = cluster.open_session(leader);
+            cluster.call(leader, append_request(session, 1, "b")).expect("two members are a quorum");
+        }
+
+        cluster.stalled_disks.clear();
+        cluster.run_ticks(100);
+        assert_eq!(cluster.stall(hanging), (None, Vec::new()));
+        let digest = |at: usize| cluster.nodes[at].0.map().digest().unwrap();
+        assert_eq!(digest(hanging), digest(cluster.leader()));
+    }
+}
+
+#[test]
+fn a_disk_that_is_never_idle_but_finishes_its_syncs_does_not_count_as_hanging() {
+    let mut cluster = TestCluster::new(1, Limits::default(), None);
+    let session = cluster.open_session(0);
+    cluster.send_request(0, append_request(session, 1, "a"));
+
+    for sequence in 2..6 {
+        cluster.stalled_disks = vec![0];
+        cluster.send_request(0, append_request(session, sequence, "a"));
+        cluster.run_ticks(STALL_TICKS - 10);
+        assert_eq!(cluster.stall(0), (None, Vec::new()));
+
+        cluster.stalled_disks.clear();
+        assert!(cluster.complete_sync(0));
+        assert!(!cluster.nodes[0].1.submitted.is_empty());
+    }
+}
+
+#[test]
+fn a_write_that_waits_for_space_does_not_count_as_hanging() {
+    let mut cluster = TestCluster::new(1, Limits::default(), None);
+    hang_with_one_write(&mut cluster, 0);
+    cluster.step(0, ReplicaInput::NoSpace(true));
+    cluster.run_ticks(STALL_TICKS + 10);
+    assert_eq!(cluster.stall(0), (None, Vec::new()));
 }

@@ -6,6 +6,9 @@
 //! A damaged table, or a snapshot that was refused for lack of disk space, is reported at once. Any other cause may be
 //! temporary, so it is reported only after [`STALL_TICKS`] without an applied entry.
 //!
+//! A node whose log *hangs* acknowledges no entry, so it learns of no commit, and nothing seems to wait for it. Such a
+//! node has stalled once a write to its log has waited for [`STALL_TICKS`].
+//!
 //! *Tables* are the sorted files of a map that is larger than memory. A node is *outrun* if the leader has committed
 //! entries beyond the end of its log.
 
@@ -23,6 +26,12 @@ use crate::wire::health::MemberHealth;
 /// The ticks without progress after which a node has stalled. They amount to five seconds, by when the clients' calls
 /// begin to fail. Counting ticks means that a process that was merely paused has not stalled.
 pub(in crate::node) const STALL_TICKS: u32 = 500;
+
+/// The explanation of a node whose log hangs.
+pub(in crate::node) const HANGING_LOG_MESSAGE: &str =
+    "this node's disk hangs: a write to its log has not finished within five seconds; check the disk";
+/// The line in the diagnostic log that ends [`HANGING_LOG_MESSAGE`].
+pub(in crate::node) const ANSWERING_LOG_MESSAGE: &str = "this node's disk answers again";
 
 /// What keeps a node from applying entries. Each cause has a different remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,14 +71,25 @@ pub(super) struct StallWatch {
     waited_ticks: u32,
     /// The cause at the latest tick. `None` until entries have waited for [`STALL_TICKS`].
     cause: Option<StallCause>,
+    /// Whether the log hung at the latest tick.
+    is_log_hanging: bool,
+}
+
+impl StallWatch {
+    /// Returns why the node has stalled, or `None` if it has not. A hanging log explains any other wait.
+    fn cause(&self) -> Option<StallCause> {
+        if self.is_log_hanging { Some(StallCause::Disk) } else { self.cause }
+    }
 }
 
 impl Replica {
     /// Counts a tick without progress, or resets the count. Logs a warning when the node has just stalled.
     pub(super) fn watch_for_stall(&mut self, effects: &impl ReplicaEnvironment) {
+        self.watch_for_hanging_log(effects);
+
         let applied = self.map.applied_index();
         if !self.has_waiting_entries(effects) || applied != self.stall_watch.applied {
-            self.stall_watch = StallWatch { applied, ..StallWatch::default() };
+            self.stall_watch = StallWatch { applied, waited_ticks: 0, cause: None, ..self.stall_watch };
             return;
         }
 
@@ -77,9 +97,23 @@ impl Replica {
         if self.stall_watch.waited_ticks >= STALL_TICKS {
             self.stall_watch.cause = Some(self.cause_of_waiting(effects));
         }
-        if self.stall_watch.waited_ticks == STALL_TICKS {
+        if self.stall_watch.waited_ticks == STALL_TICKS && !self.stall_watch.is_log_hanging {
             tracing::warn!("{}", self.stall_message(effects).unwrap_or_default());
         }
+    }
+
+    /// Notes whether the log hangs, and logs when that begins and ends.
+    fn watch_for_hanging_log(&mut self, effects: &impl ReplicaEnvironment) {
+        let is_overdue = self.raft.has_awaited_sync_for(STALL_TICKS);
+        // A write also waits for a segment file that cannot be created, which has another remedy.
+        let is_hanging = is_overdue && !self.raft.is_disk_full() && !effects.lacks_descriptors();
+
+        match (self.stall_watch.is_log_hanging, is_hanging) {
+            (false, true) => tracing::warn!("{HANGING_LOG_MESSAGE}"),
+            (true, false) => tracing::info!("{ANSWERING_LOG_MESSAGE}"),
+            (false, false) | (true, true) => {}
+        }
+        self.stall_watch.is_log_hanging = is_hanging;
     }
 
     /// Refuses the waiting requests if a lack of descriptors has blocked them for too long. Called at each tick.
@@ -116,9 +150,9 @@ impl Replica {
         !self.raft.can_hold_more_entries() && applied > self.raft.snapshot_index()
     }
 
-    /// Returns whether entries have waited for [`STALL_TICKS`].
+    /// Returns whether entries, or a write to the log, have waited for [`STALL_TICKS`].
     pub(super) fn is_stalled(&self) -> bool {
-        self.stall_watch.cause.is_some()
+        self.stall_watch.cause().is_some()
     }
 
     /// Returns whether this node can keep up with writes.
@@ -166,6 +200,9 @@ impl Replica {
         if let Some(message) = self.tables_wait_message() {
             return Some(message);
         }
+        if self.stall_watch.is_log_hanging {
+            return Some(HANGING_LOG_MESSAGE.into());
+        }
         let cause = self.stall_watch.cause?;
 
         let tables = self.tables.status(&self.map, self.view());
@@ -212,7 +249,7 @@ impl Replica {
         } else if self.tables_wait_message().is_some() {
             Some(StallCause::Space)
         } else {
-            self.stall_watch.cause
+            self.stall_watch.cause()
         };
         StallCause::GAUGES.into_iter().map(move |(each, name)| (name, u64::from(cause == Some(each))))
     }

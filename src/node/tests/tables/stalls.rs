@@ -7,22 +7,9 @@ use crate::node::core::replica::stall::STALL_TICKS;
 use crate::node::core::tables::intake::RefusedSnapshot;
 
 impl TableCluster {
-    /// What the node says that it waits for, and the causes whose gauges are 1.
-    fn stall(&mut self, at: usize) -> (Option<String>, Vec<String>) {
-        let Ok(ResponseBody::NodeInfo(info)) = self.cluster.call(at, RequestBody::NodeInfo) else {
-            panic!("it answers")
-        };
-        let Ok(ResponseBody::Metrics(metrics)) = self.cluster.call(at, RequestBody::Metrics) else {
-            panic!("it answers")
-        };
-        let raised = metrics.counters.into_iter().filter(|(_, value)| *value > 0);
-        let causes = raised.filter_map(|(name, _)| Some(name.strip_prefix("node_stalled_by_")?.to_owned()));
-        (info.waits_for, causes.collect())
-    }
-
     #[track_caller]
     fn assert_stalled(&mut self, at: usize, cause: &str, words: &str) {
-        let (message, causes) = self.stall(at);
+        let (message, causes) = self.cluster.stall(at);
         assert_eq!(causes, [format!("{cause}_now")], "{message:?}");
         assert!(message.as_deref().is_some_and(|message| message.contains(words)), "{message:?}");
     }
@@ -77,13 +64,13 @@ fn a_member_whose_read_hangs_says_so_only_after_a_while() {
     let hanging = cluster.take_job(0, is_apply_job).expect("the old value is not in the cache");
 
     cluster.cluster.run_ticks(STALL_TICKS - 10);
-    assert_eq!(cluster.stall(0), (None, Vec::new()));
+    assert_eq!(cluster.cluster.stall(0), (None, Vec::new()));
     cluster.cluster.run_ticks(20);
     cluster.assert_stalled(0, "disk", "applied no entry for 5 s");
 
     cluster.run_job(0, hanging);
     cluster.cluster.run_ticks(1);
-    assert_eq!(cluster.stall(0), (None, Vec::new()));
+    assert_eq!(cluster.cluster.stall(0), (None, Vec::new()));
 }
 
 #[test]
@@ -97,7 +84,7 @@ fn a_member_that_waits_for_merges_says_so_with_its_tables() {
         cluster.run_job(0, merge);
     }
     cluster.run_ticks_and_jobs(10);
-    assert_eq!(cluster.stall(0), (None, Vec::new()));
+    assert_eq!(cluster.cluster.stall(0), (None, Vec::new()));
 }
 
 #[test]
@@ -214,5 +201,5 @@ fn a_member_says_that_it_lacks_space_for_a_snapshot_until_it_has_measured_enough
 
     cluster.disks[follower].0.set_quota(Some(4 << 20));
     cluster.run_ticks_and_jobs(IDLE_SLEEP_TICKS_MAX + 1);
-    assert_eq!(cluster.stall(follower), (None, Vec::new()));
+    assert_eq!(cluster.cluster.stall(follower), (None, Vec::new()));
 }
