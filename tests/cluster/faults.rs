@@ -213,3 +213,41 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() -> TestResult {
     put_until_accepted(&node, "2").await;
     Ok(())
 }
+
+/// A single node syncs frequent small writes on the thread of its replica, which then answers no request.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sync_that_hangs_on_the_replicas_thread_is_named_by_the_monitor_until_it_ends() -> TestResult {
+    let fs = ModelFs::new(1);
+    let member = start_single_node(&fs).await?;
+    let monitor = member.node.monitor();
+    member.put("key", "before").await?;
+
+    let (answer, answered) = std::sync::mpsc::channel::<()>();
+    let (note_hang, mut hangs) = tokio::sync::mpsc::unbounded_channel();
+    fs.after_each_call(move |operation| {
+        if operation == FsOperation::SyncData && std::thread::current().name() == Some("raftmap-node") {
+            let _ended = note_hang.send(());
+            let _answered = answered.recv();
+        }
+    });
+    let write_for_ever = async {
+        loop {
+            member.put("key", "meanwhile").await.unwrap();
+        }
+    };
+    tokio::select! {
+        _ = within_deadline(hangs.recv()) => {}
+        () = write_for_ever => {}
+    }
+
+    let verdict = within_deadline(monitor.readiness()).await?;
+    assert!(verdict.to_string().contains("disk hangs"), "{verdict}");
+    let metrics = within_deadline(monitor.metrics_text()).await?;
+    assert!(metrics.contains("raftmap_apply_stalled{cause=\"disk\"} 1"), "{metrics}");
+
+    drop(answer);
+    member.put("key", "after").await?;
+    eventually("the node to be ready", async || monitor.readiness().await.unwrap().is_ready()).await;
+    assert!(monitor.metrics_text().await?.contains("raftmap_apply_stalled{cause=\"disk\"} 0"));
+    Ok(())
+}

@@ -9,43 +9,97 @@
 //!   work.
 //!
 //! The writer is behind a mutex, which the log thread releases only while it sleeps. In that time the replica may
-//! borrow the writer and write a small batch *inline*, on its own thread, which saves two thread switches.
+//! borrow the writer and write a small batch *inline*, on its own thread, which saves two thread switches. If
+//! that write hangs, the replica can report nothing. The log thread then reports it, while it waits for the writer.
 //!
 //! After each sync the log appends a *witness*, a small record which proves that everything before it was durable. If
 //! no further batch comes, the log thread syncs the witness by itself.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, Weak};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex, MutexGuard, TryLockError, Weak};
+use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
 use raftmap_storage::{SpaceReclaimStep, StoreError, WalMaintenanceJob};
 
+use crate::config::RAFT_TICK;
 use crate::node::core::log::writer::{LogWriter, LogWriterAction, LogWriterCommand, LogWriterOutput};
 use crate::node::core::replica::ReplicaInput;
+use crate::node::core::replica::stall::{ANSWERING_LOG_MESSAGE, HANGING_LOG_MESSAGE, STALL_TICKS};
 use crate::node::core::stop::StopReason;
 use crate::node::io::inbox::InboxLane;
-use crate::node::io::node_state::{NodeGuard, SharedNodeState, lock};
+use crate::node::io::node_state::{NodeGuard, SharedNodeState};
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
 use crate::raft::BatchNumber;
+
+/// How often the log thread looks at an inline write that has not ended.
+const INLINE_WRITE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The replica's handle to the log writer. Batches are written in the order in which they are submitted.
 pub struct LogWriterHandle<F: Fs> {
     messages: Sender<LogWriterMessage<F>>,
     /// The writer, for inline writes. The reference is weak, so that the log is closed when the log thread ends.
-    writer: Weak<Mutex<LogWriterState<F>>>,
+    writer: Weak<SharedLogWriter<F>>,
+    /// The log thread, which parks while it waits for the end of an inline write.
+    log_thread: Thread,
     /// The latest batch that was submitted, whether queued or written inline.
     last_submitted: Option<BatchNumber>,
+}
+
+/// The writer, which the log thread and the replica use in turn.
+struct SharedLogWriter<F: Fs> {
+    state: Mutex<LogWriterState<F>>,
+    /// Whether the log thread must be unparked at the end of the current inline write.
+    is_awaited: AtomicBool,
+}
+
+impl<F: Fs> SharedLogWriter<F> {
+    /// Locks the writer for the log thread. Reports a hanging disk for as long as one inline write keeps the lock
+    /// beyond [`STALL_TICKS`].
+    fn lock_reporting_hang(&self, shared: &SharedNodeState) -> MutexGuard<'_, LogWriterState<F>> {
+        // This adds up intervals instead of reading the clock, so that a pause of the process does not count.
+        let mut waited = Duration::ZERO;
+        let writer = loop {
+            let is_same_write = self.is_awaited.swap(true, Ordering::AcqRel);
+            waited = if is_same_write { waited + INLINE_WRITE_CHECK_INTERVAL } else { Duration::ZERO };
+
+            match self.state.try_lock() {
+                Ok(writer) => break writer,
+                Err(TryLockError::Poisoned(poisoned)) => break poisoned.into_inner(),
+                Err(TryLockError::WouldBlock) => {}
+            }
+            report_inline_hang(shared, waited >= RAFT_TICK * STALL_TICKS);
+            std::thread::park_timeout(INLINE_WRITE_CHECK_INTERVAL);
+        };
+
+        self.is_awaited.store(false, Ordering::Release);
+        report_inline_hang(shared, false);
+        writer
+    }
+}
+
+/// Tells the monitors whether an inline write hangs, and logs when that begins and ends.
+fn report_inline_hang(shared: &SharedNodeState, is_hanging: bool) {
+    if *shared.is_inline_write_hanging.borrow() == is_hanging {
+        return;
+    }
+
+    shared.is_inline_write_hanging.send_replace(is_hanging);
+    if is_hanging {
+        tracing::warn!("{HANGING_LOG_MESSAGE}");
+    } else {
+        tracing::info!("{ANSWERING_LOG_MESSAGE}");
+    }
 }
 
 /// A message that wakes the log thread.
 enum LogWriterMessage<F: Fs> {
     Command(LogWriterCommand<F>),
-    /// Makes the thread look at the writer again. The replica sends this if an inline write has failed or has left work
-    /// to do.
+    /// Makes the thread look at the writer again. The replica sends this if an inline write must be watched, has
+    /// failed, or has left work to do.
     Resume(Result<(), StoreError>),
 }
 
@@ -64,11 +118,33 @@ impl<F: Fs> LogWriterHandle<F> {
     /// Writes and syncs a batch on the calling thread if the log is idle, and that thread can afford to wait for the
     /// disk. Otherwise queues the batch.
     pub fn submit_inline(&mut self, number: BatchNumber, batch: Batch) {
+        let Some(shared) = self.writer.upgrade() else { return self.submit(number, batch) };
+
         // The lock is free only while the log thread sleeps.
-        let writer = self.writer.upgrade();
-        let borrowed = writer.as_ref().and_then(|writer| writer.try_lock().ok());
-        let idle = borrowed.filter(|writer| writer.is_ready_for_inline_write(self.last_submitted));
-        let Some(mut writer) = idle else { return self.submit(number, batch) };
+        let Ok(writer) = shared.state.try_lock() else { return self.submit(number, batch) };
+        if writer.is_ready_for_inline_write(self.last_submitted) {
+            self.write_inline(writer, number, batch);
+        } else {
+            drop(writer);
+            self.submit(number, batch);
+        }
+
+        if shared.is_awaited.swap(false, Ordering::AcqRel) {
+            self.log_thread.unpark();
+        }
+    }
+
+    /// Writes and syncs a batch with the borrowed `writer`, and releases it.
+    fn write_inline(
+        &mut self,
+        mut writer: MutexGuard<'_, LogWriterState<F>>,
+        number: BatchNumber,
+        batch: Batch,
+    ) {
+        // Only a log thread that wakes up can notice a hang. Between frequent writes, its timer for the witness runs.
+        if !writer.wakes_up_by(Some(writer.now() + INLINE_WRITE_CHECK_INTERVAL)) {
+            let _stopped = self.messages.send(LogWriterMessage::Resume(Ok(())));
+        }
 
         self.last_submitted = Some(number);
         let next = writer.write_inline(number, batch);
@@ -128,25 +204,31 @@ pub fn start_log_writer<F: Fs>(
         })?;
 
     let node_guard = NodeGuard(shared.clone());
-    let writer = Arc::new(Mutex::new(LogWriterState {
+    let state = Mutex::new(LogWriterState {
         log,
         shared,
         last_taken: None,
         maintenance,
         started: Instant::now(),
         wake_at: Duration::ZERO,
-    }));
-    let handle =
-        LogWriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
+    });
+    let writer = Arc::new(SharedLogWriter { state, is_awaited: AtomicBool::new(false) });
+    let weak_writer = Arc::downgrade(&writer);
 
     let writer_thread = raftmap_process::threads::spawn("raftmap-log", move || {
         let node_guard = node_guard;
-        let error = run_log_thread(&writer, &received).err()?;
+        let error = run_log_thread(&writer, &received, &node_guard.0).err()?;
         let fault = StopReason::Storage(crate::node::core::stop::chain(&error));
         node_guard.0.failure.set(&fault);
         Some(fault)
     })?;
 
+    let handle = LogWriterHandle {
+        messages: messages.clone(),
+        writer: weak_writer,
+        log_thread: writer_thread.thread().clone(),
+        last_submitted: None,
+    };
     let stop = LogWriterGuard(messages);
     Ok((handle, LogWriterThreads { writer: writer_thread, maintenance: maintenance_thread, stop }))
 }
@@ -154,16 +236,17 @@ pub fn start_log_writer<F: Fs>(
 /// Runs the log thread until the writer is stopped or fails, or the node crashes. Holds the writer's lock except while
 /// it sleeps.
 fn run_log_thread<F: Fs>(
-    mutex: &Mutex<LogWriterState<F>>,
+    shared_writer: &SharedLogWriter<F>,
     messages: &Receiver<LogWriterMessage<F>>,
+    shared: &SharedNodeState,
 ) -> Result<(), StoreError> {
-    let mut writer = lock(mutex);
+    let mut writer = shared_writer.lock_reporting_hang(shared);
     loop {
         // Take all messages that arrived during the last disk operation, so that their batches share a sync.
         messages.try_iter().try_for_each(|message| writer.handle_message(message))?;
 
         // A poisoned lock means that an inline write has panicked halfway. Nothing more may be written then.
-        if writer.shared.crashed.load(Ordering::Acquire) || mutex.is_poisoned() {
+        if writer.shared.crashed.load(Ordering::Acquire) || shared_writer.state.is_poisoned() {
             return Ok(());
         }
 
@@ -182,7 +265,7 @@ fn run_log_thread<F: Fs>(
                     Err(RecvTimeoutError::Disconnected) => LogWriterMessage::Command(LogWriterCommand::Stop),
                 };
 
-                writer = lock(mutex);
+                writer = shared_writer.lock_reporting_hang(shared);
                 writer.handle_message(message)?;
             }
         }
@@ -273,13 +356,67 @@ impl<F: Fs> LogWriterState<F> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
+    use std::path::{Path, PathBuf};
 
     use raftmap_storage::model::ModelFs;
-    use raftmap_storage::types::{ClusterId, NodeId};
+    use raftmap_storage::types::{ClusterId, HardState, NodeId, Term};
     use raftmap_storage::{DataDirIdentity, WalOptions};
 
     use super::*;
+
+    fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+        let end = Instant::now() + Duration::from_secs(60);
+        while !holds() {
+            assert!(Instant::now() < end, "waited in vain for {what}");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    /// The log thread of an idle private map has no timer.
+    #[test]
+    fn a_blocking_callers_write_that_hangs_on_an_idle_log_is_reported_until_it_ends() {
+        let fs = ModelFs::new(1);
+        let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let options = WalOptions::new(Some(1_000), 512);
+        let (wal, _) = raftmap_storage::open(fs.clone(), Path::new("/log"), identity, options).unwrap();
+        let shared = Arc::new(SharedNodeState::default());
+        shared.is_run_by_caller.store(true, Ordering::Relaxed);
+        let (mut handle, _threads) =
+            start_log_writer(LogWriter::new(wal), shared.clone(), ThreadStartPolicy::Permanent).unwrap();
+
+        let writer = handle.writer.upgrade().unwrap();
+        wait_until("the log to rest with a spare segment", || {
+            let Ok(state) = writer.state.try_lock() else { return false };
+            let is_segment = |path: &&PathBuf| path.extension().is_some_and(|end| end == "wal");
+            state.wake_at == Duration::MAX && fs.files().iter().filter(is_segment).count() > 1
+        });
+
+        let (answer, answered) = channel::<()>();
+        let caller = std::thread::spawn(move || {
+            let own = std::thread::current().id();
+            let (note_hang, hangs) = channel();
+            fs.after_each_call(move |_| {
+                if std::thread::current().id() == own {
+                    let _answered = answered.recv();
+                    let _ended = note_hang.send(());
+                }
+            });
+
+            // A batch is queued instead if the log thread happens to be awake.
+            let mut number = 0;
+            wait_until("an inline write", || {
+                number += 1;
+                let hard_state = Some(HardState { term: Term(number), vote: None });
+                handle.submit_inline(BatchNumber(number), Batch { hard_state, ..Batch::default() });
+                hangs.try_recv().is_ok()
+            });
+        });
+        wait_until("the report", || *shared.is_inline_write_hanging.borrow());
+
+        drop(answer);
+        caller.join().unwrap();
+        wait_until("the end of the report", || !*shared.is_inline_write_hanging.borrow());
+    }
 
     #[test]
     fn dropping_the_log_threads_unlocks_the_data_directory() {
@@ -294,10 +431,6 @@ mod tests {
             start_log_writer(LogWriter::new(wal), Arc::default(), ThreadStartPolicy::Permanent).unwrap();
         assert!(open().is_err(), "in use");
         drop(started);
-        let end = Instant::now() + Duration::from_secs(60);
-        while open().is_err() {
-            assert!(Instant::now() < end, "still in use");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_until("the directory to be unlocked", || open().is_ok());
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap_storage::types::{DiskId, NodeId};
+use tokio::sync::watch;
 
 use crate::clerk::NodeFailure;
 use crate::clerk::connection::inline::CallerThreadReplica;
@@ -39,6 +40,9 @@ pub struct SharedNodeState {
     pub crashed: AtomicBool,
     /// Whether a blocking caller is running the replica on its own thread, to propose its own write.
     pub(in crate::node) is_run_by_caller: AtomicBool,
+    /// Whether the replica has waited for five seconds in a write that it makes on its own thread. It answers no
+    /// request meanwhile, so the log thread sets this for the monitors.
+    pub(in crate::node) is_inline_write_hanging: watch::Sender<bool>,
     /// The replica of a private map, for the threads that may run it in place of its task.
     pub(in crate::node) inline_replica: std::sync::OnceLock<std::sync::Weak<dyn CallerThreadReplica>>,
     /// Whether a graceful stop has begun.

@@ -22,6 +22,7 @@ use super::io::local::LocalGateway;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::node::core::cluster_view::ClusterView;
+use crate::node::core::replica::stall::HANGING_LOG_MESSAGE;
 use crate::node::core::stop::StopReason;
 use crate::node::io::node_state::SharedNodeState;
 use crate::wire::client::{NodeStatus, RequestBody, ResponseBody};
@@ -118,22 +119,27 @@ impl Monitor {
     /// # Errors
     /// As [`report`](Self::report).
     pub async fn readiness(&self) -> Result<Readiness> {
-        self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT).await
+        let check = self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT);
+        let verdict = self.await_unless_replica_hangs(check).await?;
+        Ok(verdict.unwrap_or_else(|| Readiness::NotAMember { waits_for: Some(HANGING_LOG_MESSAGE.into()) }))
     }
 
     /// Returns this node's metrics in the Prometheus text format 0.0.4, which an application can append to its own
     /// metrics. Needs the feature `metrics`. The histograms of a shared member come only from the process that runs it.
+    /// If a hanging disk keeps the node from responding, the text has only `raftmap_apply_stalled`.
     ///
     /// # Errors
     /// As [`report`](Self::report).
     #[cfg(feature = "metrics")]
     pub async fn metrics_text(&self) -> Result<String> {
-        let report = self.report().await?;
-        let text = prometheus_text::encode_prometheus_text(
-            &report,
-            self.node_state().as_deref(),
-            self.expects_peers,
-        );
+        let text = match self.await_unless_replica_hangs(self.report()).await? {
+            Some(report) => prometheus_text::encode_prometheus_text(
+                &report,
+                self.node_state().as_deref(),
+                self.expects_peers,
+            ),
+            None => prometheus_text::encode_hanging_disk(),
+        };
         text.map_err(|error| Error::Protocol(format!("the metrics cannot be encoded: {error}")))
     }
 
@@ -232,6 +238,26 @@ impl Monitor {
             _ = stopped.wait_for(|has_stopped| *has_stopped) => Err(Error::Stopped),
         };
         response.map_err(|error| self.shared.failure.explain(error))
+    }
+
+    /// Waits for `response`. Returns `None` instead if the replica, which would have to respond, runs in this process
+    /// and hangs in a write to the log.
+    async fn await_unless_replica_hangs<T>(
+        &self,
+        response: impl Future<Output = Result<T>>,
+    ) -> Result<Option<T>> {
+        self.clerk.check_usable()?;
+        let mut hangs = match self.node_of_shared_member() {
+            Some(node) => node.shared.is_inline_write_hanging.subscribe(),
+            None => self.shared.is_inline_write_hanging.subscribe(),
+        };
+
+        // The hang goes first, because the replica's inbox may be full by now, and refuse the request at once.
+        tokio::select! {
+            biased;
+            true = async { hangs.wait_for(|hangs| *hangs).await.is_ok() } => Ok(None),
+            response = response => response.map(Some),
+        }
     }
 
     /// Sends a request to the node. On a map without a network, the request is repeated while the inbox is full, like

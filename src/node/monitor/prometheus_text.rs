@@ -46,6 +46,13 @@ pub(super) fn encode_prometheus_text(
     TextEncoder::new().encode_to_string(&all.0)
 }
 
+/// Encodes all that is known of a node whose replica hangs in a write to the log, and so gives no report.
+pub(super) fn encode_hanging_disk() -> prometheus::Result<String> {
+    let mut all = MetricFamilies::default();
+    add_stall_metric(&mut all, [("disk", 1)]);
+    TextEncoder::new().encode_to_string(&all.0)
+}
+
 /// Adds what identifies the node's build, its cluster and its run.
 fn add_identity_metrics(
     all: &mut MetricFamilies,
@@ -100,6 +107,11 @@ fn add_raft_metrics(all: &mut MetricFamilies, status: &NodeStatus, metrics: &Met
     all.add_unlabelled("applied_index", "The highest log index applied to the map.", status.applied.0);
     let causes = counters_with_prefix(metrics, "node_stalled_by_")
         .map(|(cause, holds)| (cause.trim_end_matches("_now"), holds));
+    add_stall_metric(all, causes);
+}
+
+/// Adds, for each cause, whether it keeps the node from applying entries.
+fn add_stall_metric<'a>(all: &mut MetricFamilies, causes: impl IntoIterator<Item = (&'a str, u64)>) {
     all.add_labelled(
         "apply_stalled",
         "1 while this node cannot apply entries for this cause.",
