@@ -11,7 +11,7 @@ use raftmap::Clerk;
 use support::RunningProcess;
 
 use crate::cluster::MemberLayout;
-use crate::device;
+use crate::device::{self, Mounted};
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::process::is_storage_exit;
 use crate::tools;
@@ -37,7 +37,7 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(20);
 pub(crate) enum ReadFault {
     /// 1 MiB a second, as a volume at its base rate
     Slow,
-    /// One block is rotten, and the file system says so
+    /// One block is rotten, and the device says so
     Unreadable,
 }
 
@@ -51,17 +51,15 @@ pub(crate) fn run(reading: ReadFault) -> Result<()> {
 }
 
 async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> Result<()> {
-    let (mut members, _disks) = MemberLayout::on_disks(scratch, 3, |image| match reading {
-        ReadFault::Slow => device::make_ext4(image, DISK_BYTES),
-        ReadFault::Unreadable => device::make_btrfs(image, DISK_BYTES),
-    })?;
+    let leader_image = scratch.join(format!("{LEADER}.raw"));
+    let medium = scratch.join("medium.raw");
+    let _medium = match reading {
+        ReadFault::Slow => None,
+        ReadFault::Unreadable => Some(place_on_checksummed_medium(&leader_image, &medium)?),
+    };
+    let (mut members, _disks) =
+        MemberLayout::on_disks(scratch, 3, |image| device::make_ext4(image, DISK_BYTES))?;
     members.log_bytes = LOG_BYTES;
-    if reading == ReadFault::Unreadable {
-        // With this attribute btrfs exempts no file from copy-on-write, and so keeps checksums of the log.
-        for disk in members.dirs.values().filter_map(|dir| dir.parent()) {
-            tools::run("chattr", &["+m", &disk.display().to_string()])?;
-        }
-    }
     // The cgroup is declared before the processes, so that it is dropped after them: only an empty cgroup can be removed.
     let group;
     let mut processes = members.start_all()?;
@@ -79,7 +77,9 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
     group = match reading {
         ReadFault::Slow => Some(ReadThrottleCgroup::create(device_number(dir)?)?),
         ReadFault::Unreadable => {
-            corrupt_old_entry(&scratch.join(format!("{leader}.raw")))?;
+            tools::run("sync", &["-f", &leader_image.display().to_string()])?;
+            corrupt_old_entry(&medium)?;
+            tools::run("dd", &[&format!("if={}", leader_image.display()), "iflag=nocache", "count=0"])?;
             None
         }
     };
@@ -117,6 +117,16 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
     }
     work.check_read_back(&members.clerk(SCENARIO_TIMEOUT)?).await?;
     require_fault_was_hit(group.as_ref(), &processes[&leader])
+}
+
+/// Makes `image` a link to a file on a new btrfs, whose own image is `medium`. Once a byte of `medium` is changed, btrfs refuses
+/// to read it, and so the disk in `image` has a bad block.
+fn place_on_checksummed_medium(image: &Path, medium: &Path) -> Result<Mounted> {
+    let at = medium.with_extension("mounted");
+    device::make_btrfs(medium, 2 * DISK_BYTES)?;
+    let mounted = Mounted::mount(medium, &at)?;
+    std::os::unix::fs::symlink(at.join("disk.raw"), image).or_broken("linking a disk image")?;
+    Ok(mounted)
 }
 
 /// A run shows nothing if the returning member has caught up without the leader's reading the old entries from its disk.
