@@ -562,7 +562,9 @@ impl<F: Fs> WalMaintenanceContext<F> {
         path: &Path,
         candidate: Option<&SealedRecycleCandidate>,
     ) -> Result<Option<RecyclableSegment<F>>, IoFailure> {
+        // Only a new file can be exempted from copy-on-write, so a file that has missed that is not used again.
         if let Some(used) = candidate
+            && !self.fs.is_copied_on_write(path)
             && let Some(file) = self.retire(path)?
         {
             return Ok(Some(RecyclableSegment { used: used.clone(), file }));

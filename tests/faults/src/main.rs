@@ -1,9 +1,11 @@
 //! Scripts that need root: a real cluster on real file systems and networks that fail. Each is a subcommand, and README.md
 //! describes its checks and requirements.
 
+mod ballast;
 mod block_log;
 mod check;
 mod cluster;
+mod compressed;
 mod device;
 mod disk;
 mod elections;
@@ -55,6 +57,8 @@ enum Script {
         #[arg(value_enum)]
         failure: disk::DiskFailure,
     },
+    /// A member on a full btrfs that is set to compress must vote
+    Compressed,
     /// Each member in a network namespace of its own, and the network between them fails
     Net {
         /// One scenario alone
@@ -117,6 +121,7 @@ fn run(script: &Script) -> Result<()> {
         },
         Script::Sweep(args) => sweep::run(args),
         Script::Disk { failure } => disk::run(*failure),
+        Script::Compressed => compressed::run(),
         Script::Net { only, seconds } => net::run(only.as_deref(), *seconds),
         Script::Place { oddity } => locations::run(*oddity),
         Script::Older { reading } => evicted_reads::run(*reading),

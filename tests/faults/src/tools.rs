@@ -12,6 +12,7 @@ pub(crate) const MOUNT: Tool = ("mount", "mount");
 pub(crate) const SETPRIV: Tool = ("setpriv", "util-linux");
 pub(crate) const STORAGE_DAEMON: Tool = ("qemu-storage-daemon", "qemu-system-common");
 pub(crate) const FUSE: Tool = ("fusermount3", "fuse3");
+pub(crate) const FALLOCATE: Tool = ("fallocate", "util-linux");
 pub(crate) const MKFS_EXT4: Tool = ("mkfs.ext4", "e2fsprogs");
 pub(crate) const MKFS_BTRFS: Tool = ("mkfs.btrfs", "btrfs-progs");
 pub(crate) const MKFS_XFS: Tool = ("mkfs.xfs", "xfsprogs");
@@ -50,13 +51,18 @@ fn is_on_path(program: &str) -> bool {
 
 /// Runs a program to its end. On failure, the error has its stderr.
 pub(crate) fn run(program: &str, arguments: &[&str]) -> Result<()> {
+    output_of(program, arguments).map(drop)
+}
+
+/// Runs a program as [`run`] does, and returns its stdout.
+pub(crate) fn output_of(program: &str, arguments: &[&str]) -> Result<String> {
     let output = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
         .output()
         .or_broken(&format!("starting {program}"))?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => {
             let reported = String::from_utf8_lossy(&output.stderr);
             Err(ScriptError::SetupFailed(format!(
