@@ -60,6 +60,12 @@ pub(crate) fn make_ext4(image: &Path, bytes: u64) -> Result<()> {
     FileSystemKind::Ext4.format(&image.display().to_string())
 }
 
+/// Creates an xfs image of `bytes` bytes, which must be at least 300 MiB.
+pub(crate) fn make_xfs(image: &Path, bytes: u64) -> Result<()> {
+    create_empty_image(image, bytes)?;
+    FileSystemKind::Xfs.format(&image.display().to_string())
+}
+
 /// Creates a btrfs image of `bytes` bytes. btrfs is copy-on-write, so even overwriting preallocated zeros needs free space.
 pub(crate) fn make_btrfs(image: &Path, bytes: u64) -> Result<()> {
     create_empty_image(image, bytes)?;

@@ -6,6 +6,7 @@ mod block_log;
 mod check;
 mod cluster;
 mod compressed;
+mod crowded;
 mod device;
 mod disk;
 mod elections;
@@ -59,6 +60,8 @@ enum Script {
     },
     /// A member on a full btrfs that is set to compress must vote
     Compressed,
+    /// Another program fills the disk of a follower, of the leader, or of all three members, under load
+    Crowded(crowded::CrowdedArgs),
     /// Each member in a network namespace of its own, and the network between them fails
     Net {
         /// One scenario alone
@@ -122,6 +125,7 @@ fn run(script: &Script) -> Result<()> {
         Script::Sweep(args) => sweep::run(args),
         Script::Disk { failure } => disk::run(*failure),
         Script::Compressed => compressed::run(),
+        Script::Crowded(args) => crowded::run(args),
         Script::Net { only, seconds } => net::run(only.as_deref(), *seconds),
         Script::Place { oddity } => locations::run(*oddity),
         Script::Older { reading } => evicted_reads::run(*reading),

@@ -7,7 +7,14 @@ use support::RunningProcess;
 
 use crate::error::{Result, ScriptError, SetupContext};
 
+/// The environment variable that names another `raftmap` command than that of this build.
+const PROGRAM_VARIABLE: &str = "RAFTMAP_FAULTS_PROGRAM";
+
 pub(crate) fn raftmap_program() -> Result<PathBuf> {
+    if let Some(program) = std::env::var_os(PROGRAM_VARIABLE) {
+        return std::fs::canonicalize(program).or_broken(&format!("finding {PROGRAM_VARIABLE}"));
+    }
+
     let own = std::env::current_exe().or_broken("finding this program")?;
     // This program is built as an example, and Cargo puts `examples/` beside the binaries.
     let program = own.parent().unwrap_or(&own).with_file_name("raftmap");
