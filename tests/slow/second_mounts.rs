@@ -3,46 +3,12 @@
 
 #![cfg(target_os = "linux")]
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::time::Duration;
 
 use raftmap::OpenOptions;
 use raftmap::blocking::Map;
-use support::{CommandOutput, DEADLINE, free_address, raftmap_command};
-use tempfile::TempDir;
-
-/// Two mounts of one new folder.
-struct Volume {
-    mounts: [PathBuf; 2],
-    folder: PathBuf,
-    _home: TempDir,
-}
-
-impl Volume {
-    fn mount_twice(bindfs_options: &[&str]) -> Self {
-        let home = tempfile::tempdir().unwrap();
-        let [folder, first, second] = ["folder", "first", "second"].map(|name| home.path().join(name));
-        let volume = Self { mounts: [first, second], folder, _home: home };
-
-        std::fs::create_dir(&volume.folder).unwrap();
-        for mount in &volume.mounts {
-            std::fs::create_dir(mount).unwrap();
-            let mut bindfs = Command::new("bindfs");
-            bindfs.arg("--no-allow-other").args(bindfs_options).arg(&volume.folder).arg(mount);
-            assert!(bindfs.status().expect("bindfs is installed").success());
-        }
-        volume
-    }
-}
-
-impl Drop for Volume {
-    fn drop(&mut self) {
-        for mount in &self.mounts {
-            let _may_not_be_mounted = Command::new("fusermount3").args(["-u", "-z"]).arg(mount).status();
-        }
-    }
-}
+use support::{CommandOutput, DEADLINE, Volume, free_address, raftmap_command};
 
 const PASSES_LOCKS_ON: [&str; 2] = ["--multithreaded", "--enable-lock-forwarding"];
 

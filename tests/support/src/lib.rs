@@ -24,6 +24,7 @@ mod prerequisites;
 mod processes;
 mod program;
 mod running;
+mod volume;
 mod wait;
 
 pub use self::bulk::{BulkPairs, PAIRS_PER_MIB};
@@ -37,6 +38,7 @@ pub use self::prerequisites::skips_without;
 pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir, link_dir};
 pub use self::program::{Program, cargo_build};
 pub use self::running::{RunningProcess, SingleNode};
+pub use self::volume::Volume;
 pub use self::wait::{
     DEADLINE, Observation, TIMEOUT, assert_stays_pending, eventually, eventually_blocking,
     finishes_within_deadline, pause, pause_blocking, within_deadline,
