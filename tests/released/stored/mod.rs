@@ -2,6 +2,7 @@
 
 mod checks;
 mod growth;
+mod opens;
 #[allow(dead_code, reason = "the suite `upgrades` uses the rest")]
 mod raw_client;
 mod shapes;

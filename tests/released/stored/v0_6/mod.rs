@@ -3,84 +3,37 @@
 
 mod shape;
 
-use raftmap::{Clerk, ConnectOptions, Keys, OpenOptions};
-use support::DEADLINE;
+use raftmap::{Keys, OpenOptions};
 
-use super::checks::{
-    assert_has_cluster_state, assert_has_pairs, assert_same_export, check_private_map, check_restore,
-    open_private_map, wait_for_expiries, write_more,
-};
-use super::fixtures::v0_5::{
-    BACKUP_OF_MEMORY, BACKUP_OF_SHARED, BACKUP_OF_TABLES, CLAIMED, EXPORT, GUESTS_LOCK, IN_MEMORY, IN_TABLES,
-    SECRET, SHARED_CLOSED, SHARED_KILLED,
-};
-use super::fixtures::v0_6::{self, BACKUP_OF_PYTHON, PYTHON_KILLED};
+use super::checks::{check_private_map, open_private_map, wait_for_expiries};
+use super::fixtures::v0_5::{BACKUP_OF_SHARED, CLAIMED, GUESTS_LOCK, SHARED_KILLED};
+use super::fixtures::v0_6::{self, RELEASE};
+use super::opens;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_in_memory_open_with_all_their_data_under_their_secret() {
-    let folder = v0_6::unpack();
-    let mut now = v0_6::contents_of(IN_MEMORY.name);
-    let mut cluster = IN_MEMORY.cluster(folder.path());
-    cluster.spawn_each(IN_MEMORY.ids);
-
-    let servers = Vec::from_iter(cluster.addresses.values().copied());
-    let with_secret = ConnectOptions { identity: Some(folder.path().join(SECRET)) };
-    let clerk = Clerk::connect(&servers, &with_secret).unwrap().with_deadline(DEADLINE);
-    assert_has_cluster_state(&cluster, &clerk, &now).await;
-    write_more(&clerk, &mut now, 0).await;
-
-    // Two members are a quorum, so only this shows that the secret and the certificate have met.
-    cluster.wait_all_applied().await;
+    opens::check_cluster_in_memory(RELEASE).await;
 }
 
 /// The rolling upgrade from these directories also has restarts, merges and digests.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_in_tables_open_with_all_their_data_and_their_ttls_run_out() {
-    let folder = v0_6::unpack();
-    let written = v0_6::contents_of(IN_TABLES.name);
-    let mut cluster = IN_TABLES.cluster(folder.path());
-    cluster.spawn_each(IN_TABLES.ids);
-
-    let clerk = cluster.clerk();
-    let mut now = wait_for_expiries(&clerk, &written, written.index.unwrap()).await;
-    assert_has_cluster_state(&cluster, &clerk, &now).await;
-    write_more(&clerk, &mut now, 0).await;
+    opens::check_cluster_in_tables(RELEASE).await;
 }
 
 #[test]
 fn the_released_shared_map_whose_host_was_killed_gets_a_new_host_and_serves_a_guest_all_its_data() {
-    let folder = v0_6::unpack();
-    let dir = folder.path().join(SHARED_KILLED);
-    let written = v0_6::contents_of(SHARED_KILLED);
-    let host = open_private_map(&dir, OpenOptions::new().shared().memory(2 << 20));
-    let guest = open_private_map(&dir, OpenOptions::new().guest());
-
-    let now = host.block_on(wait_for_expiries(host.clerk(), &written, written.index.unwrap()));
-    guest.block_on(assert_has_pairs(guest.clerk(), &now));
-    assert_eq!(guest.holder(GUESTS_LOCK).unwrap(), None);
-
-    guest.close().unwrap();
-    check_private_map(host, &dir, now);
+    opens::check_killed_shared_map(RELEASE);
 }
 
 #[test]
 fn the_released_shared_maps_open_unshared_with_all_their_data() {
-    let folder = v0_6::unpack();
-    for name in [SHARED_KILLED, SHARED_CLOSED] {
-        let dir = folder.path().join(name);
-        let written = v0_6::contents_of(name);
-        let map = open_private_map(&dir, OpenOptions::new());
-
-        let now = map.block_on(wait_for_expiries(map.clerk(), &written, written.index.unwrap()));
-        check_private_map(map, &dir, now);
-    }
+    opens::check_unshared_opens(RELEASE);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_restored_from_the_released_backup_of_tables() {
-    let folder = v0_6::unpack();
-    let written = v0_6::contents_of(IN_TABLES.name);
-    check_restore(folder.path(), &written, [folder.path().join(BACKUP_OF_TABLES)]).await;
+    opens::check_backup_of_tables(RELEASE).await;
 }
 
 #[test]
@@ -103,22 +56,11 @@ fn a_private_map_is_restored_from_the_backup_that_a_released_guest_took() {
 
 #[test]
 fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() {
-    let folder = v0_6::unpack();
-    let written = v0_6::contents_of(IN_MEMORY.name);
-    assert_same_export(&folder.path().join(BACKUP_OF_MEMORY), &folder.path().join(EXPORT), &written);
+    opens::check_export(RELEASE);
 }
 
 /// `python/test_v0_6.py` reads all values of that map.
 #[test]
 fn the_released_map_of_python_and_its_backup_give_a_rust_program_the_same_pairs_and_no_lock() {
-    let folder = v0_6::unpack();
-    let found = raftmap::restore::look(&[folder.path().join(BACKUP_OF_PYTHON)]).unwrap();
-    found.restore_alone(folder.path().join("restored"), raftmap::restore::AcceptLostWrites).unwrap();
-
-    let [killed, restored] = [PYTHON_KILLED, "restored"].map(|name| {
-        let map = open_private_map(&folder.path().join(name), OpenOptions::new().shared().wall_clock_ttls());
-        assert_eq!(map.get("json/user").unwrap().unwrap().value, r#"{"name":"Zoë","roles":["admin"]}"#);
-        Vec::from_iter(map.range(Keys::all()).map(Result::unwrap))
-    });
-    assert_eq!(killed, restored);
+    opens::check_map_of_python(RELEASE);
 }

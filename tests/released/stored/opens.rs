@@ -1,0 +1,95 @@
+//! Opens the clusters, maps and backups that each fixture has since 0.6.0. `release` names the fixture.
+
+use raftmap::{Clerk, ConnectOptions, Keys, OpenOptions};
+use support::DEADLINE;
+
+use super::checks::{
+    assert_has_cluster_state, assert_has_pairs, assert_same_export, check_private_map, check_restore,
+    open_private_map, wait_for_expiries, write_more,
+};
+use super::fixtures::contents_of;
+use super::fixtures::v0_5::{
+    BACKUP_OF_MEMORY, BACKUP_OF_TABLES, EXPORT, GUESTS_LOCK, IN_MEMORY, IN_TABLES, SECRET, SHARED_CLOSED,
+    SHARED_KILLED, unpack_of,
+};
+use super::fixtures::v0_6::{BACKUP_OF_PYTHON, PYTHON_KILLED};
+
+pub(super) async fn check_cluster_in_memory(release: &str) {
+    let folder = unpack_of(release);
+    let mut now = contents_of(release, IN_MEMORY.name);
+    let mut cluster = IN_MEMORY.cluster(folder.path());
+    cluster.spawn_each(IN_MEMORY.ids);
+
+    let servers = Vec::from_iter(cluster.addresses.values().copied());
+    let with_secret = ConnectOptions { identity: Some(folder.path().join(SECRET)) };
+    let clerk = Clerk::connect(&servers, &with_secret).unwrap().with_deadline(DEADLINE);
+    assert_has_cluster_state(&cluster, &clerk, &now).await;
+    write_more(&clerk, &mut now, 0).await;
+
+    // Two members are a quorum, so only this shows that the secret and the certificate have met.
+    cluster.wait_all_applied().await;
+}
+
+pub(super) async fn check_cluster_in_tables(release: &str) {
+    let folder = unpack_of(release);
+    let written = contents_of(release, IN_TABLES.name);
+    let mut cluster = IN_TABLES.cluster(folder.path());
+    cluster.spawn_each(IN_TABLES.ids);
+
+    let clerk = cluster.clerk();
+    let mut now = wait_for_expiries(&clerk, &written, written.index.unwrap()).await;
+    assert_has_cluster_state(&cluster, &clerk, &now).await;
+    write_more(&clerk, &mut now, 0).await;
+}
+
+pub(super) fn check_killed_shared_map(release: &str) {
+    let folder = unpack_of(release);
+    let dir = folder.path().join(SHARED_KILLED);
+    let written = contents_of(release, SHARED_KILLED);
+    let host = open_private_map(&dir, OpenOptions::new().shared().memory(2 << 20));
+    let guest = open_private_map(&dir, OpenOptions::new().guest());
+
+    let now = host.block_on(wait_for_expiries(host.clerk(), &written, written.index.unwrap()));
+    guest.block_on(assert_has_pairs(guest.clerk(), &now));
+    assert_eq!(guest.holder(GUESTS_LOCK).unwrap(), None);
+
+    guest.close().unwrap();
+    check_private_map(host, &dir, now);
+}
+
+pub(super) fn check_unshared_opens(release: &str) {
+    let folder = unpack_of(release);
+    for name in [SHARED_KILLED, SHARED_CLOSED] {
+        let dir = folder.path().join(name);
+        let written = contents_of(release, name);
+        let map = open_private_map(&dir, OpenOptions::new());
+
+        let now = map.block_on(wait_for_expiries(map.clerk(), &written, written.index.unwrap()));
+        check_private_map(map, &dir, now);
+    }
+}
+
+pub(super) async fn check_backup_of_tables(release: &str) {
+    let folder = unpack_of(release);
+    let written = contents_of(release, IN_TABLES.name);
+    check_restore(folder.path(), &written, [folder.path().join(BACKUP_OF_TABLES)]).await;
+}
+
+pub(super) fn check_export(release: &str) {
+    let folder = unpack_of(release);
+    let written = contents_of(release, IN_MEMORY.name);
+    assert_same_export(&folder.path().join(BACKUP_OF_MEMORY), &folder.path().join(EXPORT), &written);
+}
+
+pub(super) fn check_map_of_python(release: &str) {
+    let folder = unpack_of(release);
+    let found = raftmap::restore::look(&[folder.path().join(BACKUP_OF_PYTHON)]).unwrap();
+    found.restore_alone(folder.path().join("restored"), raftmap::restore::AcceptLostWrites).unwrap();
+
+    let [killed, restored] = [PYTHON_KILLED, "restored"].map(|name| {
+        let map = open_private_map(&folder.path().join(name), OpenOptions::new().shared().wall_clock_ttls());
+        assert_eq!(map.get("json/user").unwrap().unwrap().value, r#"{"name":"Zoë","roles":["admin"]}"#);
+        Vec::from_iter(map.range(Keys::all()).map(Result::unwrap))
+    });
+    assert_eq!(killed, restored);
+}
