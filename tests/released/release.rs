@@ -20,6 +20,7 @@ pub(crate) const V0_3: Release = Release { version: "0.3", subcommands: ("init",
 pub(crate) const V0_4: Release = Release { version: "0.4", subcommands: ("init", None), protocol: 4 };
 pub(crate) const V0_5: Release = Release { version: "0.5", subcommands: ("init", None), protocol: 5 };
 pub(crate) const V0_6: Release = Release { version: "0.6", subcommands: ("init", None), protocol: 5 };
+pub(crate) const V0_7: Release = Release { version: "0.7", subcommands: ("init", None), protocol: 6 };
 
 impl Release {
     /// The name of its folder in `fixtures`.
@@ -35,6 +36,11 @@ impl Release {
         assert!(has(own) && !later.is_some_and(has), "{program:?} is of another release");
         assert_eq!(program.run(&["--version"]).stdout_text(), printed);
         program
+    }
+
+    /// The newest of the workers that it has, for a release since 0.5.0.
+    pub(crate) fn worker(self) -> Program {
+        self.program(if [V0_5, V0_6].contains(&self) { "worker_v0_5" } else { "worker_v0_7" })
     }
 
     /// A program of `tests/released/client`, built with the release's library.

@@ -7,7 +7,7 @@
 //! | file       | its job                                          |
 //! |------------|--------------------------------------------------|
 //! | `rolling`  | members and clients of two builds in one cluster |
-//! | `sharing`  | processes of two builds on one shared map        |
+//! | `sharing`  | processes of two builds on one directory         |
 //! | `client`   | the workloads of the clients and the processes   |
 //! | `workers`  | starts and steers those processes                |
 //! | `fixtures` | the data directories that the clusters start on  |
@@ -55,6 +55,9 @@ mod stored {
         mod make;
     }
     mod v0_6 {
+        mod make;
+    }
+    mod v0_7 {
         mod make;
     }
 

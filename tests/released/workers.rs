@@ -1,4 +1,4 @@
-//! Steers the [workers](crate::client::worker_v0_5) that share a private map, whichever build they run.
+//! Steers the [workers](crate::client::worker_v0_7) that share a private map or a member, whichever build they run.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use support::Program;
 
-use crate::client::worker_v0_5::Worker;
+use crate::client::worker_v0_7::Worker;
 use crate::release::Release;
 
 /// The library that a worker runs.
@@ -56,13 +56,24 @@ impl RunningWorker {
     /// Starts a worker, and waits until it has opened the map in `role`.
     #[track_caller]
     pub(crate) fn open(build: Build, role: &str, dir: &Path) -> Self {
-        let dir = dir.to_str().unwrap();
+        Self::start(build, &[role, dir.to_str().unwrap()])
+    }
+
+    /// Starts a worker with the arguments of its program, and waits until it has opened what they name.
+    #[track_caller]
+    pub(crate) fn start(build: Build, args: &[&str]) -> Self {
         match build {
-            Build::Released(release) => Self::Process(WorkerProcess::start(
-                release.program("worker_v0_5").command().args([role, dir]),
-            )),
-            Build::Current => Self::Current(Box::new(Worker::open(role, dir).unwrap())),
+            Build::Released(release) => {
+                Self::Process(WorkerProcess::start(release.worker().command().args(args)))
+            }
+            Build::Current => Self::Current(Box::new(Worker::open(args).unwrap())),
         }
+    }
+
+    /// Starts `python/member_v0_7.py` with the package of `build`, and waits until it has started the member.
+    #[track_caller]
+    pub(crate) fn start_member_in_python(build: Build, args: &[&str]) -> Self {
+        Self::Process(WorkerProcess::start(crate::python::command(build, "member_v0_7.py").args(args)))
     }
 
     /// Starts `python/worker_v0_6.py` with the package of `build`, and waits until it has opened the map.
@@ -94,7 +105,7 @@ impl RunningWorker {
     pub(crate) fn kill(self) {
         match self {
             Self::Process(process) => drop(process),
-            Self::Current(worker) => worker.map.clone().crash(),
+            Self::Current(worker) => worker.inner.map.clone().crash(),
         }
     }
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 use raftmap::blocking::{Attempt, Lease, Lock, Map, Mirror};
 use raftmap::{Error, Keys, OpenOptions, Transacted, Transaction, Versioned};
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// Each round of each worker adds one to these keys: with `add`, in a transaction, and with a get and a put under a lock.
 pub(crate) const COUNTERS: [&str; 3] = ["count/added", "count/transacted", "count/locked"];
@@ -31,7 +31,7 @@ pub(crate) const COUNTERS: [&str; 3] = ["count/added", "count/transacted", "coun
 /// A map moves to tables at about 1 MiB under this limit.
 const MEMORY_BYTES: u64 = 2 << 20;
 /// The longest that a call, or the wait for a host, may take.
-const CALL_DEADLINE: Duration = Duration::from_secs(60);
+pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(60);
 /// No test lasts as long as this TTL, so a lock that is lost has not simply expired.
 const LEASE_TTL: Duration = Duration::from_secs(86_400);
 /// Between two rounds: all workers share one machine.
@@ -82,7 +82,12 @@ impl Worker {
             _ => return Err(format!("unknown role: {role}").into()),
         };
 
-        let map = Map::open_with(dir, options)?.with_deadline(CALL_DEADLINE);
+        Self::on(Map::open_with(dir, options)?)
+    }
+
+    /// Makes a worker for a map that is open already.
+    pub(crate) fn on(map: Map) -> Result<Self> {
+        let map = map.with_deadline(CALL_DEADLINE);
         let lease = map.lease(LEASE_TTL)?;
         Ok(Self { map, lease, kept: Vec::new(), work: None })
     }

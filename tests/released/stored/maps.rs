@@ -41,8 +41,13 @@ const SHARED_BALLAST: u64 = 20;
 
 /// Lets `release` write the files in `folder`. With `SAVE_FIXTURE`, archives them and the files `more` as `fixture`.
 pub(super) async fn make_fixture(release: Release, fixture: &str, folder: &Path, more: &[&str]) {
-    let saves = std::env::var_os("SAVE_FIXTURE").is_some();
     make_identities(release, folder);
+    make_maps(release, fixture, folder, more).await;
+}
+
+/// As [`make_fixture`], in a `folder` that has the [identities](make_identities) already.
+pub(super) async fn make_maps(release: Release, fixture: &str, folder: &Path, more: &[&str]) {
+    let saves = std::env::var_os("SAVE_FIXTURE").is_some();
 
     let mut all = BTreeMap::new();
     all.insert(IN_MEMORY.name.to_owned(), make_cluster_in_memory(folder, &release.server(), saves).await);
@@ -60,7 +65,7 @@ pub(super) async fn make_fixture(release: Release, fixture: &str, folder: &Path,
 }
 
 /// Makes the secret and the certificates, and gives nodes 1 and 2 the secret in place of theirs.
-fn make_identities(release: Release, folder: &Path) {
+pub(super) fn make_identities(release: Release, folder: &Path) {
     steps::issue_identities(folder, &release.server(), 3);
     for id in [1, 2] {
         let identity = folder.join(format!("secrets/node-{id}"));
