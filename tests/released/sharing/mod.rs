@@ -1,7 +1,13 @@
-//! The processes of a release and of this build on the directory of one private map.
+//! The processes of a release and of this build on the directory of one private map or one member.
 
+#[cfg(target_os = "linux")]
+mod boards;
 mod languages;
+mod members;
 mod scenarios;
+#[cfg(target_os = "linux")]
+mod second_mounts;
 mod v0_4;
 mod v0_5;
 mod v0_6;
+mod v0_7;

@@ -63,7 +63,8 @@ pub(super) fn take_turns_under_load(release: Release) {
     map.close_and_verify(host);
 }
 
-/// The release knows nothing of the board from which the test's own guest has read. Python gives that board a process of its own.
+/// The test's own guest has read from a board, of which a release before 0.7.0 knows nothing. Python gives that board a process of
+/// its own.
 #[cfg(target_os = "linux")]
 pub(super) fn take_over_from_host_with_board(release: Release) {
     for ending in [Ending::Kill, Ending::Close] {
@@ -113,9 +114,7 @@ pub(super) fn refuse_unshared_opens(release: Release) {
         let assert_is_refused = || {
             let path = dir.to_str().unwrap();
             let refusal = match build.other(release) {
-                Build::Released(_) => {
-                    release.program("worker_v0_5").run(&["unshared", path]).expect_code(1).stderr
-                }
+                Build::Released(_) => release.worker().run(&["unshared", path]).expect_code(1).stderr,
                 Build::Current => format!("{:?}", Worker::open("unshared", path).err()),
             };
             assert!(refusal.contains("InUse"), "beside {build:?}: {refusal}");
@@ -190,7 +189,7 @@ pub(super) fn end(mut worker: RunningWorker, ending: Ending) {
 pub(super) struct SharedMap {
     release: Release,
     pub(super) dir: PathBuf,
-    /// The test's own guest.
+    /// The test's own guest, or its client of a cluster.
     reader: Map,
     started_workers: u64,
     /// The rounds of all workers that have finished.
@@ -200,7 +199,7 @@ pub(super) struct SharedMap {
 
 /// A worker that is making rounds under this name.
 pub(super) struct BusyWorker {
-    worker: RunningWorker,
+    pub(super) worker: RunningWorker,
     name: String,
 }
 
@@ -215,8 +214,14 @@ impl SharedMap {
         let host = start_host(&dir);
 
         let options = OpenOptions::new().guest().lock_timeout(DEADLINE);
-        let reader = Map::open_with(&dir, options).unwrap().with_deadline(DEADLINE);
-        (Self { release, dir, reader, started_workers: 0, finished_rounds: 0, folder }, host)
+        let reader = Map::open_with(&dir, options).unwrap();
+        (Self::read_by(reader, release, dir, folder), host)
+    }
+
+    /// Begins the account of the work on `dir`, whose map `reader` reads. `folder` takes temporary files.
+    pub(super) fn read_by(reader: Map, release: Release, dir: PathBuf, folder: TempDir) -> Self {
+        let reader = reader.with_deadline(DEADLINE);
+        Self { release, dir, reader, started_workers: 0, finished_rounds: 0, folder }
     }
 
     /// Starts a worker, and returns once it has made a round.
