@@ -25,7 +25,7 @@ const DISK_BYTES: u64 = 128 << 20;
 const MEMBER: u64 = 3;
 const LEADER: u64 = 1;
 /// Enough writes to go through all of the log's files many times.
-const WRITES_TO_RENEW_THE_LOG: u64 = 300;
+const WRITES_TO_RENEW_THE_LOG: u64 = 200;
 
 /// Shell commands that configure the compression of the mount point `$0`.
 const SETTINGS: [&str; 6] = [
@@ -168,19 +168,23 @@ async fn check_old_files(mut cluster: Cluster) -> Result<()> {
         cluster.wait_until_tolerates(0).await?;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    if cluster.copied_segments()?.is_empty() {
+    let old_segments = cluster.copied_segments()?;
+    if old_segments.is_empty() {
         return Err(ScriptError::SetupFailed("no log file is copied on write".into()));
     }
     println!("  the member counts as failed on its full disk");
 
+    // The log reuses files only on a disk with space, which btrfs shows after a sync.
     ballast.remove()?;
+    tools::run("sync", &["-f", &paths[1]])?;
     cluster.wait_until_tolerates(1).await?;
-    cluster.write(WRITES_TO_RENEW_THE_LOG).await?;
-    // A file that is kept for reuse has another name for a while, so one look would not do.
-    for _ in 0..20 {
-        cluster.write(5).await?;
-        cluster.check_segments_are_exempt()?;
+    for _ in 0..WRITES_TO_RENEW_THE_LOG {
+        cluster.write(1).await?;
+        if let Some(reused) = cluster.copied_segments()?.iter().find(|line| !old_segments.contains(line)) {
+            return Err(ScriptError::CheckFailed(format!("a new log file is copied on write: {reused}")));
+        }
     }
+    cluster.check_segments_are_exempt()?;
     println!("  with space again, it has replaced those files");
     cluster.work.check_read_back(&cluster.clerk).await
 }
