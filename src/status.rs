@@ -136,6 +136,11 @@ impl NodeStatusRow {
         self.counters.get("node_disk_free_bytes_now").copied()
     }
 
+    /// Returns whether the node lacks the disk space for another copy of the map. Releases before 0.8.0 do not report this.
+    pub fn is_short_of_disk_space(&self) -> Option<bool> {
+        self.counters.get(crate::wire::footprint::DISK_SHORT_GAUGE).map(|flag| *flag > 0)
+    }
+
     /// Returns whether the node passes leadership on whenever it can. Releases before 0.4.0 do not report this.
     pub fn declines_leadership(&self) -> Option<bool> {
         self.counters.get("node_no_lead").map(|flag| *flag > 0)
@@ -566,6 +571,7 @@ pub fn node_json(
 
     // Add the groups of values that are derived from the counters.
     object["ca"] = row.authorities().map(authorities_json).into();
+    object["disk_short"] = row.is_short_of_disk_space().into();
     object["disk_spare_bytes"] = metrics.disk_free_or_reclaimable_bytes().into();
     object["memory"] = json!(metrics.memory());
     object["tables"] = json!(metrics.tables());

@@ -89,7 +89,8 @@ pub enum Error {
     /// Backpressure: a limit is reached, and [`limit`](Self::limit) says which. Retry shortly, with less concurrency.
     #[error("busy: {0}")]
     Busy(&'static str),
-    /// The disk of the leader is full, or those of too many voters are. Free some space; reads and elections continue meanwhile.
+    /// The disk of a single node is full, or those of too many voters are. Free some space; reads and elections continue meanwhile.
+    /// In a cluster, a write that stores a value gets [`QuotaExceeded`](Self::QuotaExceeded) instead, which names the members.
     ///
     /// A write with an unknown outcome can still be resolved. If the write was not applied, resolving it takes one log
     /// entry of less than 400 bytes, which must fit into the leader's existing log files and reach a quorum. The
@@ -178,8 +179,8 @@ pub enum Error {
     /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, locks, and writes that do not grow
     /// the map still work.
     ///
-    /// `set_by` may also name another bound: the memory for TTLs, or the disk space that is reserved for merging
-    /// tables. The latter refuses overwrites too.
+    /// `set_by` may also name another bound: the memory for TTLs, or the disk space that members reserve for another copy
+    /// of the map. The latter refuses overwrites too.
     #[error("{}", quota_message(*used, *quota, *set_by))]
     #[non_exhaustive]
     QuotaExceeded {
@@ -454,13 +455,20 @@ fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
                  without `max_protocol`, delete keys that have one, or add memory"
             );
         }
+        Some(source @ QuotaSource::Merge { id: None, .. }) => {
+            return format!(
+                "{source} is too small for another copy of the map and its log, by {} bytes: free disk space, or delete keys",
+                used.saturating_sub(quota).max(1)
+            );
+        }
         Some(source @ QuotaSource::Merge { .. }) => {
             return format!(
-                "the write would take {source}, which has {quota} bytes for them and needs {used}: free disk space, or delete keys"
+                "{source} is too small for another copy of the map and its log: free disk space there; deleting keys helps \
+                 only while some space is free"
             );
         }
         Some(QuotaSource::Setting) => "",
-        Some(QuotaSource::Disk { .. }) => " free disk space,",
+        Some(QuotaSource::Disk { .. }) => " enlarge that disk,",
         Some(QuotaSource::Member { .. }) => " give that node more memory, remove it if it is gone for good,",
         Some(QuotaSource::Process { .. }) | None => " add memory,",
     };
@@ -514,6 +522,10 @@ impl From<Refusal> for Error {
             Refusal::QuotaExceeded { used, quota } => Self::QuotaExceeded { used, quota, set_by: None },
             Refusal::AtQuota { used, quota, set_by } => {
                 Self::QuotaExceeded { used, quota, set_by: Some(set_by) }
+            }
+            Refusal::ShortOfSpace { members: [first, others @ ..], space, needed, .. } => {
+                let set_by = QuotaSource::Merge { id: Some(first), space, needed, others };
+                Self::QuotaExceeded { used: needed, quota: space, set_by: Some(set_by) }
             }
         }
     }

@@ -47,6 +47,7 @@ mod private;
 mod quota;
 mod removals;
 mod rounds;
+mod shortage;
 mod snapshots;
 mod stamps;
 mod tables;
@@ -182,8 +183,6 @@ struct TestCluster {
     partitioned: Vec<usize>,
     /// Nodes whose syncs do not finish.
     stalled_disks: Vec<usize>,
-    /// What each disk has free.
-    free_bytes: u64,
     next_request_id: u64,
 }
 
@@ -203,8 +202,7 @@ impl TestCluster {
 
     /// Before anything has happened.
     fn unstarted(nodes: Vec<(Replica, RecordingEffects)>) -> Self {
-        let (partitioned, stalled_disks, free_bytes) = (vec![], vec![], u64::MAX);
-        Self { nodes, now: Duration::ZERO, partitioned, stalled_disks, free_bytes, next_request_id: 1 }
+        Self { nodes, now: Duration::ZERO, partitioned: vec![], stalled_disks: vec![], next_request_id: 1 }
     }
 
     fn of_three() -> Self {
@@ -249,10 +247,9 @@ impl TestCluster {
             return false;
         }
         let Some(number) = self.nodes[at].1.submitted.pop_front() else { return false };
-        let (through, free_bytes) = (Some(number), self.free_bytes);
         self.step(
             at,
-            ReplicaInput::Durable(LogSyncReport { through, free_bytes, ..LogSyncReport::default() }),
+            ReplicaInput::Durable(LogSyncReport { through: Some(number), ..LogSyncReport::default() }),
         );
         true
     }

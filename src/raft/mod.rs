@@ -576,6 +576,12 @@ impl Raft {
         self.status().peers.iter().any(|status| status.id == peer && status.matched < self.snapshot_index())
     }
 
+    /// Returns whether this node leads, and has not heard from `peer` for an election timeout or two.
+    pub fn is_silent(&self, peer: NodeId) -> bool {
+        let RaftRole::Leader(leader) = &self.role else { return false };
+        leader.peers.get(&peer).is_some_and(|progress| !progress.is_recently_active())
+    }
+
     /// Returns whether this node is *outrun*: a leader has committed entries beyond the end of this log. If so, a
     /// quorum without this node holds every committed entry that this node has.
     pub fn is_outrun(&self) -> bool {

@@ -29,7 +29,7 @@ use super::WireError;
 use super::addresses::NodeAddresses;
 use super::cluster::{ClusterInfo, ClusterInitRequest};
 use super::members::{Members, NodeInfo};
-use super::quota::{Quota, QuotaSource};
+use super::quota::{NAMED_MEMBERS_MAX, Quota, QuotaSource};
 pub use super::status::{Metrics, NodeStatus};
 use super::turn::TransactionTurnRequest;
 pub use super::welcome::{ClientHello, ReportedClusterId, ServerHello, ServerTiming, ServerWelcome};
@@ -567,7 +567,7 @@ pub enum Refusal {
     },
     /// The node has reached a temporary limit. The client should retry a little later.
     Busy,
-    /// The leader's disk has no free space for more log entries.
+    /// The leader's disk, or one in every quorum, has no free space for more log entries.
     NoSpace,
     /// The key or value is over its limit.
     TooLarge {
@@ -634,6 +634,18 @@ pub enum Refusal {
         /// What the node waits for.
         #[serde(with = "text")]
         why: String,
+    },
+    /// No quorum has the disk space for a write that stores a value. Clients of release 0.7.0 and earlier get `NoSpace`
+    /// if `is_full`, and otherwise `AtQuota` with the first member.
+    ShortOfSpace {
+        /// The ids of the voters that lack space, filled up with zeros.
+        members: [u64; NAMED_MEMBERS_MAX],
+        /// The bytes that the first of them has for the map, or 0 if the leader does not know.
+        space: u64,
+        /// The bytes that the map, another copy of it and the log need.
+        needed: u64,
+        /// Whether deletes are refused too.
+        is_full: bool,
     },
 }
 

@@ -17,6 +17,8 @@ pub(crate) const MEMORY_LIMIT_GAUGE: &str = "node_memory_bytes_now";
 pub(crate) const RESIDENT_MEMORY_GAUGE: &str = "node_resident_bytes_now";
 /// The gauge with the free bytes on a node's disk.
 pub(crate) const DISK_FREE_GAUGE: &str = "node_disk_free_bytes_now";
+/// The gauge that is 1 while a node is short of disk space.
+pub(crate) const DISK_SHORT_GAUGE: &str = "node_disk_short_now";
 
 /// A node's memory, from [`Metrics::memory`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]

@@ -372,7 +372,7 @@ fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients()
         ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
         assert_eq!(refusal, expected);
     }
-    let no_room = at_quota(super::quota::QuotaSource::Merge { id: Some(2), space: 8, needed: 7 });
+    let no_room = at_quota(super::quota::QuotaSource::merge(Some(2), 8, 7));
     check_response(Err(no_room.clone()), "05010d07080501020807");
     check_response(Err(Refusal::NoDescriptors), "05010e");
     let not_serving = Refusal::NotServing { leader: None, why: "w".into() };
@@ -387,6 +387,18 @@ fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients()
             ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
             assert_eq!(refusal, expected);
         }
+    }
+    let short = |is_full| Refusal::ShortOfSpace { members: [2, 3, 0], space: 8, needed: 7, is_full };
+    check_response(Err(short(true)), "050110020300080701");
+    for (protocol_max, is_full, expected) in [
+        (4, false, Refusal::NoSpace),
+        (5, false, at_quota(super::quota::QuotaSource::merge(Some(2), 8, 7))),
+        (5, true, Refusal::NoSpace),
+        (6, true, short(true)),
+    ] {
+        let mut refusal = short(is_full);
+        ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
+        assert_eq!(refusal, expected);
     }
     let key = Bytes::from_static(b"k");
     check_response(Err(Refusal::PermissionDenied { key, is_range: false, is_write: true }), "05010c016b0001");
@@ -482,13 +494,14 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
         (
             ClientHello::CURRENT,
             ReportedClusterId::NoId,
-            "0105",
+            "0106",
             "050703000a32",
             newest(ReportedClusterId::NoId),
         ),
         (up_to(3), id, "0103", &with_id, welcome(3, id)),
         (up_to(4), id, "0104", &of_fourth, ServerWelcome { is_since_0_5: false, ..newest(id) }),
-        (ClientHello::CURRENT, id, "0105", &of_newest, newest(id)),
+        (up_to(5), id, "0105", &of_newest, newest(id)),
+        (ClientHello::CURRENT, id, "0106", &of_newest, newest(id)),
     ] {
         let bytes = newest(cluster).encode(&hello).expect("encodes");
         assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [client_hello, response]);

@@ -57,24 +57,31 @@ pub enum QuotaSource {
     Disk {
         /// The voter's node id, or `None` if it is the only member.
         id: Option<u64>,
-        /// The disk's capacity for the map: the free bytes, plus the bytes that the map's tables occupy.
+        /// The size of the disk in bytes. A voter of a release up to 0.7.0 states its free bytes plus its own files.
         space: u64,
     },
     /// The memory for the TTLs of a map that is larger than memory. This source appears only in an error, whose sizes
     /// then refer to the TTLs.
     Ttls,
-    /// The disk space that a member must keep free to merge all its tables. This source appears only in an error, whose
-    /// sizes then refer to that disk.
+    /// The disk space that a member must keep free for another copy of the map: a merge of all its tables, or its next
+    /// snapshot. This source appears only in an error, whose message names the members that lack that space.
     #[non_exhaustive]
     Merge {
-        /// The member's node id, or `None` if it is the only member.
+        /// The node id of the first such member, or `None` if it is the only member.
         id: Option<u64>,
-        /// The disk's capacity for the map: the free bytes, plus the bytes that the map's tables occupy.
+        /// That member's free bytes, plus the bytes that the map occupies. 0 if the leader does not know them.
         space: u64,
-        /// The bytes that the tables, their merge and the log need.
+        /// The bytes that the map, its copy and the log need.
         needed: u64,
+        /// The ids of further such members, filled up with zeros.
+        #[doc(hidden)]
+        #[serde(skip)]
+        others: [u64; NAMED_MEMBERS_MAX - 1],
     },
 }
+
+/// The most members that a refusal for disk space names. That many are a quorum of five voters.
+pub const NAMED_MEMBERS_MAX: usize = 3;
 
 /// The bytes in a mebibyte, the unit in which sizes are displayed.
 const MIB: u64 = 1 << 20;
@@ -87,6 +94,11 @@ const QUOTA_MEMORY_GAUGE: &str = "map_quota_memory_bytes_now";
 const QUOTA_DISK_GAUGE: &str = "map_quota_disk_bytes_now";
 
 impl QuotaSource {
+    /// Returns the source [`Merge`](Self::Merge) for one member.
+    pub(crate) fn merge(id: Option<u64>, space: u64, needed: u64) -> Self {
+        Self::Merge { id, space, needed, others: Default::default() }
+    }
+
     /// Encodes the source as three gauges for a node's metrics, each as a name and a value.
     pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
         let (id, memory, space) = match self {
@@ -123,13 +135,15 @@ impl fmt::Display for QuotaSource {
         match self {
             Self::Setting => f.write_str("an operator"),
             Self::Disk { id: Some(id), space } => {
-                write!(f, "the space on the disk of node {id} ({} MiB)", space / MIB)
+                write!(f, "the size of the disk of node {id} ({} MiB)", space / MIB)
             }
-            Self::Disk { id: None, space } => write!(f, "the space on the disk ({} MiB)", space / MIB),
-            Self::Merge { id: Some(id), .. } => {
-                write!(f, "the room for a merge of the tables on the disk of node {id}")
+            Self::Disk { id: None, space } => write!(f, "the size of the disk ({} MiB)", space / MIB),
+            Self::Merge { id: Some(id), others, .. } => {
+                let disks = if others[0] == 0 { "disk" } else { "disks" };
+                write!(f, "the free space on the {disks} of node {id}")?;
+                others.iter().filter(|id| **id != 0).try_for_each(|id| write!(f, " and node {id}"))
             }
-            Self::Merge { id: None, .. } => f.write_str("the room for a merge of the tables on the disk"),
+            Self::Merge { id: None, .. } => f.write_str("the free space on the disk"),
             Self::Ttls => f.write_str("the memory for TTLs below cluster version 5"),
             Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory / MIB),
             Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory / MIB),

@@ -45,6 +45,9 @@ const PROTOCOL_WITH_BATCHED_TRANSACTIONS: u32 = 4;
 /// Transactions may have more than 1,024 conditions and steps, and a conditional read may ask for a page backwards or
 /// for keys only.
 const PROTOCOL_WITH_NAMED_BOUNDS: u32 = 5;
+/// The version that adds a refusal with the members that lack disk space. Only a client states it, because a node's
+/// welcome and all requests are those of version 5.
+const PROTOCOL_WITH_SHORT_MEMBERS: u32 = 6;
 /// The first bytes of a notice. No response starts with them, because a response's id is followed by 0 for `Ok` or 1
 /// for `Err`.
 const CLUSTER_ID_NOTICE_PREFIX: [u8; 2] = [0, 2];
@@ -132,7 +135,7 @@ impl From<Option<ClusterUuid>> for ReportedClusterId {
 impl ClientHello {
     /// The hello that this build sends.
     pub const CURRENT: Self =
-        Self { protocol_min: FIRST_CLIENT_PROTOCOL, protocol_max: PROTOCOL_WITH_NAMED_BOUNDS };
+        Self { protocol_min: FIRST_CLIENT_PROTOCOL, protocol_max: PROTOCOL_WITH_SHORT_MEMBERS };
 
     /// Returns whether the client understands cluster ids and notices.
     pub fn supports_cluster_id(&self) -> bool {
@@ -141,6 +144,14 @@ impl ClientHello {
 
     /// Replaces a refusal that this client is too old to decode by the closest refusal that it knows.
     pub fn downgrade_refusal(&self, refusal: &mut Refusal) {
+        if let Refusal::ShortOfSpace { members: [first, ..], space, needed, is_full } = *refusal
+            && self.protocol_max < PROTOCOL_WITH_SHORT_MEMBERS
+        {
+            let set_by = QuotaSource::merge(Some(first), space, needed);
+            let at_quota = Refusal::AtQuota { used: needed, quota: space, set_by };
+            *refusal = if is_full { Refusal::NoSpace } else { at_quota };
+        }
+
         // Two refusals are new in version 5.
         let is_before_version_5 = self.protocol_max < PROTOCOL_WITH_NAMED_BOUNDS;
         if is_before_version_5 {

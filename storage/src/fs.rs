@@ -250,6 +250,12 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Returns the bytes that may still be written below `dir`, or `u64::MAX` if the file system reports no limit.
     fn available_space(&self, dir: &Path) -> io::Result<u64>;
 
+    /// Returns the size in bytes of the disk under `dir`, or `u64::MAX` if the file system reports no limit.
+    #[doc(hidden)]
+    fn disk_size(&self, _dir: &Path) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+
     /// Returns the bytes of the disk under `dir` that hold no data: the free space, plus what the file system has
     /// allocated ahead for the files named in `growing`, and takes back when it runs short.
     #[doc(hidden)]

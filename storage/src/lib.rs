@@ -112,7 +112,7 @@ pub use salvage::SalvagedLog as Salvaged;
 pub use salvage::{ContiguousLogRun, SalvagedLog, salvage};
 pub use segment::sealed::{SealedSegment, find};
 #[doc(hidden)]
-pub use usage::{disk_capacity, free_space_for, stored_bytes};
+pub use usage::{disk_capacity, free_space_for, measure_disk, stored_bytes};
 #[doc(hidden)]
 pub use verify::SegmentRole as Part;
 #[doc(hidden)]

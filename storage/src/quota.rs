@@ -222,6 +222,10 @@ impl<F: Fs> Fs for QuotaFs<F> {
         Ok(self.inner.available_space(dir)?.min(self.bytes_left(dir)?))
     }
 
+    fn disk_size(&self, dir: &Path) -> io::Result<u64> {
+        Ok(self.inner.disk_size(dir)?.min(self.bytes))
+    }
+
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         Ok(self.inner.unused_space(dir, growing)?.min(self.bytes_left(dir)?))
     }

@@ -1,7 +1,7 @@
 //! Measures how much of its disk a data directory occupies, and how much it could occupy.
 //!
-//! A node derives its size limits from the disk's *capacity*: the free space plus the directory's own files. Unlike the
-//! free space alone, the capacity does not shrink as the map grows.
+//! A starting node sizes its log's files by the disk's *capacity*: the free space plus the directory's own files. Unlike
+//! the free space alone, the capacity does not shrink as the map grows.
 
 use std::io;
 use std::path::Path;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::fs::{File, Fs};
 use crate::names::is_data_dir_file_name;
 use crate::names::temporary::is_temporary;
+use crate::table::DiskUsage;
 
 /// A directory of up to one part in this many of the free space is too small to be worth a second measurement.
 const NEGLIGIBLE_DIVISOR: u64 = 10_000;
@@ -27,6 +28,13 @@ pub fn disk_capacity<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
     let free = dir.ancestors().find_map(|path| fs.available_space(path).ok())?;
     let after = if before > free / NEGLIGIBLE_DIVISOR { stored_bytes(fs, dir) } else { before };
     Some(free.saturating_add(before.min(after)))
+}
+
+/// Returns the size and the free space of the disk under `dir`, without looking at any file. Returns `None` on an error.
+#[doc(hidden)]
+pub fn measure_disk<F: Fs>(fs: &F, dir: &Path) -> Option<DiskUsage> {
+    let free = fs.unused_space(dir, &[]).ok()?;
+    Some(DiskUsage { size: fs.disk_size(dir).ok()?, free, ..DiskUsage::default() })
 }
 
 /// Returns the total size in bytes of the log, the snapshots, the tables and the state files in `dir`. Files that

@@ -187,8 +187,9 @@ async fn a_node_starts_on_a_full_disk() -> TestResult {
     fs.set_quota(Some(fs.used()));
     let node = start_single_node(&fs).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
-    // The spare segment that it had before is room for more.
-    node.put("more", "2").await?;
+    // The spare segment that it had before takes deletes, and is kept for them.
+    assert!(matches!(node.put("more", "2").await, Err(CallError::NoSpace)));
+    node.delete("kept").await?;
     Ok(())
 }
 

@@ -132,8 +132,19 @@ async fn a_full_disk_ends_writes_that_have_no_deadline() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(refusal, Error::NoSpace), "{refusal}");
+    assert!(
+        matches!(refusal, Error::QuotaExceeded { set_by: Some(raftmap::QuotaSource::Merge { .. }), .. }),
+        "{refusal}"
+    );
     assert_eq!(map.len().await.unwrap(), stored);
+
+    // The space that the map has kept for a copy of itself goes too.
+    fs.set_quota(Some(fs.used()));
+    let put = async || match within_deadline(map.put("key", "")).await {
+        Err(Error::NoSpace) => Ok(()),
+        other => Err(other),
+    };
+    eventually("the disk to be full", put).await;
     within_deadline(map.shutdown()).await.unwrap();
 }
 

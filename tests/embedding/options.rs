@@ -7,17 +7,16 @@ use support::DEADLINE;
 
 #[tokio::test]
 async fn the_quota_is_a_third_of_the_disk_also_for_a_map_that_fits_in_memory() {
-    for (disk_bytes, quota, expected) in [
-        (24 << 20, (23 << 20) / 3, "the space on the disk"),
-        (600 << 20, (592 << 20) / 3, "the space on the disk"),
-    ] {
+    for disk_bytes in [24 << 20, 600 << 20] {
+        // Other programs have taken half of it.
         let disk = raftmap_storage::model::ModelFs::new(1);
-        disk.set_quota(Some(disk_bytes));
+        disk.set_size(disk_bytes);
+        disk.set_quota(Some(disk_bytes / 2));
         let map =
             raftmap::Node::open_on(disk, "/map".into(), OpenOptions::new().memory(64 << 20)).await.unwrap();
         let found = map.quota().await.unwrap();
-        assert_eq!(found.limit.unwrap() >> 20, quota >> 20, "{found:?}");
-        assert!(found.set_by.unwrap().to_string().contains(expected), "{found:?}");
+        assert_eq!(found.limit, Some(disk_bytes / 3), "{found:?}");
+        assert!(found.set_by.unwrap().to_string().contains("the size of the disk"), "{found:?}");
     }
 }
 

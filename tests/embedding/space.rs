@@ -197,16 +197,20 @@ async fn a_log_without_a_bound_is_compacted_on_request() {
 async fn a_disk_without_room_for_the_next_segment_refuses_a_write_and_a_compaction() {
     let disk = ModelFs::new(1);
     let node = Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()).await.unwrap();
-    node.put_many(rows(5)).await.unwrap();
     node.compact().await.unwrap();
     disk.set_quota(Some(disk.used() + 100_000));
     assert!(matches!(within_deadline(node.put("large", vec![0; 500_000])).await, Err(Error::NoSpace)));
     node.put("small", "fits").await.unwrap();
+
+    disk.set_quota(None);
+    node.put_many(rows(5)).await.unwrap();
+    node.compact().await.unwrap();
+    disk.set_quota(Some(disk.used() + 100_000));
     assert!(matches!(within_deadline(node.compact()).await, Err(Error::NoSpace)));
-    node.put("small", "still fits").await.unwrap();
+    node.delete("small").await.unwrap();
 
     // Far less than one segment of the full size.
-    disk.set_quota(Some(disk.used() + 4_000_000));
+    disk.set_quota(Some(disk.used() + 6_000_000));
     node.put("large", vec![0; 500_000]).await.unwrap();
     node.put_many(rows(5)).await.unwrap();
     node.compact().await.unwrap();

@@ -4,10 +4,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftmap::Transaction;
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::quota::QuotaFs;
 use support::{Nodes, TIMING, assert_stays_pending, eventually, pause};
+use tokio::task::JoinSet;
 
 use crate::slow_fs::{SlowFs, put_all, start_nodes_on};
 
@@ -31,15 +33,33 @@ async fn a_node_survives_a_brief_lack_of_file_descriptors() {
 
 /// Nodes of which more was asked at once than their disks take. Their leader holds no entry that has no place on its disk.
 async fn start_nodes_with_full_disks(fs: impl Fs, count: u64) -> Nodes {
-    // Every file of a segment is a little more than a value may have.
-    let nodes = start_nodes_on(&QuotaFs::new(fs, 6 << 20), count, 4 << 20, TIMING).await;
+    // Every file of a segment is a little more than a value may have, so the disk holds two.
+    const DISK_BYTES: u64 = 3 << 20;
+    let nodes = start_nodes_on(&QuotaFs::new(fs, DISK_BYTES), count, 4 << 20, TIMING).await;
     nodes[1].put("key", "value").await.unwrap();
-    // The default quota may refuse the writes before the disks are full.
-    eventually("a larger quota", async || nodes[1].set_quota(Some(4 << 20)).await).await;
+
+    // Once the log has both files, another program takes the space that a snapshot would need.
+    for (id, config) in &nodes.configs {
+        eventually("a spare segment", async || {
+            // The size is reported with each sync.
+            nodes[1].delete("absent").await.unwrap();
+            nodes[*id].node.node_status().await.unwrap().disk_bytes > 2 << 20
+        })
+        .await;
+        std::fs::File::create(config.dir.join("other")).unwrap().set_len(DISK_BYTES).unwrap();
+    }
+
+    // Values are refused long before the logs are full, but deletes are not.
     let leader = async || &nodes[nodes.leader().await];
+    let long_deletes = (0..15).fold(Transaction::new(), |all, key| all.delete(format!("{key:04000}")));
     eventually("a full disk", async || {
-        let written = put_all(&leader().await.with_deadline(Duration::from_secs(2)), 300, 60_000).await;
-        assert!(written < 300, "the disk took all of it");
+        let mut deletes = JoinSet::new();
+        for _ in 0..300 {
+            let (clerk, transaction) =
+                (leader().await.with_deadline(Duration::from_secs(2)), long_deletes.clone());
+            deletes.spawn(async move { clerk.commit(transaction).await.is_ok() });
+        }
+        assert!(deletes.join_all().await.contains(&false), "the disk took all of it");
         leader().await.node.node_status().await.unwrap().no_space
     })
     .await;

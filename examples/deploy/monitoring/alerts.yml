@@ -99,7 +99,7 @@ groups:
           summary: "Cluster {{ $labels.cluster }} refuses writes at its quota"
           description: "Delete keys, or add the memory or disk that `raftmap quota` names. With RaftmapTtlsNearLimit, add memory."
 
-      # A map with tables keeps room for a merge, so this can begin while the disk is far from full.
+      # A member keeps room for another copy of the map, so this can begin while the disk is far from full.
       - alert: RaftmapWritesRefusedForSpace
         expr: sum by (cluster) (increase(raftmap_requests_refused_total{reason="no_space"}[5m])) > 0
         labels:
@@ -265,13 +265,13 @@ groups:
 
       # The spare space includes what merges of tables give back, so no merge raises this or the next two.
       - alert: RaftmapDiskLow
-        expr: raftmap_disk_spare_bytes < raftmap_disk_needed_bytes
+        expr: raftmap_disk_spare_bytes < raftmap_disk_needed_bytes or raftmap_disk_short == 1
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.instance }} may lack room for the next snapshot or merge"
-          description: "Without a snapshot the log fills the disk; without room for a merge of all tables, a leader refuses writes. Free some space."
+          description: "Such a member may fall behind, and writes fail once no quorum has that room. Free some space."
 
       # The short range leaves out a single large file.
       - alert: RaftmapDiskFillsUp

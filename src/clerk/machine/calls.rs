@@ -110,6 +110,20 @@ pub(super) enum WritePayload {
     Transaction(Transaction),
 }
 
+impl WritePayload {
+    /// Returns whether the write may store a value.
+    pub(super) fn stores_values(&self) -> bool {
+        use crate::kv::TransactionWriteStep::{Clear, Delete, Touch};
+        match self {
+            Self::Command(command) => !matches!(command, Command::Delete { .. }),
+            Self::Transaction(transaction) => {
+                let (_, steps) = transaction.parts();
+                steps.iter().any(|step| !matches!(step, Delete { .. } | Clear { .. } | Touch { .. }))
+            }
+        }
+    }
+}
+
 /// What a call is waiting for.
 #[derive(Debug)]
 pub(super) enum CallState {

@@ -78,6 +78,7 @@ impl ClientMachine {
             | Refusal::NoDescriptors
             | Refusal::QuotaExceeded { .. }
             | Refusal::AtQuota { .. }
+            | Refusal::ShortOfSpace { .. }
             | Refusal::TooLarge { .. }
             | Refusal::SessionExpired
             | Refusal::SessionTableFull

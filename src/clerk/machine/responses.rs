@@ -341,6 +341,7 @@ impl ClientMachine {
             | Refusal::NoDescriptors
             | Refusal::QuotaExceeded { .. }
             | Refusal::AtQuota { .. }
+            | Refusal::ShortOfSpace { .. }
             | Refusal::TooLarge { .. }
             | Refusal::BadRequest { .. }
             | Refusal::AdminRequest(_)

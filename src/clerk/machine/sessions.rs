@@ -69,7 +69,7 @@ impl ClientMachine {
             Ok(_) => self.servers.switch_away_from(self.now, server),
             // In the next three cases, waiting would not get the blocked writes a session: the node lacks disk space or
             // file descriptors, or it is the only server of a map without a network.
-            Err(refusal @ (Refusal::NoSpace | Refusal::NoDescriptors)) => {
+            Err(refusal @ (Refusal::NoSpace | Refusal::ShortOfSpace { .. } | Refusal::NoDescriptors)) => {
                 self.opener.on_node_exhausted(self.now);
                 self.fail_blocked_writes(&refusal);
             }
@@ -109,7 +109,16 @@ impl ClientMachine {
     /// Ends the blocked writes with `refusal`. They have no sequence number, so they were never executed.
     fn fail_blocked_writes(&mut self, refusal: &Refusal) {
         while let Some(id) = self.calls.first_awaiting_sequence_number() {
-            self.finish_call(id, CallOutcome::NotDone(refusal.clone()));
+            // A write that stores no value is not told of a quota.
+            let stores_values = matches!(
+                self.calls.get(id),
+                Some(ClientCall { kind: CallKind::Write { payload, .. }, .. }) if payload.stores_values()
+            );
+            let refusal = match refusal {
+                Refusal::ShortOfSpace { .. } if !stores_values => Refusal::NoSpace,
+                _ => refusal.clone(),
+            };
+            self.finish_call(id, CallOutcome::NotDone(refusal));
         }
     }
 

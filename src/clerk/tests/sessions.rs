@@ -126,6 +126,34 @@ fn a_write_fails_at_once_if_the_session_open_is_refused_for_disk_space_or_descri
 }
 
 #[test]
+fn a_put_that_gets_no_session_hears_of_the_members_that_lack_space_and_a_delete_gets_no_space() {
+    let mut machine = ClientMachine::new(vec![remote_server(1)], 4);
+    let put = machine.start_write(ms(0), ms(20_000), put_command("first"));
+    let delete = machine.start_write(ms(0), ms(20_000), Command::Delete { key: "k".into() });
+    machine.take_outputs();
+    machine.on_link_up(ms(1), A);
+    let open = take_only_request(&mut machine, A);
+
+    let refusal = Refusal::ShortOfSpace { members: [1, 3, 0], space: 0, needed: 9, is_full: true };
+    respond(&mut machine, 2, A, open.id, Err(refusal.clone()));
+    let outputs = machine.take_outputs();
+    assert!(
+        outputs.contains(&ClientAction::Finish(put, CallOutcome::NotDone(refusal.clone()))),
+        "{outputs:?}"
+    );
+    assert!(
+        outputs.contains(&ClientAction::Finish(delete, CallOutcome::NotDone(Refusal::NoSpace))),
+        "{outputs:?}"
+    );
+
+    let message = crate::clerk::error::Error::from(refusal).to_string();
+    assert!(
+        message.contains("disks of node 1 and node 3 is") && message.contains("free disk space"),
+        "{message}"
+    );
+}
+
+#[test]
 fn a_late_close_response_for_an_old_session_does_not_end_the_new_session() {
     let mut machine = client_with_session();
     machine.close_session(ms(10), ms(1_000));

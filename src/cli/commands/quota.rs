@@ -36,23 +36,19 @@ and ends the way back to release 0.2.0, so it is refused while a member runs wit
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
 
-In detail, the default is a third of the space that the smallest voter has for the map: what is free, also within `--disk-quota`, \
-and what its files take now. With 80 GiB free and 10 GiB of files, that is 30 GiB. It is a quarter if some voter could keep so large \
-a map in memory, because that voter's snapshot takes the space twice.
+In detail, the default is a third of the size of the smallest voter's disk, or of its `--disk-quota`. It is a quarter if some voter \
+could keep so large a map in memory, because that voter's snapshot takes the space twice.
 
-A map that is in memory may have its voters' share of memory, but at most a third of the most space that its leader's disk has had since \
-its start.
+On a small disk the log is kept shorter, and the latest changes are written sooner.
 
-On a small disk the log takes at most a twelfth of that space, and the latest changes are written sooner.
-
-The quota falls when other programs fill a disk. So one voter's full \
-disk can keep the map from growing, even while that voter is down: free some space there, remove the voter, or set a quota.
+The quota does not fall when other programs fill a disk. Writes fail only once no quorum has the free space for another copy of the \
+map.
 
 If an upgrade or reduced memory leaves a cluster's map more than an eighth above its default quota, that quota rises to twice \
 what fits in memory, unless the disks allow more. A map of 600 MiB on members with room for 512 MiB thus gets 1 GiB, and writes \
 go on. Where tables are not possible, the members log a warning.
 
-A large map has two more bounds: the room for a merge and, at cluster version 4, the memory for TTLs. Members log a warning \
+There are two more bounds: that free space and, for a large map at cluster version 4, the memory for TTLs. Members log a warning \
 at 80 % of each. \
 A few writes may use a headroom beyond each bound. It is a sixteenth of the bound, from 64 KiB to 16 MiB, and at most an \
 eighth of the default quota or a larger one that is set. If the map is far beyond its quota, the headroom begins at the map's \

@@ -96,7 +96,7 @@ impl PlannedFault {
         match self.variant {
             variant if variant.targets_leader() => leader.into_iter().collect(),
             FaultVariant::KillMajority | FaultVariant::StopMajority => order.take(majority).collect(),
-            // A leader with a full disk accepts no more writes, so the other disks would never fill.
+            // The leader keeps its space, and must learn of the shortage from its followers.
             FaultVariant::FullMajority => order.filter(|node| Some(*node) != leader).take(majority).collect(),
             FaultVariant::KillAll => order.collect(),
             _ => order.take(1).collect(),

@@ -96,6 +96,7 @@ function problemOf(node) {
   if (isDown(node)) return isNumber(node.silent_s) ? `has been unreachable ${silentSince(node)}` : "is unreachable";
   if (node.error) return "belongs to another cluster";
   if (node.no_space) return "has a full disk";
+  if (node.disk_short) return "is short of disk space";
   if (isFilling(node)) return `is being rebuilt from a snapshot: ${percent(node.filled_bytes / node.fill_bytes)}`;
   if (node.tables?.damaged > 0) return `has a damaged table${node.tables.awaits_repair > 0 ? ", and awaits its repair" : ""}`;
   if (node.seat === "waiting") return "has no data yet";
@@ -277,7 +278,7 @@ function showMember(row, node, report) {
   const part = (selector) => row.querySelector(selector);
   const known = (value, format) => (node.error ? "" : value == null ? NONE : format(value));
   const isUnsettled = problemOf(node) || !isNumber(report.leader);
-  row.dataset.tone = isDown(node) || node.error || node.no_space ? "bad" : isUnsettled ? "warn" : "good";
+  row.dataset.tone = isDown(node) || node.error || node.no_space || node.disk_short ? "bad" : isUnsettled ? "warn" : "good";
   row.dataset.leads = node === leaderOf(report);
   setText(part(".name"), nameOf(node.id));
   setText(part(".here"), node.id === report.node ? "this node" : "");
@@ -298,7 +299,7 @@ function showMember(row, node, report) {
   const notes = [
     // This one error is left out, because the row already says "unreachable".
     node.error !== `${node.address} does not respond` && node.error,
-    node.no_space && "its disk is full",
+    node.no_space ? "its disk is full" : node.disk_short && "it is short of disk space",
     node.waits_for,
     node.forgot && `its data directory was quarantined at its last start: ${node.forgot}`,
     report.cluster_ids?.length > 1 && node.cluster_id && `cluster ${node.cluster_id}`,

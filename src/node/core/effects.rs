@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_storage::SpaceReclaimStep;
-use raftmap_storage::table::Table;
+use raftmap_storage::table::{DiskUsage, Table};
 use raftmap_storage::types::{Batch, ClusterId, NodeId, SnapshotId, Term};
 
 pub use self::input::{ClientId, CompactCondition, LogSyncReport, ReceivedSnapshot, ReplicaInput, Requester};
@@ -244,13 +244,15 @@ pub trait MembershipEffects {
 /// Measurements of the machine and of the components outside the replica. No method may block. The default methods
 /// report that nothing is known.
 pub trait MeasurementEffects {
-    /// Returns whether the disk is full and copies on write, so that the space in the log's files may not take a vote.
-    fn may_lack_space_to_vote(&self) -> bool {
+    /// Returns whether a disk with `free_bytes` may have no space for a vote even in the log's files, because it copies
+    /// on write.
+    fn may_lack_space_to_vote(&self, _free_bytes: u64) -> bool {
         false
     }
 
-    /// Returns the free bytes on the disk, or `None` if they are unknown.
-    fn free_bytes(&self) -> Option<u64> {
+    /// Returns the size and the free space of the disk, or `None` if they are unknown. A disk may be slow to answer, so
+    /// only a node without peers calls this.
+    fn read_disk(&self) -> Option<DiskUsage> {
         None
     }
 

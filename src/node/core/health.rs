@@ -57,6 +57,11 @@ impl HealthNotes {
             .map(|(peer, _)| *peer)
     }
 
+    /// Returns whether `peer` has said that it is not sound.
+    pub(super) fn is_impaired(&self, peer: NodeId) -> bool {
+        self.impaired().any(|id| id == peer)
+    }
+
     /// Returns whether `peer` has said that it can take no more changes.
     pub(super) fn is_full(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|exchange| exchange.received == MemberHealth::Full)

@@ -9,15 +9,10 @@
 //! 1. It starts with the *configured* bound, `max_raft_state`, say 64 MiB. `None` means an unbounded log.
 //! 2. It lets the bound grow with the map, as [`LogGrowthPolicy`] says, because each snapshot writes the whole map. A
 //!    policy of half the map's size gives 150 MiB.
-//! 3. It caps the bound so that the log's files and two snapshots fit into the disk's *capacity*. On a large disk, the
+//! 3. It caps the bound so that the log's files and two snapshots fit on a disk of this size. On a large disk, the
 //!    bound stays at 150 MiB.
 //!
-//! Two more sizes are derived from the log bound:
-//!
-//! - The *hard limit* is the size at which the Raft core refuses new entries. It is twice the bound, here 300 MiB.
-//! - The *affordable* bound decides when a snapshot is due. It equals the log bound while the disk's *free* space is
-//!   ample for the next snapshot, here more than 600 MiB. With less, it falls back to the configured 64 MiB, so that
-//!   the snapshot comes early.
+//! The *hard limit* is the size at which the Raft core refuses new entries. It is twice the bound, here 300 MiB.
 //!
 //! The map's size in all of this is that of the latest snapshot, or a larger size that [`LogBound::track_map_growth`]
 //! has recorded since.
@@ -97,10 +92,8 @@ pub(super) struct LogBoundView {
     pub(super) snapshot_bytes: u64,
     /// Whether the last attempt to write a snapshot found the disk full.
     pub(super) snapshot_lacked_space: bool,
-    /// The disk's capacity for the snapshots and the log, if it is known.
-    pub(super) capacity_bytes: Option<u64>,
-    /// The free bytes on the disk.
-    pub(super) free_bytes: u64,
+    /// The size of the disk, if it is known and limits the log.
+    pub(super) disk_bytes: Option<u64>,
 }
 
 /// How far the log has filled.
@@ -152,14 +145,8 @@ impl LogBound {
         let map_bytes = self.map_bytes(view);
         let grown = self.growth.log_bound(self.configured?, map_bytes);
 
-        // If the last snapshot found the disk full, skip the cap: the log must take the deletes that shrink the map.
-        if view.snapshot_lacked_space {
-            return Some(grown);
-        }
-        match view.capacity_bytes {
-            Some(capacity) => {
-                Some(grown.min(DiskBudget::new(capacity).log_bound_beside_snapshots(map_bytes)))
-            }
+        match view.disk_bytes {
+            Some(size) => Some(grown.min(DiskBudget::new(size).log_bound_beside_snapshots(map_bytes))),
             None => Some(grown),
         }
     }
@@ -168,23 +155,6 @@ impl LogBound {
     #[inline]
     pub(super) fn hard_limit(&self, view: LogBoundView) -> Option<u64> {
         self.bytes(view).map(|bound| bound.saturating_mul(LOG_PEAK_RATIO))
-    }
-
-    /// Returns the log bound, but at most the configured bound if the free space may be too small for the next
-    /// snapshot.
-    ///
-    /// Returns `None` if the log is unbounded, or if free space is short and no bound is configured.
-    #[inline]
-    pub(super) fn affordable_bytes(&self, view: LogBoundView) -> Option<u64> {
-        let bound = self.bytes(view)?;
-        let map_bytes = self.map_bytes(view);
-
-        // Until the next snapshot the map may double, or grow by a whole log of new keys.
-        let next_snapshot_bytes = map_bytes.saturating_add(map_bytes.max(bound));
-        if map_bytes == 0 || view.free_bytes > next_snapshot_bytes {
-            return Some(bound);
-        }
-        Some(bound.min(self.configured?))
     }
 
     /// Records the size of a growing map in memory, so that the log bound rises between two snapshots. A snapshot in
@@ -240,7 +210,7 @@ impl LogBound {
             return false;
         }
 
-        let bound = self.affordable_bytes(view).unwrap_or(configured);
+        let bound = self.bytes(view).unwrap_or(configured);
         self.is_near(bound, configured.min(bound), view, log, shift)
     }
 
@@ -322,8 +292,7 @@ mod tests {
         tables_bound: None,
         snapshot_bytes: 300 * MIB,
         snapshot_lacked_space: false,
-        capacity_bytes: None,
-        free_bytes: u64::MAX,
+        disk_bytes: None,
     };
     const EMPTY: LogFill =
         LogFill { entry_bytes: 0, record_bytes: 0, is_disk_full: false, is_replayed: true };
@@ -341,21 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn a_small_disk_caps_the_bound_until_a_snapshot_lacks_space() {
+    fn a_small_disk_caps_the_bound_even_after_a_snapshot_has_lacked_space() {
         let bound = bound_of_64_mib(LogGrowthPolicy::WithinMap);
         assert_eq!([bound.bytes(VIEW), bound.hard_limit(VIEW)], [Some(150 * MIB), Some(300 * MIB)]);
-        let small = LogBoundView { capacity_bytes: Some(1_000 * MIB), ..VIEW };
-        assert_eq!(bound.bytes(small), Some(100 * MIB));
-        assert_eq!(bound.bytes(LogBoundView { snapshot_lacked_space: true, ..small }), Some(150 * MIB));
-    }
-
-    #[test]
-    fn little_free_space_brings_the_snapshot_forward_and_leaves_the_hard_limit() {
-        let bound = bound_of_64_mib(LogGrowthPolicy::WithinMap);
-        let with_free = |free_bytes| LogBoundView { free_bytes, ..VIEW };
-        assert_eq!(due_at(&bound, with_free(600 * MIB + 1), EMPTY, UNSHIFTED), Some(113));
-        assert_eq!(due_at(&bound, with_free(600 * MIB), EMPTY, UNSHIFTED), Some(48));
-        assert_eq!(bound.hard_limit(with_free(0)), Some(300 * MIB));
+        let small = LogBoundView { disk_bytes: Some(1_216 * MIB), ..VIEW };
+        assert_eq!(bound.bytes(small), Some(389 * MIB / 4));
+        assert_eq!(bound.bytes(LogBoundView { snapshot_lacked_space: true, ..small }), Some(389 * MIB / 4));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! | [`replica`]    | what each input leads to; it owns the Raft core, the map and the parts below |
 //! | [`membership`] | which peers are admitted, and how a node bootstraps or joins a cluster       |
 //! | `bounds`       | whether a write may grow the map, by the quota and the disks                 |
+//! | [`disk`]       | whether a member is short of disk space, and what its leader does then       |
 //! | `log_bound`    | how long the log may grow before a snapshot is due                           |
 //! | [`tables`]     | when a map that is larger than memory is flushed, merged and repaired        |
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
@@ -23,6 +24,7 @@
 mod backoff;
 mod bounds;
 pub mod cluster_view;
+pub mod disk;
 pub mod effects;
 mod health;
 pub mod log;

@@ -22,7 +22,7 @@
 //! |---|---|
 //! | the driver's calls | `inputs`, `ready`, `idle` |
 //! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
-//! | disk and memory | `snapshots`, `tables`, `process_share` |
+//! | disk and memory | `snapshots`, `tables`, `disks`, `process_share` |
 //! | the expiry of keys and sessions | `expiry`, `removals` |
 //! | a private map, which has no network | `private_time`, `earlier_runs` |
 //! | giving up leadership | `leaving`, `no_lead` |
@@ -30,6 +30,7 @@
 
 mod apply;
 pub(in crate::node) mod descriptors;
+mod disks;
 mod earlier_runs;
 mod expiry;
 mod idle;
@@ -85,6 +86,7 @@ use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 use crate::node::core::bounds::WriteBounds;
+use crate::node::core::disk::shortage::Shortage;
 pub use crate::node::core::effects::{
     BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot,
     ReplicaEnvironment, ReplicaInput, Requester,
@@ -174,7 +176,7 @@ pub struct Replica {
     private_time: Option<PrivateMapClocks>,
     /// `Some` while a private map removes the sessions and keys that earlier runs have left.
     cleanup: Option<StartupCleanup>,
-    /// When a node with [`ReplicaConfig::no_lead`] next tries to transfer leadership.
+    /// When a node that should not lead next tries to transfer leadership.
     no_lead: LeaderTransferSchedule,
     /// The writes that wait for the next replication round.
     rounds: Rounds,
@@ -198,6 +200,10 @@ pub struct Replica {
     member_requests: MemberListRequests,
     /// Decides whether a write may grow the map, by the quota and the other bounds.
     bounds: WriteBounds,
+    /// Which voters lack disk space.
+    shortage: Shortage,
+    /// When a refused write last had the free space read.
+    disk_read_for_refusal_at: Option<Duration>,
     /// Decides how long the log may grow.
     log_bound: LogBound,
     /// This map's share of the memory of the process.
@@ -251,8 +257,6 @@ struct LogDiskStats {
     disk_bytes: u64,
     /// The bytes of log that a restart would read.
     log_bytes: u64,
-    /// The free bytes on the disk. `u64::MAX` until the first report.
-    free_bytes: u64,
 }
 
 /// How many requests and snapshots a replica currently holds.
@@ -285,7 +289,6 @@ impl Replica {
         let tables = TablesConfig {
             sizes: config.tables,
             max_raft_state: config.max_raft_state,
-            log_floor_bytes: config.log_floor_bytes,
             scrub_period: config.scrub_period,
             repair_enabled: config.repair_enabled,
         };
@@ -307,6 +310,8 @@ impl Replica {
             // These parts watch the members, the process and the disk.
             member_requests: MemberListRequests::default(),
             bounds: WriteBounds::new(config.tables),
+            shortage: Shortage::default(),
+            disk_read_for_refusal_at: None,
             log_bound: LogBound::new(config.max_raft_state, config.log_growth, config.log_bytes_max),
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),
@@ -329,7 +334,7 @@ impl Replica {
             snapshot: SnapshotState::new(latest),
             compaction: CompactionState::default(),
             received_snapshots: Vec::new(),
-            disk: LogDiskStats { free_bytes: u64::MAX, ..LogDiskStats::default() },
+            disk: LogDiskStats::default(),
             write_latencies: WriteLatencies::default(),
             counters: ReplicaCounters::default(),
             fault: None,

@@ -44,9 +44,9 @@ fn refusal_counter_name(refusal: &Refusal) -> &'static str {
     match refusal {
         Refusal::NotLeader { .. } | Refusal::NotServing { .. } => "node_refused_not_leader",
         Refusal::Busy | Refusal::NoDescriptors => "node_refused_busy",
-        Refusal::NoSpace | Refusal::AtQuota { set_by: QuotaSource::Merge { .. }, .. } => {
-            "node_refused_no_space"
-        }
+        Refusal::NoSpace
+        | Refusal::ShortOfSpace { .. }
+        | Refusal::AtQuota { set_by: QuotaSource::Merge { .. }, .. } => "node_refused_no_space",
         Refusal::QuotaExceeded { .. } | Refusal::AtQuota { .. } => "node_refused_quota",
         Refusal::NotAllowed | Refusal::PermissionDenied { .. } => "node_refused_not_allowed",
         Refusal::TooLarge { .. } | Refusal::BadRequest { .. } => "node_refused_invalid",
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn a_refusal_for_the_space_of_a_merge_is_counted_as_no_space_and_not_as_quota() {
         let counter = |set_by| refusal_counter_name(&Refusal::AtQuota { used: 2, quota: 1, set_by });
-        assert_eq!(counter(QuotaSource::Merge { id: None, space: 1, needed: 2 }), "node_refused_no_space");
+        assert_eq!(counter(QuotaSource::merge(None, 1, 2)), "node_refused_no_space");
         assert_eq!(counter(QuotaSource::Disk { id: None, space: 3 }), "node_refused_quota");
     }
 }

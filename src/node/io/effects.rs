@@ -21,10 +21,10 @@ use std::time::{Duration, Instant};
 use raftmap_net::PeerTransport;
 use raftmap_storage::SpaceReclaimStep;
 use raftmap_storage::fs::Fs;
+use raftmap_storage::table::DiskUsage;
 use raftmap_storage::types::{Batch, ClusterId, NodeId};
 use tokio::sync::{mpsc, watch};
 
-use super::free_space::FreeSpaceCache;
 use super::peers::PeerSender;
 use super::process::{self, ProcessRegistration};
 use super::reachability::AddressProber;
@@ -49,7 +49,7 @@ use crate::node::start::memory;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use crate::wire::client::Response;
-use crate::wire::footprint::{DISK_FREE_GAUGE, RESIDENT_MEMORY_GAUGE};
+use crate::wire::footprint::RESIDENT_MEMORY_GAUGE;
 use crate::wire::handshake::PeerNote;
 use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
@@ -74,9 +74,6 @@ pub(in crate::node) struct ProductionEffects<F: Fs> {
     pub(in crate::node) views: watch::Sender<ClusterView>,
     /// The small files beside the log.
     pub(in crate::node) files: StateFiles<F>,
-    /// Measures the free disk space for metrics without delaying heartbeats. `None` for a private map, which sends no
-    /// heartbeats and so asks its disk directly.
-    pub(in crate::node) free_space: Option<FreeSpaceCache>,
     /// Whether the file system of a member may need a free block even to overwrite one.
     pub(in crate::node) copies_on_write: bool,
     /// The queue of requests to the leader: see [`leader_client`](super::leader_client).
@@ -262,18 +259,12 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
 }
 
 impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
-    fn may_lack_space_to_vote(&self) -> bool {
-        let Some(free_space) = self.free_space.as_ref().filter(|_| self.copies_on_write) else {
-            return false;
-        };
-        let files = self.files.clone();
-        free_space
-            .latest_free_bytes(move || files.free_bytes())
-            .is_some_and(|free| free < VOTE_FREE_BYTES_MIN)
+    fn may_lack_space_to_vote(&self, free_bytes: u64) -> bool {
+        self.copies_on_write && free_bytes < VOTE_FREE_BYTES_MIN
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        self.files.free_bytes()
+    fn read_disk(&self) -> Option<DiskUsage> {
+        self.files.read_disk()
     }
 
     fn lent_map_read_count(&self) -> u64 {
@@ -370,18 +361,6 @@ impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
             ("node_fill_bytes_now", total_bytes),
         ]);
 
-        let files = self.files.clone();
-        let free = match &self.free_space {
-            Some(free_space) => free_space.free_bytes(move || files.free_bytes()),
-            None => files.free_bytes(),
-        };
-
-        // A file system without a limit reports `u64::MAX`, which is left out.
-        if let Some(free) = free
-            && free < u64::MAX
-        {
-            counters.push((DISK_FREE_GAUGE, free));
-        }
         if let Some(bytes) = memory::resident_memory() {
             counters.push((RESIDENT_MEMORY_GAUGE, bytes));
         }

@@ -18,7 +18,6 @@ pub mod cluster_name;
 pub mod driver;
 pub(super) mod effects;
 pub(super) mod format;
-pub(super) mod free_space;
 pub mod inbox;
 pub mod jobs;
 pub(super) mod leader_client;

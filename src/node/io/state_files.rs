@@ -213,9 +213,9 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
-    /// Returns the free bytes on the directory's disk, or `None` if they are unknown.
-    pub fn free_bytes(&self) -> Option<u64> {
-        self.fs.available_space(&self.dir).ok()
+    /// Returns the size and the free space of the directory's disk, or `None` if they are unknown.
+    pub fn read_disk(&self) -> Option<raftmap_storage::table::DiskUsage> {
+        raftmap_storage::measure_disk(&self.fs, &self.dir)
     }
 
     /// Deletes the files that were set aside in `damaged/` when this node was rebuilt.

@@ -15,7 +15,7 @@ use crate::node::core::effects::LatencyKind;
 use crate::node::io::node_state::SharedNodeState;
 use crate::node::io::timings;
 use crate::wire::client::{Metrics, NodeStatus};
-use crate::wire::footprint::TableStatus;
+use crate::wire::footprint::{DISK_SHORT_GAUGE, TableStatus};
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
 use crate::wire::roster::ListMismatch;
@@ -198,6 +198,11 @@ fn add_disk_metrics(all: &mut MetricFamilies, status: &NodeStatus, metrics: &Met
         needed,
     );
     all.add_unlabelled("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
+    all.add_unlabelled(
+        "disk_short",
+        "1 if the disk has no room for another copy of the map and its log.",
+        counter(metrics, DISK_SHORT_GAUGE),
+    );
 
     if let Some(received) = counter(metrics, "node_filled_bytes_now")
         && let Some(total) = counter(metrics, "node_fill_bytes_now")

@@ -45,7 +45,6 @@ use crate::node::io::board::Board;
 use crate::node::io::cluster_name::{ClusterName, DevNameRecord};
 use crate::node::io::driver::ReplicaDriver;
 use crate::node::io::effects::{self, ProductionEffects};
-use crate::node::io::free_space::FreeSpaceCache;
 use crate::node::io::inbox::InboxLimits;
 use crate::node::io::jobs::JobResources;
 use crate::node::io::local::LocalGateway;
@@ -315,7 +314,6 @@ fn start_replica<F: Fs>(
         jobs,
         soft_state: links.soft_state_sender,
         views: view_sender,
-        free_space: options.private.is_none().then(|| FreeSpaceCache::new(files.free_bytes())),
         copies_on_write: options.private.is_none() && copies_on_write(&options.config.dir),
         files,
         leader_requests,

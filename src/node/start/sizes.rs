@@ -127,10 +127,10 @@ impl NodeSizeLimits {
         }
     }
 
-    /// Returns the disk space that the log's files may take however short the log is. That is 0 if the disk is unknown,
-    /// and for segments that grow, because those adapt to the free space.
+    /// Returns the disk space that the log's files may take however short the log is. That is 0 for segments that grow,
+    /// because those adapt to the free space.
     pub(super) fn log_floor_bytes(&self) -> u64 {
-        if self.suitable_segment_bytes.is_none() || self.first_segment_bytes.is_some() {
+        if self.first_segment_bytes.is_some() {
             return 0;
         }
         (SEGMENTS_OF_SHORT_LOG + self.log.spares as u64) * self.log.segment_bytes
@@ -165,17 +165,5 @@ impl NodeSizeLimits {
             memory,
             ..self
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_log_of_full_segments_lowers_the_quota_of_a_disk_that_others_fill() {
-        let member = NodeSizeLimits::new(Some(64 << 20), 1 << 20).limited_to_disk(Some(1 << 40));
-        assert_eq!(member.log_floor_bytes(), 64 << 20);
-        assert_eq!(member.with_growing_segments().log_floor_bytes(), 0);
     }
 }

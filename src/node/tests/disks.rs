@@ -7,14 +7,29 @@ use super::members::{bootstrapped_cluster, cluster_with_log_bound};
 use super::*;
 use crate::node::core::replica::stall::{HANGING_LOG_MESSAGE, STALL_TICKS};
 
+impl TestCluster {
+    /// Cuts off a follower, so that the leader has no quorum to which it could hand over. Returns the leader.
+    fn leader_without_successor(&mut self) -> usize {
+        let leader = self.leader();
+        self.partitioned.push((leader + 1) % 3);
+        self.run_ticks(110);
+        leader
+    }
+}
+
+/// The refusal of a value by a `leader` whose log is full.
+fn full_refusal(leader: usize) -> Result<ResponseBody, Refusal> {
+    Err(Refusal::ShortOfSpace { members: [leader as u64 + 1, 0, 0], space: 0, needed: 0, is_full: true })
+}
+
 #[test]
 fn on_a_full_disk_writes_are_refused_and_reads_are_served() {
     let mut cluster = TestCluster::of_three();
-    let leader = cluster.leader();
+    let leader = cluster.leader_without_successor();
     let session = cluster.open_session(leader);
     cluster.call(leader, append_request(session, 1, "a")).expect("there is space");
     cluster.step(leader, ReplicaInput::NoSpace(true));
-    assert_eq!(cluster.call(leader, append_request(session, 2, "b")), Err(Refusal::NoSpace));
+    assert_eq!(cluster.call(leader, append_request(session, 2, "b")), full_refusal(leader));
     assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "a");
     cluster.step(leader, ReplicaInput::NoSpace(false));
     cluster.call(leader, append_request(session, 2, "b")).expect("space is back");
@@ -36,7 +51,7 @@ fn is_unmet(response: &Result<ResponseBody, Refusal>) -> bool {
 #[test]
 fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_write_cancellations() {
     let mut cluster = bootstrapped_cluster();
-    let leader = cluster.leader();
+    let leader = cluster.leader_without_successor();
     let session = cluster.open_session(leader);
     cluster.run_ticks(300);
     let first = cluster.call(leader, append_request(session, 1, "a"));
@@ -51,7 +66,7 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_write_
     assert_eq!(cluster.nodes[leader].0.status().last, last);
 
     cluster.run_ticks(100);
-    assert_eq!(cluster.call(leader, append_request(session, 2, "b")), Err(Refusal::NoSpace));
+    assert_eq!(cluster.call(leader, append_request(session, 2, "b")), full_refusal(leader));
     assert!(is_unmet(&cluster.call(leader, cancellation_request(session, 2))));
     assert_eq!(cluster.nodes[leader].0.map().log_time(), log_time);
     cluster.step(leader, ReplicaInput::NoSpace(false));
@@ -62,7 +77,7 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_write_
 #[test]
 fn a_full_log_accepts_a_write_cancellation_if_the_disk_has_no_space_for_a_snapshot() {
     let mut cluster = cluster_with_log_bound(Some(2_000));
-    let leader = cluster.leader();
+    let leader = cluster.leader_without_successor();
     let session = cluster.open_session(leader);
     let is_refused = |sequence| {
         (0..3).filter(|at| *at != leader).for_each(|at| cluster.run_snapshot_jobs(at));
@@ -76,7 +91,7 @@ fn a_full_log_accepts_a_write_cancellation_if_the_disk_has_no_space_for_a_snapsh
         "the snapshot is being written"
     );
     cluster.step(leader, ReplicaInput::SnapshotWritten(Err(no_space_error())));
-    assert_eq!(cluster.call(leader, append_request(session, 100, "x")), Err(Refusal::NoSpace));
+    assert_eq!(cluster.call(leader, append_request(session, 100, "x")), full_refusal(leader));
     assert!(is_unmet(&cluster.call(leader, cancellation_request(session, 100))));
 }
 
@@ -129,7 +144,7 @@ fn a_follower_without_space_takes_no_entries_and_still_votes() {
 fn sessions_do_not_expire_while_the_leaders_disk_is_full() {
     let limits = Limits { session_ttl_ms: 5_000, ..Limits::default() };
     let mut cluster = TestCluster::new(3, limits, None);
-    let leader = cluster.leader();
+    let leader = cluster.leader_without_successor();
     let session = cluster.open_session(leader);
     cluster.step(leader, ReplicaInput::NoSpace(true));
     cluster.run_ticks(700);

@@ -1,5 +1,7 @@
 //! The quota: which writes a leader refuses, and which go on.
 
+use raftmap_storage::table::DiskUsage;
+
 use super::members::{cluster_with_config, cluster_with_protocols};
 use super::*;
 use crate::kv::{Condition, Keys, Transact, Transaction};
@@ -7,7 +9,7 @@ use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::node::core::tables::sizes::automatic_quota;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::wire::quota::QuotaSource;
-use crate::wire::table_report::MemberTableReport;
+use crate::wire::table_report::{MemberTableReport, mark_as_size};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -318,6 +320,10 @@ fn setting_a_quota_is_refused_while_a_member_is_limited_to_the_protocol_of_relea
 
 const MIB: u64 = 1 << 20;
 
+fn empty_disk(size: u64) -> DiskUsage {
+    DiskUsage { size, free: size, ..DiskUsage::default() }
+}
+
 /// Members with 96 MiB of memory each, which allow a map of 16 MiB, and with these disks.
 fn cluster_with_disks(protocols: [Version; 3], disks: [u64; 3]) -> QuotaFixture {
     let adjust = |config| ReplicaConfig { tables: TableSizeLimits::for_memory(Some(96 * MIB)), ..config };
@@ -326,7 +332,7 @@ fn cluster_with_disks(protocols: [Version; 3], disks: [u64; 3]) -> QuotaFixture 
         .nodes
         .iter_mut()
         .zip(disks)
-        .for_each(|(node, disk)| node.0.set_initial_table_state(Some(disk * MIB), false));
+        .for_each(|(node, disk)| node.0.set_initial_table_state(Some(empty_disk(disk * MIB)), false));
     cluster.set_memory_limits([96 * MIB; 3]);
     let leader = cluster.leader();
     QuotaFixture { session: cluster.open_session(leader), world: cluster, leader, sequence: 0 }
@@ -345,21 +351,27 @@ fn the_quota_follows_the_smallest_disk() {
         |id, space| (Some(space * MIB / 3), Some(QuotaSource::Disk { id: Some(id), space: space * MIB }));
     let mut cluster = cluster_with_disks([Version::V4; 3], [768, 384, 1_536]).world;
     assert_eq!(distinct_quotas(&cluster), [on_disk(2, 384)]);
+
+    // Another program fills that disk.
+    cluster.nodes[1].0.set_initial_table_state(Some(DiskUsage { free: 0, ..empty_disk(384 * MIB) }), false);
+    cluster.set_memory_limits([96 * MIB; 3]);
+    assert_eq!(distinct_quotas(&cluster), [on_disk(2, 384)]);
+
     // The first report after a restart may come before the disk is measured.
-    cluster.nodes[1].0.set_initial_table_state(None, false);
-    cluster.connect_to_all(1);
-    cluster.set_memory_limits([96 * MIB; 3]);
-    assert_eq!(cluster.nodes[0].0.quota().limit, on_disk(2, 384).0);
-    cluster.nodes[1].0.set_initial_table_state(Some(24 * MIB), false);
-    cluster.set_memory_limits([96 * MIB; 3]);
+    let mut report = |disk_space| {
+        let report =
+            MemberTableReport { map_bytes: Some(18 * MIB), disk_space, ..MemberTableReport::default() };
+        cluster.step(0, ReplicaInput::Connection(PeerEvent::Note(member_at(1).id, PeerNote::Tables(report))));
+        cluster.run_ticks(1);
+        let quota = cluster.nodes[0].0.quota();
+        (quota.limit, quota.set_by)
+    };
+    assert_eq!(report(None), on_disk(2, 384));
+
+    // A small disk bounds a map in memory too, but a full disk of release 0.7.0 must not pass for a small one.
+    assert_eq!(report(Some(mark_as_size(24 * MIB))), on_disk(2, 24));
     let in_memory = (Some(16 * MIB), Some(QuotaSource::Member { id: 2, memory: 96 * MIB }));
-    let quota_of = |node: usize| cluster.nodes[node].0.quota();
-    assert_eq!(
-        (quota_of(0).limit, quota_of(0).set_by),
-        in_memory,
-        "a follower's full disk does not stop growth"
-    );
-    assert_eq!((quota_of(1).limit, quota_of(1).set_by), on_disk(2, 24));
+    assert_eq!([report(Some(24 * MIB)), report(Some(3))], [in_memory; 2]);
 }
 
 #[test]
@@ -432,34 +444,4 @@ fn a_leader_with_much_memory_keeps_the_ttls_within_the_memory_of_a_follower_with
         matches!(refusal, Some(Refusal::AtQuota { quota: 500, set_by: QuotaSource::Ttls, .. })),
         "{refusal:?}"
     );
-}
-
-#[test]
-fn puts_are_refused_and_deletes_accepted_while_no_quorum_has_space_for_merges() {
-    let mut writer = cluster_with_disks([Version::V4; 3], [768; 3]);
-    let mut memory = [6_000; 3];
-    memory[writer.leader] = 15 * MIB;
-    writer.world.set_memory_limits(memory);
-    writer.put("key", 2_000).expect("it fits");
-    let report = MemberTableReport {
-        base: 1,
-        map_bytes: Some(0),
-        disk_space: Some(4_000),
-        is_low_on_space: true,
-        damaged_at: None,
-    };
-    for short in [1, 2] {
-        let from = member_at((writer.leader + short) % 3).id;
-        writer
-            .world
-            .step(writer.leader, ReplicaInput::Connection(PeerEvent::Note(from, PeerNote::Tables(report))));
-        match writer.put("key", 2_000) {
-            Err(Refusal::AtQuota { set_by: QuotaSource::Merge { space: 4_000, .. }, .. }) => {
-                assert_eq!(short, 2)
-            }
-            other => assert!(other.is_ok() && short == 1, "{other:?}"),
-        }
-    }
-    let delete = writer.write_request(Command::Delete { key: "key".into() });
-    writer.world.call(writer.leader, delete).expect("deletes go on");
 }

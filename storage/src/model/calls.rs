@@ -369,6 +369,11 @@ impl Fs for ModelFs {
         self.unused_space(dir, &[])
     }
 
+    fn disk_size(&self, _dir: &Path) -> io::Result<u64> {
+        let state = self.state();
+        Ok(state.size.or(state.quota).unwrap_or(u64::MAX))
+    }
+
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         self.run_call(FsOperation::AvailableSpace, dir, None, |state, effect| {
             injected_result(effect)?;

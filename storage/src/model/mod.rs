@@ -104,6 +104,8 @@ struct ModelFsState {
     random: SplitMix64,
     /// The limit on the total size of all files, in bytes.
     quota: Option<u64>,
+    /// The size that the disk reports. With `None`, that is the quota.
+    size: Option<u64>,
     /// Whether a write has hit the quota since the last [`ModelFs::take_quota_hit`].
     quota_hit: bool,
     /// The directories that are locked.
@@ -155,6 +157,7 @@ impl ModelFs {
             plan: ScheduledFsFaults::default(),
             random,
             quota,
+            size: None,
             quota_hit: false,
             locked: BTreeSet::new(),
             calls: 0,
@@ -188,6 +191,7 @@ impl ModelFs {
         let mut random = SplitMix64(state.random.draw());
         let disk = change(&state.disk, &mut random);
         let fork = Self::from_disk(disk, random, state.quota);
+        fork.state().size = state.size;
         fork.state().hidden = state.hidden;
         fork
     }
@@ -305,6 +309,12 @@ impl ModelFs {
     /// Limits the total size of all files to `bytes`. `None` removes the limit.
     pub fn set_quota(&self, bytes: Option<u64>) {
         self.state().quota = bytes;
+    }
+
+    /// Gives the disk a fixed size. A lower quota then stands for the files of other programs.
+    #[doc(hidden)]
+    pub fn set_size(&self, bytes: u64) {
+        self.state().size = Some(bytes);
     }
 
     /// Returns whether a write has hit the quota since this method was last called.

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use raftmap_process::ParentOnly;
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, fchown, fstatvfs, linkat, mkdirat, openat,
-    renameat, statat, statvfs, unlinkat,
+    AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, StatVfs, Uid, chownat, fchown, fstatvfs, linkat, mkdirat,
+    openat, renameat, statat, statvfs, unlinkat,
 };
 use rustix::io::{Errno, retry_on_intr};
 
@@ -255,6 +255,16 @@ impl BaseDir {
     /// The call opens nothing, so it works when the process is out of descriptors. If the base is an open directory,
     /// its file system is measured in place of `dir`.
     pub(super) fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        self.disk_bytes(dir, |reported| reported.f_bavail)
+    }
+
+    /// Returns the size of the disk, which is measured as in [`available_space`](Self::available_space).
+    pub(super) fn disk_size(&self, dir: &Path) -> io::Result<u64> {
+        self.disk_bytes(dir, |reported| reported.f_blocks)
+    }
+
+    /// Returns one of the disk's counts of `blocks`, in bytes.
+    fn disk_bytes(&self, dir: &Path, blocks: fn(&StatVfs) -> u64) -> io::Result<u64> {
         let reported = match &self.0 {
             Some(base) => fstatvfs(base)?,
             None => statvfs(dir)?,
@@ -263,7 +273,7 @@ impl BaseDir {
         // ramfs, and tmpfs without a limit, report no blocks at all. Only a write can show that they are full.
         match reported.f_blocks {
             0 => Ok(u64::MAX),
-            _ => Ok(reported.f_bavail.saturating_mul(reported.f_frsize)),
+            _ => Ok(blocks(&reported).saturating_mul(reported.f_frsize)),
         }
     }
 }

@@ -507,6 +507,15 @@ impl Fs for PinnedDirFs {
         }
     }
 
+    fn disk_size(&self, dir: &Path) -> io::Result<u64> {
+        if let Some(quota) = &self.quota {
+            return quota.fs.disk_size(dir);
+        }
+
+        let ResolvedPath { base, path, .. } = self.resolve(dir)?;
+        base.disk_size(path)
+    }
+
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         if let Some(quota) = &self.quota {
             return quota.fs.unused_space(dir, growing);

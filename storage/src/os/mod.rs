@@ -305,6 +305,10 @@ impl Fs for OsFs {
         BaseDir::CURRENT.available_space(dir)
     }
 
+    fn disk_size(&self, dir: &Path) -> io::Result<u64> {
+        BaseDir::CURRENT.disk_size(dir)
+    }
+
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         BaseDir::CURRENT.unused_space(dir, growing)
     }

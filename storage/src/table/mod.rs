@@ -66,7 +66,7 @@ mod write;
 
 pub use self::cache::BlockCache;
 #[doc(hidden)]
-pub use self::capacity::DiskCapacity;
+pub use self::capacity::DiskUsage;
 pub use self::cursor::{Direction, TableCursor};
 pub use self::directory::TableDir;
 pub use self::lookups::CacheLookupCounts;

@@ -52,12 +52,12 @@ fn disk_that_hides_space() -> (ModelFs, <ModelFs as Fs>::Temp) {
 fn space_that_the_file_system_hides_is_measured_but_that_of_another_program_is_not() {
     let (fs, _growing) = disk_that_hides_space();
     let tables = TableDir::new(fs.clone(), Path::new(DIR), crate::types::DiskId([1; 16]), BlockCache::new(0));
-    let measure =
-        || tables.measure(Some(100_000), false).map(|it| (it.for_directory, it.for_tables)).unwrap();
-    assert_eq!(measure(), (100_000, 83_000));
+    let measure = |patience| tables.measure(patience).map(|it| (it.size, it.free, it.snapshots)).unwrap();
+    assert_eq!(measure(None), (100_000, 53_000, 17_000));
+    assert_eq!(measure(Some(std::time::Duration::ZERO)), (100_000, 83_000, 17_000));
 
     fs.put(&Path::new(DIR).join("notes"), vec![0; 5_000]);
-    assert_eq!(measure(), (95_000, 78_000));
+    assert_eq!(measure(None), (100_000, 78_000, 17_000));
 }
 
 #[test]

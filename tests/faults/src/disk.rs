@@ -100,9 +100,14 @@ async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Res
             Err(error) => break error,
         }
     };
-    let Error::NoSpace = refusal else {
-        return Err(ScriptError::CheckFailed(format!("a full disk is answered with: {refusal}")));
+    // A cluster names the members that lack space.
+    let is_for_space = match &refusal {
+        Error::QuotaExceeded { set_by: Some(raftmap::QuotaSource::Merge { .. }), .. } => true,
+        other => count == 1 && matches!(other, Error::NoSpace),
     };
+    if !is_for_space {
+        return Err(ScriptError::CheckFailed(format!("a full disk is answered with: {refusal}")));
+    }
     work.check_read_back(&clerk).await?;
     for process in others.values_mut().chain([&mut process]) {
         if let Some(ended) = process.try_exit() {

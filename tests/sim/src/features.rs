@@ -55,6 +55,8 @@ pub enum Feature {
     Version6,
     /// Tight disks show less free space than they have, as xfs does.
     HiddenSpace,
+    /// On tight disks, other programs take any amount of any disk at any moment. The map may stay in memory.
+    TakenDisks,
 }
 
 /// A feature, the range of seeds in which it occurs, and which seeds of that range have it.
@@ -90,6 +92,7 @@ const TABLE: &[Row] = &[
     (Feature::CrowdedDisks,    10_000_001..=LAST,   |seed| seed % CROWDED_SEED_STEP == 27),
     (Feature::Version6,        400_000_000_001..=LAST, |_| true),
     (Feature::HiddenSpace,     410_000_000_001..=LAST, |seed| seed % 32 == 27),
+    (Feature::TakenDisks,      420_000_000_001..=LAST, |seed| seed % 128 == 59),
 ];
 
 fn has_operator(seed: u64) -> bool {

@@ -159,6 +159,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a leader probed a follower after sending a snapshot",
     "a leader probed its idle disk",
     "a leader proposed an entry only to advance log time",
+    "a leader that was short of disk space began a leadership transfer",
     "a leader with a stuck disk stepped down",
     "a leader without a quorum stepped down",
     "a leadership transfer was requested",
@@ -170,6 +171,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a machine was lost and replaced",
     "a map moved to tables",
     "a member asked for the whole map in place of changes",
+    "a member became short of disk space",
     "a member caught up beside writes",
     "a member on a tight disk was away for many overwrites",
     "a member removed by an administrator could not rejoin",
@@ -271,6 +273,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a write was refused at the limit of pending writes",
     "a write was refused because a snapshot had no disk space",
     "a write was refused because no segment would fit",
+    "a write was refused because too many members lacked space",
     "a write was refused for a full disk",
     "a write was refused to keep room for a merge",
     "an admin request was granted",
@@ -288,6 +291,7 @@ pub const RARE_MARKS: &[&str] = &[
     "an undetected stale directory exempted its cluster from checks",
     "another disk call failed",
     "another program freed its space on a full follower",
+    "another program took the disk of the leader",
     "applying a batch of entries hit a damaged table",
     "bits rotted in a sealed segment",
     "bits rotted in a table",
@@ -316,6 +320,8 @@ pub const RARE_MARKS: &[&str] = &[
     "the operator made a mistake",
     "the removal of a member was requested",
     "the revocation of a key was requested",
+    "writes committed beside a disk that was taken",
+    "writes were refused while no quorum had room",
 ];
 
 /// The common and the rare marks.

@@ -129,10 +129,12 @@ impl World {
         }
 
         let awaited_repair = process.replica.tables().awaits_repair();
+        let disk_before = process.replica.tables().disk().lasting_state();
         let was_alone = process.is_alone();
         let mut buffer = std::mem::take(&mut self.effect_buffer);
         let ReplicaRun { ticks, outcome } = self.advance_replica(node_index, &mut buffer);
         self.check_wait_for_repair(node_index, &buffer, awaited_repair);
+        self.allow_handover_for_space(node_index, &buffer, disk_before);
         self.check_use_of_tables(node_index, was_alone);
 
         self.apply_effects(node_index, &mut buffer);

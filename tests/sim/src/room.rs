@@ -7,9 +7,10 @@
 //! - its tables return to the documented bound;
 //! - overwrites succeed.
 //!
-//! With a quorum up, a delete always commits.
+//! Whatever other programs take, writes commit while the members with room are a quorum.
 
 mod crowding;
+mod taken;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -32,6 +33,8 @@ use crate::world::World;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// A member has caught up before the writes beside it amount to this many maps.
 const MAPS_WRITTEN_DURING_CATCH_UP_MAX: u64 = 4;
+/// The most bytes that a member at rest may still get back from its log's files.
+const LOG_SHRINKAGE_MAX: u64 = 100_000;
 /// The calls that the script has in flight.
 const CALLS_IN_FLIGHT: usize = 8;
 /// The bytes that the quota counts for a pair besides its value.
@@ -86,6 +89,8 @@ pub enum Episode {
     /// Another program does that until the follower's tables have filled its disk, and then frees its space. Release 0.4.0 has
     /// left members like that.
     FilledFollower,
+    /// Other programs take any amount of any disks, in the middle of writes.
+    TakenDisks,
 }
 
 impl Setup {
@@ -134,6 +139,9 @@ impl Setup {
             plan.value_bytes /= if plan.has_ttls { rng.pick(&[1, 4]) } else { 1 };
         }
         plan.hides_space = Feature::HiddenSpace.is_in(seed);
+        if Feature::TakenDisks.is_in(seed) {
+            plan.let_programs_take_disks(&mut rng);
+        }
         setup.tight_disks = Some(plan);
         match crowding::grid_point(seed) {
             Some(nth) => setup.with_crowded_disks(nth),
@@ -186,6 +194,7 @@ impl TightDisks {
         };
         node.table_rng = None;
         node.table_job_slowdown = if self.slow_member == Some(node.index()) { 20 } else { 1 };
+        node.disk.set_size(self.disk_bytes);
         node.disk.set_quota(Some(self.disk_bytes));
         if self.hides_space {
             node.disk.hide_space_as_xfs();
@@ -253,6 +262,7 @@ impl World {
                 Episode::AbsenceBesideWrites => self.catch_up_beside_writes(&mut script),
                 Episode::FullFollowerAndAbsence => self.delete_beside_full_follower(&mut script),
                 Episode::FilledFollower => self.fill_follower(&mut script),
+                Episode::TakenDisks => self.write_while_disks_are_taken(&mut script),
             }
             self.await_members_at_rest();
             self.overwrite_part(&mut script);
@@ -282,6 +292,18 @@ impl World {
         let is_stored = self.put_keys(script, &[key]);
         script.keys.extend(is_stored.then_some(key));
         is_stored
+    }
+
+    /// Deletes keys, and stores one less under new names, so that the map stays within its quota. All of it must succeed.
+    fn replace_keys(&mut self, script: &mut Script, count: usize) {
+        self.delete_keys(script, count);
+        for _ in 1..count {
+            assert!(
+                self.create_key(script),
+                "a new key was refused while a quorum had room{}",
+                self.describe_members()
+            );
+        }
     }
 
     fn overwrite_part(&mut self, script: &mut Script) {
@@ -332,7 +354,11 @@ impl World {
         for some in keys.chunks(CALLS_IN_FLIGHT) {
             let delete = |key| self.issue_scripted_call(0, &format!("k{key:07}"), RecordedCallKind::Delete);
             let calls: Vec<usize> = some.iter().map(delete).collect();
-            assert!(self.await_calls(&calls), "a delete was refused while a quorum was up");
+            assert!(
+                self.await_calls(&calls),
+                "a delete was refused while a quorum was up{}",
+                self.describe_members()
+            );
         }
     }
 
@@ -401,21 +427,37 @@ impl World {
     fn delete_beside_full_follower(&mut self, script: &mut Script) {
         let followers = self.followers(script);
         let (full, absent) = (followers[0], &followers[1..=self.nodes.len() / 2]);
-        self.take_disk_space(script, full);
+        let free = self.take_disk_space(script, full);
+        let lacks_room = free + LOG_SHRINKAGE_MAX < self.live_bytes();
         for member in absent {
             let crash = self.draw_crash();
             self.crash(*member, crash);
         }
         self.run_for(Duration::from_secs(8));
-        let count = script.key_count(150);
-        let _refused_for_room = self.try_overwrite(script, count);
-        let count = script.key_count(30);
-        self.delete_keys(script, count);
-        self.trace.sometimes("deletes committed beside a follower without room");
+
+        // A follower that the leader has refused values for must keep its space for the deletes. One that had room at
+        // first may be filled by the values that are on their way when it runs out, and then nothing commits.
+        let mut count = script.key_count(30);
+        let mut in_doubt = Vec::new();
+        if self.try_overwrite_without_room(script, &mut in_doubt) {
+            assert!(
+                !lacks_room,
+                "values were written although no quorum had room{}",
+                self.describe_members()
+            );
+            let mut batches = 0..script.key_count(150) / CALLS_IN_FLIGHT;
+            let _may_be_refused = batches.all(|_| self.try_overwrite_without_room(script, &mut in_doubt));
+            count = 0;
+        } else if in_doubt.is_empty() {
+            self.delete_keys(script, count);
+            self.trace.sometimes("deletes committed beside a follower without room");
+        }
+
         self.nodes[full].disk.set_quota(Some(script.plan.disk_bytes));
         for member in absent {
             self.start_node(*member);
         }
+        let _may_be_refused = self.await_calls(&in_doubt);
         self.await_members_at_rest();
         let _some_are_refused = (0..count).all(|_| self.create_key(script));
     }
@@ -425,6 +467,7 @@ impl World {
         self.take_disk_space(script, full);
         let count = script.key_count(150);
         self.overwrite(script, count);
+        self.replace_keys(script, CALLS_IN_FLIGHT);
         self.trace.sometimes("another program freed its space on a full follower");
         // At first only so much that the map and its merge fit, and not beside the old tables.
         let log_bytes = self.replica(full).map_or(0, |replica| replica.view().log_file_bytes);
@@ -436,11 +479,12 @@ impl World {
         self.nodes[full].disk.set_quota(Some(script.plan.disk_bytes));
     }
 
-    /// Another program leaves a member less free space than the map takes.
-    fn take_disk_space(&mut self, script: &mut Script, member: usize) {
+    /// Another program leaves a member less free space than the map takes. Returns that free space.
+    fn take_disk_space(&mut self, script: &mut Script, member: usize) -> u64 {
         let node = &self.nodes[member];
         let free = script.map_bytes() / 100 * script.rng.pick(&[60, 85]);
         node.disk.set_quota(Some(script.plan.disk_bytes.min(node.disk.used() + free)));
+        free
     }
 
     /// The followers in a random order, but those with tables first.
@@ -507,7 +551,7 @@ impl World {
                 tables.status(map, view).merges_running,
                 node.disk.used(),
                 view.log_file_bytes,
-                tables.budget(map, view),
+                (tables.reserve(map, view), tables.disk().state()),
                 tables.awaits_repair(),
                 tables.refused_snapshot(map),
             )

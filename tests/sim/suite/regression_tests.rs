@@ -19,6 +19,28 @@ fn an_emptied_map_frees_a_cramped_disk() {
     World::new(Setup::draw(72_749_033_051)).run_to_end();
 }
 
+/// The map was just below half its quota, and the follower's jobs were slow. Its log was full before it had measured.
+#[test]
+fn a_follower_notices_that_its_disk_was_taken_before_writes_fill_the_rest() {
+    let report = World::new(Setup::draw(72_749_033_851)).run_to_end();
+    assert!(
+        report.marks.contains_key("deletes committed beside a follower without room"),
+        "{:?}",
+        report.marks
+    );
+}
+
+/// The log of a member with slow jobs grew beyond what the budget had set aside for it, so its merge failed or did not fit.
+/// Its flushes then went on until no merge could fit.
+#[test]
+fn the_log_of_a_slow_member_does_not_take_the_space_of_its_merge() {
+    for seed in [300_507, 305_563] {
+        let setup = Setup::draw(seed);
+        assert!(setup.tight_disks.as_ref().is_some_and(|plan| plan.slow_member.is_some()));
+        World::new(setup).run_to_end();
+    }
+}
+
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.
 #[test]
 fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {

@@ -6,6 +6,7 @@ use super::*;
 const TABLE_WORLDS: u64 = 12;
 /// The number of worlds with tight disks.
 const TIGHT_DISK_WORLDS: u64 = 24;
+const TAKEN_DISK_WORLDS: u64 = 4;
 /// The number of worlds with TTLs in tables.
 const VERSION_5_WORLDS: u64 = 16;
 
@@ -61,7 +62,7 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
         "a full member dropped its tables for the whole map",
         "a member asked for the whole map in place of changes",
         "a member caught up beside writes",
-        "a write was refused to keep room for a merge",
+        "a write was refused because too many members lacked space",
         "deletes committed beside a follower without room",
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
@@ -79,8 +80,23 @@ fn on_crowded_disks_no_job_repeats_and_deletes_commit_at_every_free_space() {
     tally.print();
     let usual = [
         "a flush merged all tables",
-        "a write was refused to keep room for a merge",
+        "a write was refused because too many members lacked space",
         "the free space was swept on crowded disks",
+    ];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");
+}
+
+#[test]
+fn whatever_other_programs_take_writes_commit_while_a_quorum_has_room() {
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { 64 } else { TAKEN_DISK_WORLDS };
+    let setup = |nth| nth_world_with(Feature::TakenDisks, Feature::TakenDisks.first_seed(), nth);
+    let tally = run_seeds("whatever_other_programs_take_writes_commit_while_a_quorum_has_room", count, setup);
+    tally.print();
+    let usual = [
+        "a leader that was short of disk space began a leadership transfer",
+        "writes committed beside a disk that was taken",
+        "writes were refused while no quorum had room",
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");

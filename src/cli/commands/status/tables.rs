@@ -85,7 +85,7 @@ fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterato
     let TableStatus { room_bytes, room_needed_bytes, ttl_bytes, ttl_limit_bytes, .. } = *tables;
     if !is_stalled && room_bytes > 0 && is_near_bound(room_needed_bytes, room_bytes) {
         warnings.push(format!(
-            "its disk has {} for tables, and needs {} to merge them; without that room on the leader or on a quorum, writes that \
+            "its disk has {} for tables, and needs {} to merge them; without that room on a quorum, writes that \
              store a value are refused: free some space, or delete keys",
             format_bytes(room_bytes),
             format_bytes(room_needed_bytes)

@@ -188,6 +188,8 @@ fn role_cell(row: &NodeStatusRow, node: &NodeStatus, members: &Members) -> Strin
     }
     if node.no_space {
         parts.push("disk full".into());
+    } else if row.is_short_of_disk_space() == Some(true) {
+        parts.push("short of disk space".into());
     }
 
     parts.join(", ")

@@ -354,6 +354,16 @@ impl NodeProcesses {
         self.query_running_nodes(query).await
     }
 
+    /// Returns the running nodes that say that they are short of disk space, as a node with a full disk does too.
+    pub(crate) async fn short_of_disk_space(&self) -> Vec<u64> {
+        let query = |address| async move {
+            let metrics =
+                raftmap::admin::metrics(address, &ConnectOptions::default(), STATUS_TIMEOUT).await.ok()?;
+            (metrics.counters.get("node_disk_short_now") == Some(&1)).then_some(())
+        };
+        self.query_running_nodes(query).await.into_keys().collect()
+    }
+
     /// Returns the applied index of each running node that responds, and the digest (a hash) of its map at that index.
     pub(crate) async fn digests(&self) -> BTreeMap<u64, (u64, [u8; 32])> {
         let query = |address| async move {

@@ -1,6 +1,6 @@
 //! The fault `disk` fills the disks of its victims, and frees them once every victim has noticed.
 //!
-//! A node notices a full disk only when it needs more space. So the fault may last longer than planned, and it does not
+//! A node notices a full disk within a second or two. So a short fault may last longer than planned, and it does not
 //! count if a victim never notices.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ const FULL_DISK_QUERIES_MAX: usize = 20;
 pub(super) const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A disk fault that does not count yet, because not all of its victims have *noticed* their full disk. A node has
-/// noticed once its status reports the full disk, or once it has refused to start.
+/// noticed once it reports that it is short of disk space, or once it has refused to start.
 pub(super) struct UnnoticedDiskFault {
     pub(super) variant: FaultVariant,
     /// The victims that have yet to notice.
@@ -52,7 +52,7 @@ impl FaultInjector<'_> {
             None
         };
 
-        // A node notices a full disk only when it needs more space, so make the log grow fast.
+        // Make the log grow fast, so that it meets the full disk.
         self.shared.set_large_values(true);
         self.schedule(end, FaultStep::FreeDisks(victims));
         Ok(())
@@ -82,8 +82,8 @@ impl FaultInjector<'_> {
             if attempt > 0 {
                 sleep(FULL_DISK_POLL_INTERVAL).await;
             }
-            for (id, _) in self.nodes.statuses().await.iter().filter(|(_, status)| status.no_space) {
-                self.record_full_disk_noticed(*id);
+            for id in self.nodes.short_of_disk_space().await {
+                self.record_full_disk_noticed(id);
             }
         }
         self.disk_fault.is_none()

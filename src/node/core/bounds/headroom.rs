@@ -39,6 +39,8 @@ pub(super) struct Headrooms {
     per_bound: PerBound<Headroom>,
     /// The quota in bytes at the latest call of `follow`, to notice when it is lowered.
     previous_quota: Option<u64>,
+    /// Whether the merge bound was reached at that call.
+    was_merge_bound_reached: bool,
 }
 
 impl Headrooms {
@@ -56,6 +58,16 @@ impl Headrooms {
         if let Some(Bound { used, limit, .. }) = bounds.ttls {
             self.per_bound.ttls.update(used, used + reserved.ttls, limit, None);
         }
+
+        // One large write or another program may take a disk far into its headroom at once.
+        let reached = bounds.merge.filter(|merge| merge.used >= merge.limit);
+        if let Some(merge) = reached
+            && !self.was_merge_bound_reached
+        {
+            self.per_bound.merge.restart_at(merge.used);
+        }
+        self.was_merge_bound_reached = reached.is_some();
+
         if let Some(Bound { used, limit, .. }) = bounds.merge {
             self.per_bound.merge.update(used, used + reserved.merge, limit, None);
         }

@@ -6,10 +6,7 @@
 //! |-------------------|-------------------------------------------------------|----------------------------------------------|
 //! | the *quota*       | the size of the map                                   | set by an operator, or by the weakest voter  |
 //! | the *TTL bound*   | the memory that TTLs take                             | the memory that a voter has for them         |
-//! | the *merge bound* | the disk space for the tables and a merge of them all | the capacity of a disk                       |
-//!
-//! The last two apply only to a map that is larger than memory, and so keeps its pairs in *tables*, sorted files on
-//! disk.
+//! | the *merge bound* | the disk space for the map and another copy of it     | the capacity of a disk                       |
 
 use crate::wire::quota::QuotaSource;
 
@@ -77,12 +74,15 @@ pub(super) type Bounds = PerBound<Option<Bound>>;
 
 impl Bounds {
     /// Returns the bounds that a write of `bytes` would exceed, after the bytes that are `reserved` for earlier writes.
+    ///
+    /// The write that reaches the merge bound still passes, within that bound's margin. So the disk becomes low on
+    /// every member of its size, instead of being too small for some writes on the leader alone.
     #[inline]
     pub(super) fn exceeded_by(&self, reserved: PerBound<u64>, bytes: PerBound<u64>) -> Self {
         Self {
             quota: self.quota.filter(|bound| !bound.fits(reserved.quota, bytes.quota)),
             ttls: self.ttls.filter(|bound| !bound.fits(reserved.ttls, bytes.ttls)),
-            merge: self.merge.filter(|bound| !bound.fits(reserved.merge, bytes.merge)),
+            merge: self.merge.filter(|bound| !bound.fits(reserved.merge, bytes.merge.min(1))),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Refuses the writes that would grow the map beyond what the voters can hold.
 //!
 //! A *bound* compares a number of bytes that are used with a limit. There are three ([`kinds`]): the quota on the size
-//! of the map, one on the memory for TTLs, and one on the disk space for merging the map's files.
+//! of the map, one on the memory for TTLs, and one on the disk space for another copy of the map.
 //!
 //! Only the leader checks the bounds, before it proposes a write. So applying an entry never fails on a bound, and
 //! works alike in every release. [`WriteBounds::check`] is given a [`BoundsView`] of the replica, and takes these steps:
@@ -11,7 +11,7 @@
 //!    *reserved* until the write is applied ([`reservations`]).
 //! 3. Otherwise the write is *near* a bound, and its real growth is measured against the map ([`near`]). A write that
 //!    frees as much as it adds still passes, and a lock may exceed the bound a little ([`headroom`]).
-//! 4. Any other write is refused, unless the caller can get the [`Relief`] that the result names ([`refusals`]).
+//! 4. Any other write is refused ([`refusals`]).
 //!
 //! For example, take a map of 990 bytes with a quota of 1,000. A put that adds 5 bytes passes in step 2. A transaction
 //! that adds 50 bytes and deletes another key of 60 passes in step 3. A put that adds 20 bytes is refused.
@@ -28,9 +28,7 @@ mod tests;
 mod voter_limits;
 mod warning;
 
-use std::time::Duration;
-
-use raftmap_storage::types::{Index, NodeId};
+use raftmap_storage::types::Index;
 
 pub(super) use self::current::Disks;
 use self::headroom::Headrooms;
@@ -38,8 +36,6 @@ use self::kinds::{Bounds, PerBound};
 use self::near::NearWrite;
 use self::quota::AutomaticQuota;
 pub(super) use self::quota::{Resources, Voter};
-use self::refusals::SpaceWait;
-pub(super) use self::refusals::{Obstacle, Relief};
 use self::reservations::{Reservation, Reservations};
 use self::voter_limits::VoterLimits;
 use self::warning::NearlyFullWarning;
@@ -47,6 +43,7 @@ use super::tables::ChangeOutlook;
 use super::tables::budget::DiskBudget;
 use super::tables::sizes::TableSizeLimits;
 use crate::kv::{FootprintGrowth, LogTime, StateMachine, WriteOperation, WriteRef};
+use crate::wire::client::Refusal;
 use crate::wire::quota::{Quota, QuotaSource};
 
 /// The assumed growth of the map per byte of log, for an earlier leader's entries that are not applied yet.
@@ -57,14 +54,13 @@ const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
 pub(super) struct BoundsView<'a> {
     /// The map as of the last applied entry.
     pub(super) map: &'a StateMachine,
-    pub(super) own_id: NodeId,
     /// The quota that an operator has set, in bytes.
     pub(super) operator_quota: Option<u64>,
     /// The size of the log in bytes, while an earlier leader's entries in it may be unapplied.
     pub(super) inherited_log_bytes: Option<u64>,
     /// The time that the next entry will carry, by which keys expire.
     pub(super) log_time: LogTime,
-    /// The disks, if the map [outgrows a voter](WriteBounds::outgrows_a_voter).
+    /// The disks, unless they are far from stopping a write.
     pub(super) disks: Option<Disks>,
 }
 
@@ -79,8 +75,6 @@ pub(super) struct WriteBounds {
     reservations: Reservations,
     /// The allowance beyond each bound, for writes such as locks.
     headrooms: Headrooms,
-    /// How long writes have waited for a member to free disk space.
-    space_wait: SpaceWait,
     /// Whether the operator has been warned of a nearly reached bound.
     warning: NearlyFullWarning,
 }
@@ -105,7 +99,6 @@ impl WriteBounds {
             voter_limits: VoterLimits::new(sizes),
             reservations: Reservations::default(),
             headrooms: Headrooms::default(),
-            space_wait: SpaceWait::default(),
             warning: NearlyFullWarning::default(),
         }
     }
@@ -119,9 +112,13 @@ impl WriteBounds {
     /// Brings the remembered state up to date after the limits or the map have changed. `reclaimable_bytes` is the disk
     /// space that a merge would free.
     pub(super) fn watch(&mut self, view: &BoundsView<'_>, reclaimable_bytes: u64) {
-        let bounds = self.current(view);
-        self.space_wait.end_if_relieved(bounds.merge);
+        let mut bounds = self.current(view);
         self.headrooms.follow(&bounds, self.reservations.total());
+
+        // A short member logs its own warning, and this node's disk may have plenty of space.
+        if view.disks.is_some_and(|disks| disks.holds_values) {
+            bounds.merge = None;
+        }
         self.warning.update(bounds, reclaimable_bytes);
     }
 
@@ -142,6 +139,12 @@ impl WriteBounds {
         map.has_tables() || map.footprint() > self.voter_limits.map_bytes
     }
 
+    /// Returns the most that the unapplied writes may add to the map, in bytes.
+    #[inline]
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        self.reservations.total().quota
+    }
+
     /// Returns how many appends and clears one entry may hold. Each may take much more memory than its own size.
     pub(super) fn amplifying_writes_max(&self) -> usize {
         self.voter_limits.amplifying_writes
@@ -151,11 +154,10 @@ impl WriteBounds {
     #[inline]
     pub(super) fn check(
         &mut self,
-        now: Duration,
         view: &BoundsView<'_>,
         write: WriteRef<'_>,
         measured: Option<FootprintGrowth>,
-    ) -> Result<Verdict, Obstacle> {
+    ) -> Result<Verdict, Refusal> {
         let amplifies = self.check_can_be_applied(view, write.operation)?;
         let bounds = self.current(view);
         let estimate = estimate_growth(view, write.operation, &bounds);
@@ -167,17 +169,20 @@ impl WriteBounds {
 
         let exceeded = bounds.exceeded_by(reserved, estimate);
         if exceeded.is_empty() {
+            if view.disks.is_some_and(|disks| disks.write_bytes_max.is_some_and(|max| estimate.merge > max)) {
+                return Err(Refusal::NoSpace);
+            }
             return Ok(Verdict::Fits(Reservation { bytes: estimate, exemption: None, amplifies }));
         }
 
         // While the map lacks an earlier leader's entries, a measurement against it would be unreliable.
         if view.inherited_log_bytes.is_some() {
-            return Err(Obstacle::TEMPORARY);
+            return Err(Refusal::Busy);
         }
 
         let stores_values = write.operation.stores_values();
         let write = NearWrite { request: write.into(), stores_values, amplifies, estimate, exceeded };
-        self.check_near_write(now, view, &write, measured)
+        self.check_near_write(view, &write, measured)
     }
 
     /// Checks that there is disk space or memory for the changes of `operation`, since even a delete takes some. Returns
@@ -187,16 +192,16 @@ impl WriteBounds {
         &self,
         view: &BoundsView<'_>,
         operation: WriteOperation<'_>,
-    ) -> Result<bool, Obstacle> {
+    ) -> Result<bool, Refusal> {
         let Some(disks) = &view.disks else { return Ok(false) };
         match disks.changes {
             ChangeOutlook::Flushed => Ok(false),
             ChangeOutlook::Held if !operation.may_amplify_writes() => Ok(false),
-            ChangeOutlook::Held if self.reservations.has_amplifying_write() => Err(Obstacle::TEMPORARY),
+            ChangeOutlook::Held if self.reservations.has_amplifying_write() => Err(Refusal::Busy),
             ChangeOutlook::Held => Ok(true),
             // A client must still be able to settle a write that is in doubt.
             ChangeOutlook::Refused if operation.cancels_in_doubt_write() => Ok(false),
-            ChangeOutlook::Refused => Err(Obstacle::NO_SPACE),
+            ChangeOutlook::Refused => Err(Refusal::NoSpace),
         }
     }
 
@@ -216,17 +221,12 @@ impl WriteBounds {
 /// Returns the most bytes that `operation` can add to each bound, without reading the map.
 #[inline]
 fn estimate_growth(view: &BoundsView<'_>, operation: WriteOperation<'_>, bounds: &Bounds) -> PerBound<u64> {
-    let mut estimate = PerBound { quota: operation.footprint_growth_bound(), ttls: 0, merge: 0 };
-    if view.disks.is_none() {
-        return estimate;
-    }
+    let quota = operation.footprint_growth_bound();
+    let ttls = if bounds.ttls.is_some() { view.map.ttl_bytes_growth_bound(operation) } else { 0 };
 
-    if bounds.ttls.is_some() {
-        estimate.ttls = view.map.ttl_bytes_growth_bound(operation);
-    }
-    // A touch sets the TTL of an existing key.
-    if operation.stores_values() || (view.map.allows_ttls_in_tables() && operation.has_touch()) {
-        estimate.merge = DiskBudget::cost_of_write(estimate.quota);
-    }
-    estimate
+    // A touch sets the TTL of an existing key. Far from the merge bound, the steps are not worth a look.
+    let takes_disk = bounds.merge.is_none()
+        || operation.stores_values()
+        || (view.map.allows_ttls_in_tables() && operation.has_touch());
+    PerBound { quota, ttls, merge: if takes_disk { DiskBudget::cost_of_write(quota) } else { 0 } }
 }

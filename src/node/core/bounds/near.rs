@@ -22,15 +22,14 @@
 //! | takes a lock of 300 bytes                | 300   | 300 | is exempt, in the headroom   |
 //! | adds 50 bytes                            | 50    | 50  | is refused                   |
 
-use std::time::Duration;
-
 use super::headroom::HeadroomShare;
 use super::kinds::{Bound, BoundKind, Bounds, PerBound};
-use super::refusals::{Obstacle, wait_for_earlier_writes};
+use super::refusals::{refusal_at, wait_for_earlier_writes};
 use super::reservations::{Exemption, Reservation};
 use super::{BoundsView, Verdict, WriteBounds};
 use crate::kv::{FootprintGrowth, Request, WriteConditionState};
 use crate::node::core::tables::budget::DiskBudget;
+use crate::wire::client::Refusal;
 
 /// A write whose estimate exceeds at least one bound.
 #[derive(Debug)]
@@ -97,11 +96,10 @@ impl WriteBounds {
     #[cold]
     pub(super) fn check_near_write(
         &mut self,
-        now: Duration,
         view: &BoundsView<'_>,
         write: &NearWrite,
         measured: Option<FootprintGrowth>,
-    ) -> Result<Verdict, Obstacle> {
+    ) -> Result<Verdict, Refusal> {
         // A stored value takes its full disk space until the next merge, even if it overwrites another. Measuring could
         // not lower its cost to the merge bound, so refuse it at once. The exception is a write that may use the
         // headroom. `of_shape` recognizes such a write, for example a lock, from the request alone.
@@ -109,7 +107,7 @@ impl WriteBounds {
             && write.stores_values
             && HeadroomShare::of_shape(&write.request).is_none()
         {
-            return Err(self.obstacle_at(now, view, merge, write.estimate.merge));
+            return Err(refusal_at(merge, write.estimate.merge));
         }
 
         // Measuring fails if it needs a block of the disk that is not in the cache. A job brings the blocks there, but
@@ -122,7 +120,7 @@ impl WriteBounds {
             return Ok(Verdict::ChangesNothing);
         }
 
-        let exemption = self.check_measured_write(now, view, &write.with_growth(growth), write.exceeded)?;
+        let exemption = self.check_measured_write(&write.with_growth(growth), write.exceeded)?;
 
         // Reserve the estimate until the write is applied, because earlier writes may yet change its real growth. If
         // one of them deletes the old value of 90 bytes, a put of 100 bytes adds all 100.
@@ -151,16 +149,14 @@ impl WriteBounds {
     /// one.
     fn check_measured_write(
         &mut self,
-        now: Duration,
-        view: &BoundsView<'_>,
         write: &MeasuredWrite,
         bounds: Bounds,
-    ) -> Result<Option<Exemption>, Obstacle> {
+    ) -> Result<Option<Exemption>, Refusal> {
         let mut exemption: Option<Exemption> = None;
 
         for kind in BoundKind::ALL {
             let Some(bound) = *bounds.get(kind) else { continue };
-            match self.check_one_bound(now, view, write, kind, bound)? {
+            match self.check_one_bound(write, kind, bound)? {
                 Pass::Fits => {}
                 Pass::Exempt { headroom_bytes } => {
                     let exemption = exemption.get_or_insert_with(|| Exemption {
@@ -178,12 +174,10 @@ impl WriteBounds {
     /// Checks a write against `bound`, which is of the given `kind`.
     fn check_one_bound(
         &mut self,
-        now: Duration,
-        view: &BoundsView<'_>,
         write: &MeasuredWrite,
         kind: BoundKind,
         bound: Bound,
-    ) -> Result<Pass, Obstacle> {
+    ) -> Result<Pass, Refusal> {
         let gross = *write.gross.get(kind);
         let net = *write.net.get(kind);
 
@@ -218,6 +212,6 @@ impl WriteBounds {
         if fits(net) || write.growth.conditions == WriteConditionState::Unmet {
             return Err(wait_for_earlier_writes());
         }
-        Err(self.obstacle_at(now, view, bound, net))
+        Err(refusal_at(bound, net))
     }
 }

@@ -10,7 +10,8 @@
 //!   computes the footprint that a disk can hold.
 //!
 //! For example, a voter with 2 GiB of memory reserves 512 MiB, and holds a map of a third of the rest: 512 MiB. With
-//! tables on a disk of 30 GiB, it holds a third of that disk: 10 GiB.
+//! tables on a disk of 30 GiB, it holds a third of that disk: 10 GiB. Only the disk's size counts, and not its free
+//! space, so a program that fills one voter's disk does not lower the quota of all.
 //!
 //! # Doubling
 //!
@@ -45,8 +46,10 @@ pub(in crate::node::core) struct Voter {
     pub(in crate::node::core) id: NodeId,
     /// The bytes of memory that the voter's process may use.
     pub(in crate::node::core) memory: u64,
-    /// The capacity of the voter's disk in bytes. `None` if the voter cannot move the map to tables.
-    pub(in crate::node::core) disk: Option<u64>,
+    /// The size of the voter's disk in bytes. `None` if the voter cannot move the map to tables.
+    pub(in crate::node::core) table_disk: Option<u64>,
+    /// The same for the snapshots of a map in memory. `None` if the voter writes none, or its disk is unknown.
+    pub(in crate::node::core) snapshot_disk: Option<u64>,
     /// Whether the voter has moved the map to tables, where it stays with any memory.
     pub(in crate::node::core) has_tables: bool,
 }
@@ -60,8 +63,6 @@ pub(in crate::node::core) struct Resources<'a> {
     pub(in crate::node::core) most_memory: Option<u64>,
     pub(in crate::node::core) own_id: NodeId,
     pub(in crate::node::core) own_sizes: TableSizeLimits,
-    /// The bytes that this node's disk has for snapshots with all pairs. `None` if it writes no such snapshots.
-    pub(in crate::node::core) own_snapshot_disk: Option<u64>,
     /// Whether this node frees its memory by moving a large map to tables.
     pub(in crate::node::core) moves_to_tables: bool,
     pub(in crate::node::core) cluster_allows_tables: bool,
@@ -119,7 +120,7 @@ impl AutomaticQuota {
         }
 
         let doubled = if self.is_doubled { memory_quota * 2 } else { 0 };
-        self.capacity = resources.weakest(used, doubled).map(|weakest| resources.lower_to_own_disk(weakest));
+        self.capacity = resources.weakest(used, doubled);
     }
 
     /// Begins doubling if a map of `used` bytes is far beyond the undoubled quota.
@@ -155,12 +156,17 @@ impl Resources<'_> {
     fn capacity_of(&self, voter: &Voter, used: u64, doubled: u64) -> MapCapacity {
         let in_memory = self.capacity_in_memory(voter);
         let Some(in_tables) = self.capacity_in_tables(voter) else {
-            return MapCapacity { footprint: in_memory.footprint.max(doubled), ..in_memory };
+            let doubled = MapCapacity { footprint: in_memory.footprint.max(doubled), ..in_memory };
+            return self.within_snapshot_disk(voter, doubled);
         };
 
         // A map that has outgrown the memory must go to the disk, even if the disk holds less.
         let has_outgrown_memory = voter.has_tables || used > largest_map_without_tables(Some(voter.memory));
-        if has_outgrown_memory || in_tables.footprint > in_memory.footprint { in_tables } else { in_memory }
+        if has_outgrown_memory || in_tables.footprint > in_memory.footprint {
+            in_tables
+        } else {
+            self.within_snapshot_disk(voter, in_memory)
+        }
     }
 
     /// Returns the capacity of the memory of `voter`.
@@ -175,7 +181,7 @@ impl Resources<'_> {
 
     /// Returns the capacity of the disk of `voter`, or `None` if that voter cannot move the map to tables.
     fn capacity_in_tables(&self, voter: &Voter) -> Option<MapCapacity> {
-        let disk = voter.disk?;
+        let disk = voter.table_disk?;
 
         // The disk must also hold the snapshot file of a leader that keeps the map in memory, and any voter may lead.
         let snapshot_bytes =
@@ -184,15 +190,15 @@ impl Resources<'_> {
         Some(MapCapacity { footprint, source: self.disk_source(voter.id, disk) })
     }
 
-    /// Lowers `capacity` if the snapshots of so large a map would fill this node's disk.
-    fn lower_to_own_disk(&self, capacity: MapCapacity) -> MapCapacity {
-        let Some(disk) = self.own_snapshot_disk else { return capacity };
+    /// Lowers `capacity` if the snapshots of so large a map would fill the disk of `voter`.
+    fn within_snapshot_disk(&self, voter: &Voter, capacity: MapCapacity) -> MapCapacity {
+        let Some(disk) = voter.snapshot_disk else { return capacity };
 
         let footprint = DiskBudget::new(disk).quota();
         if footprint >= capacity.footprint {
             return capacity;
         }
-        MapCapacity { footprint, source: self.disk_source(self.own_id, disk) }
+        MapCapacity { footprint, source: self.disk_source(voter.id, disk) }
     }
 
     /// Describes the disk of `member`, which has `space` bytes. A sole member is not named.

@@ -1,12 +1,11 @@
 //! The rules of [`WriteBounds`], on a map alone.
 
-use raftmap_storage::types::Position;
+use raftmap_storage::types::{NodeId, Position};
 
 use super::*;
 use crate::kv::{
     Limits, Proposal, Request, RequestId, SessionId, SessionOwner, Transact, Transaction, WriteBatch,
 };
-use crate::wire::client::Refusal;
 
 const OWNER: SessionOwner = SessionOwner([1; 16]);
 const KIB: u64 = 1 << 10;
@@ -19,9 +18,6 @@ struct Leader {
     unapplied: Vec<Request>,
     operator_quota: Option<u64>,
     disks: Option<Disks>,
-    now: Duration,
-    /// What the latest write has asked for. No relief ever helps.
-    relief: Option<Relief>,
 }
 
 impl Leader {
@@ -32,8 +28,6 @@ impl Leader {
             unapplied: vec![Request::Open { owner: OWNER }],
             operator_quota: None,
             disks: None,
-            now: Duration::ZERO,
-            relief: None,
         };
         leader.apply();
         leader.set_voters(voters);
@@ -46,7 +40,6 @@ impl Leader {
             most_memory: voters.iter().map(|voter| voter.memory).max(),
             own_id: NodeId(1),
             own_sizes: TableSizeLimits::for_memory(None),
-            own_snapshot_disk: None,
             moves_to_tables: true,
             cluster_allows_tables: true,
             has_operator_quota: self.operator_quota.is_some(),
@@ -69,7 +62,6 @@ impl Leader {
         let (_, operation) = batch.operations().next().unwrap();
         let view = BoundsView {
             map: &self.map,
-            own_id: NodeId(1),
             operator_quota: self.operator_quota,
             inherited_log_bytes: None,
             log_time: LogTime(0),
@@ -77,14 +69,7 @@ impl Leader {
         };
 
         self.bounds.watch(&view, 0);
-        self.relief = None;
-        let checked = self.bounds.check(self.now, &view, WriteRef { owner: OWNER, id, operation }, None);
-        let verdict = checked.map_err(|obstacle| {
-            obstacle.into_refusal(|relief| {
-                self.relief = Some(relief);
-                false
-            })
-        })?;
+        let verdict = self.bounds.check(&view, WriteRef { owner: OWNER, id, operation }, None)?;
 
         if let Verdict::Fits(reservation) = verdict {
             self.bounds.reserve(Index(index), reservation);
@@ -109,7 +94,7 @@ impl Leader {
 }
 
 fn voter(id: u64, memory: u64, disk: Option<u64>) -> Voter {
-    Voter { id: NodeId(id), memory, disk, has_tables: false }
+    Voter { id: NodeId(id), memory, table_disk: disk, snapshot_disk: None, has_tables: false }
 }
 
 /// A put that takes `bytes` of the quota.
@@ -130,7 +115,7 @@ fn a_write_beyond_the_quota_waits_for_unapplied_writes_and_is_then_refused_with_
 
     leader.apply();
     let refusal = Refusal::AtQuota { used: 600, quota: 1_000, set_by: QuotaSource::Setting };
-    assert_eq!((leader.write(put("b", 401)), leader.relief), (Err(refusal), None));
+    assert_eq!(leader.write(put("b", 401)), Err(refusal));
     leader.write(put("b", 400)).unwrap();
 }
 
@@ -153,6 +138,8 @@ fn the_weakest_voter_sets_the_quota_by_its_memory_or_its_disk() {
     let by_memory = QuotaSource::Member { id: 2, memory: 60 * MIB };
     check(voter(2, 60 * MIB, None), 10 * MIB, by_memory);
     check(voter(2, 60 * MIB, Some(9 * MIB)), 10 * MIB, by_memory);
+    let small = Voter { snapshot_disk: Some(9 * MIB), ..voter(2, 60 * MIB, Some(9 * MIB)) };
+    check(small, 3 * MIB, QuotaSource::Disk { id: Some(2), space: 9 * MIB });
     let moved = Voter { has_tables: true, ..voter(2, 60 * MIB, Some(12 * MIB)) };
     check(moved, 3 * MIB, QuotaSource::Disk { id: Some(2), space: 12 * MIB });
     check(voter(2, 60 * MIB, Some(90 * MIB)), 30 * MIB, QuotaSource::Disk { id: Some(2), space: 90 * MIB });
@@ -170,27 +157,46 @@ fn the_quota_of_a_map_far_beyond_its_memory_is_doubled_until_the_map_has_shrunk(
     }
 }
 
-#[test]
-fn a_low_disk_is_asked_to_make_space_for_an_overwrite_and_takes_a_delete() {
-    let mut leader = Leader::new(&[]);
-    leader.write(put("a", 1_000)).unwrap();
-    leader.disks = Some(Disks { own: Some(low_disk()), ..Disks::default() });
+fn is_refused_for_disk(result: &Result<(), Refusal>) -> bool {
+    matches!(result, Err(Refusal::AtQuota { set_by: QuotaSource::Merge { .. }, .. }))
+}
 
-    let refused = leader.write(put("a", 1_000));
-    assert!(matches!(refused, Err(Refusal::AtQuota { set_by: QuotaSource::Merge { id: Some(1), .. }, .. })));
-    assert_eq!(leader.relief, Some(Relief::MakeSpace));
-    leader.write(Transaction::new().delete("a")).unwrap();
+fn lock(name: &'static str) -> Transaction {
+    let step =
+        crate::kv::TransactionWriteStep::Insert { prefix: name.into(), value: "".into(), ttl_ms: Some(9) };
+    Transaction::from_steps(vec![step])
 }
 
 #[test]
-fn a_follower_whose_disk_would_suffice_gets_some_time_before_it_is_named() {
-    let disks = Disks { low_follower: Some((NodeId(2), DiskBudget::new(MIB))), ..Disks::default() };
-    let mut leader = Leader { disks: Some(disks), ..Leader::new(&[]) };
-    assert_eq!(leader.write(put("a", 100)), Err(Refusal::Busy));
+fn a_low_disk_or_a_short_quorum_refuses_an_overwrite_and_takes_a_delete_and_a_lock() {
+    let low = Disks { own: Some(low_disk()), ..Disks::default() };
+    let short_quorum = Disks { own: Some(DiskBudget::new(MIB)), holds_values: true, ..Disks::default() };
+    for disks in [low, short_quorum, Disks { own: None, ..short_quorum }] {
+        let mut leader = Leader::new(&[]);
+        leader.write(put("a", 1_000)).unwrap();
+        leader.disks = Some(disks);
 
-    leader.now += Duration::from_secs(60);
-    let refused = leader.write(put("a", 100));
-    assert!(matches!(refused, Err(Refusal::AtQuota { set_by: QuotaSource::Merge { id: Some(2), .. }, .. })));
+        assert!(is_refused_for_disk(&leader.write(put("a", 1_000))), "{disks:?}");
+        leader.write(Transaction::new().delete("a")).unwrap();
+        leader.write(lock("l/")).unwrap();
+
+        // The shortage of other members is no reason to warn about this node's disk.
+        assert_eq!(leader.bounds.warning == NearlyFullWarning::Logged, !disks.holds_values, "{disks:?}");
+    }
+}
+
+#[test]
+fn one_write_may_make_the_disk_low_and_locks_then_have_their_whole_headroom() {
+    let with_capacity =
+        |capacity| Some(Disks { own: Some(DiskBudget { capacity, ..low_disk() }), ..Disks::default() });
+    let mut leader = Leader { disks: with_capacity(MIB + 1), ..Leader::new(&[]) };
+    leader.propose(put("a", 32 * KIB)).unwrap();
+    assert!(leader.propose(put("b", 100)).is_err());
+
+    // The write has left less than a lock of the 64 KiB that follow the bound.
+    leader.apply();
+    leader.disks = with_capacity(MIB - 64 * KIB + 10);
+    leader.write(lock("l/")).unwrap();
 }
 
 #[test]
@@ -203,26 +209,4 @@ fn a_cramped_disk_takes_one_unapplied_clear_at_a_time() {
 
     leader.write(Transaction::new().delete("a")).unwrap();
     leader.propose(clear()).unwrap();
-}
-
-#[test]
-fn a_refusal_by_this_nodes_memory_asks_for_a_measurement_of_its_disk() {
-    let mut leader = Leader::new(&[voter(1, 600 * KIB, Some(30 * KIB))]);
-    let refused = leader.write(put("a", 101 * KIB));
-    assert!(matches!(refused, Err(Refusal::AtQuota { set_by: QuotaSource::Member { .. }, .. })));
-    assert_eq!(leader.relief, Some(Relief::Measure));
-
-    leader.set_voters(&[voter(1, 600 * KIB, Some(MIB))]);
-    leader.write(put("a", 101 * KIB)).unwrap();
-}
-
-#[test]
-fn a_write_within_the_quota_waits_for_the_space_of_the_nodes_own_log_but_not_for_ever() {
-    let own = DiskBudget { capacity: MIB + KIB, ..low_disk() };
-    let disks = Disks { own: Some(own), undisturbed_capacity: Some(2 * MIB), ..Disks::default() };
-    let mut leader = Leader { disks: Some(disks), ..Leader::new(&[]) };
-    assert_eq!((leader.write(put("a", KIB)), leader.relief), (Err(Refusal::Busy), Some(Relief::MakeSpace)));
-
-    leader.now += Duration::from_secs(60);
-    assert!(matches!(leader.write(put("a", KIB)), Err(Refusal::AtQuota { .. })));
 }

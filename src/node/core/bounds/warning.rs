@@ -54,7 +54,7 @@ fn first_above(bounds: &Bounds, tenths: u64) -> Option<Bound> {
 fn log_warning(Bound { used, limit, set_by }: Bound) {
     let bound = match set_by {
         QuotaSource::Merge { .. } => {
-            "the tables and their merge need more than 80 % of the disk, at which writes are refused"
+            "the map and another copy of it need more than 80 % of the disk space that this node has for them"
         }
         QuotaSource::Ttls => "TTLs take more than 80 % of their memory, at which new ones are refused",
         QuotaSource::Setting

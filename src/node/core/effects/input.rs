@@ -155,8 +155,6 @@ pub struct LogSyncReport {
     pub log_capacity_bytes: Option<u64>,
     /// Whether the log's next file is ready, or is expected to find space.
     pub expects_spare: bool,
-    /// The bytes that were free on the disk when the log created its latest file, or 0 if unknown.
-    pub free_bytes: u64,
     /// The log's counters.
     pub counters: WalCounters,
 }

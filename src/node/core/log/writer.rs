@@ -351,7 +351,6 @@ impl<F: Fs> LogWriter<F> {
                 Some(0)
             },
             expects_spare: takes_entries && self.wal.expects_spare(),
-            free_bytes: self.wal.free_bytes(),
             counters: self.wal.counters(),
             ..LogSyncReport::default()
         }

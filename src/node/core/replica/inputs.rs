@@ -66,11 +66,11 @@ impl Replica {
             ReplicaInput::Durable(report) => self.on_log_synced(now, report, effects),
             ReplicaInput::Reclaimed { outcome, no_space, disk } => {
                 if no_space != self.raft.is_disk_full() {
-                    self.set_log_disk_full(no_space);
+                    self.set_log_disk_full(now, no_space);
                 }
                 self.on_log_space_reclaimed(outcome, &disk, effects);
             }
-            ReplicaInput::NoSpace(no_space) => self.set_log_disk_full(no_space),
+            ReplicaInput::NoSpace(no_space) => self.set_log_disk_full(now, no_space),
             ReplicaInput::EvictedRead(entries) => self.on_evicted_read(entries, effects),
 
             // From background jobs.
@@ -78,6 +78,7 @@ impl Replica {
                 let is_written = result.is_ok();
                 self.counters.snapshots_written += u64::from(is_written);
                 self.on_snapshot_written(result, effects);
+                self.judge_disks(now);
                 self.resume_waiting_transfers(is_written, effects);
             }
             ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, effects),
@@ -127,9 +128,9 @@ impl Replica {
     }
 
     /// Records whether the disk has run out of space for more log.
-    fn set_log_disk_full(&mut self, is_full: bool) {
+    fn set_log_disk_full(&mut self, now: Duration, is_full: bool) {
         self.raft.set_disk_full(is_full);
-        self.maybe_drop_trailing_log();
+        self.judge_disks(now);
     }
 
     /// Handles a new connection to a peer, the end of a connection, or a note from a peer.
@@ -213,17 +214,11 @@ impl Replica {
         self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
     }
 
-    /// Records the sizes that the log writer has reported. The bound on the log's size follows the free disk space.
+    /// Records the sizes that the log writer has reported.
     pub(super) fn record_disk_usage(&mut self, durable: &LogSyncReport) {
         self.disk.counters = durable.counters;
         self.disk.disk_bytes = durable.disk_bytes;
         self.disk.log_bytes = durable.log_bytes;
-
-        if durable.free_bytes != self.disk.free_bytes {
-            self.tables.on_free_bytes_changed(&self.map, durable.free_bytes, durable.disk_bytes);
-            self.set_hard_log_limit();
-        }
-        self.disk.free_bytes = durable.free_bytes;
     }
 
     /// Handles the result of reading back entries that the Raft core had dropped from memory.
@@ -277,9 +272,11 @@ impl Replica {
         self.watches.tick(self.map.applied().index.0);
         self.read_snapshots.release_expired(now);
 
-        // Membership, and what depends on the members.
+        // Membership, and what depends on the members and their disks.
         self.membership.tick(&mut self.raft, effects);
         self.propose_cluster_id();
+        self.poll_disk(now, effects);
+        self.judge_disks(now);
         self.update_quota();
         self.maybe_decline_leadership(now);
 

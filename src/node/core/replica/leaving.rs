@@ -15,6 +15,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::{Replica, ReplicaEnvironment};
+use crate::node::core::disk::DiskState;
 use crate::raft::RoleKind;
 use crate::raft::membership::request::AdminRequest;
 
@@ -147,16 +148,25 @@ impl Replica {
         // applied. One that cannot apply does not get that far, and serves no read.
         let declines = self.config.no_lead && self.has_applied_current_term();
         let is_stuck = self.apply_waits_for_space();
-        let should_transfer = (declines || is_stuck)
+        // A transfer that is about to release tables would have to begin again under another leader.
+        let awaits_transfer = self.tables.disk().state() == DiskState::Low && self.transfers.is_streaming();
+        let needed_disk = self.shortage.successor_state().filter(|_| !awaits_transfer);
+        let is_short = needed_disk.is_some();
+        let should_transfer = (declines || is_stuck || is_short)
             && !self.raft.is_transferring_leadership()
             && self.no_lead.is_transfer_due(now);
         if !should_transfer {
             return;
         }
 
-        let candidates = self.possible_successors();
+        let candidates = self.possible_successors(needed_disk);
         let Some(to) = self.no_lead.choose_successor(now, &candidates) else { return };
-        sometimes!("a no-lead voter began a leadership transfer");
+        if is_short {
+            sometimes!("a leader that was short of disk space began a leadership transfer");
+            tracing::info!(%to, "this node is short of disk space, and hands over its leadership");
+        } else {
+            sometimes!("a no-lead voter began a leadership transfer");
+        }
 
         // Write down the clock for TTLs, so that the successor continues from it.
         if !is_stuck {
@@ -165,21 +175,30 @@ impl Replica {
         let _under_way = self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
     }
 
-    /// Returns the voters that respond, have all committed entries, and would keep leadership.
-    fn possible_successors(&self) -> Vec<NodeId> {
+    /// Returns the voters that respond, have all committed entries, and would keep leadership. A leader that lacks disk
+    /// space passes the worst state that it accepts in `needed_disk`, and if need be takes a voter that declines to lead.
+    fn possible_successors(&self, needed_disk: Option<DiskState>) -> Vec<NodeId> {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
+        let own_disk = self.tables.disk().lasting_state();
 
         let mut successors = Vec::new();
         for peer in &status.peers {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
             let responds = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
             let has_caught_up = peer.matched >= status.committed;
-            let is_able = !self.transfers.is_damaged(peer.id) && !self.health_notes.is_full(peer.id);
-            let would_stay = is_able && !self.raft.declines_leadership(peer.id);
-            if is_voter && responds && has_caught_up && would_stay {
+            let has_disk = match needed_disk {
+                Some(needed) => self.disk_of(peer.id).is_some_and(|disk| disk <= needed),
+                None => self.reported_disk_of(peer.id) <= own_disk.min(DiskState::Short),
+            };
+            if is_voter && responds && has_caught_up && has_disk && !self.transfers.is_damaged(peer.id) {
                 successors.push(peer.id);
             }
+        }
+
+        let would_stay = |id: &NodeId| !self.raft.declines_leadership(*id);
+        if needed_disk.is_none() || successors.iter().any(would_stay) {
+            successors.retain(would_stay);
         }
         successors
     }

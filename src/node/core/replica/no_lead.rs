@@ -1,5 +1,4 @@
-//! Schedules the leadership transfers of a voter that is configured not to lead, or whose full disk keeps it from
-//! applying entries.
+//! Schedules the leadership transfers of a voter that is configured not to lead, or that is short of disk space.
 //!
 //! Such a voter must still be electable, because it may be the only live member that has the latest write. Once
 //! elected, it replicates its log as any leader does. As soon as another voter has caught up, it transfers leadership

@@ -20,7 +20,7 @@
 //! A node takes a snapshot for one of three parties:
 //!
 //! - **Another member** lags or has damaged data, and needs a newer snapshot than this node has.
-//! - **The node itself** has a log that is near its *bound*, the size that the log should stay below. A map that is
+//! - **The node itself** has a log that is near its *bound*, or a disk that is low on space. A map that is
 //!   larger than memory has a second reason. It keeps its pairs in *tables*, sorted files on disk, and each snapshot
 //!   *flushes* its recent changes from memory to a new table.
 //! - **A compaction** shortens the log ahead of its bound, for example at an operator's request.
@@ -38,7 +38,7 @@
 //! For example, a leader takes a snapshot at index 1,000 while a follower is at index 990. With a trailing log, the
 //! follower is sent ten entries. Without one, it must be sent the whole snapshot.
 //!
-//! The trailing log only saves work, so a node whose disk is full gives it up.
+//! The trailing log only saves work, so a node that lacks disk space gives it up.
 
 pub(super) mod compaction;
 mod install;
@@ -49,6 +49,7 @@ mod writing;
 
 pub(super) use self::state::SnapshotState;
 use super::{Replica, ReplicaEnvironment};
+use crate::node::core::disk::DiskState;
 use crate::node::core::log_bound::{LogBoundView, LogFill, ThresholdShift};
 
 impl Replica {
@@ -151,7 +152,9 @@ impl Replica {
             first_snapshot_rank: self.snapshot.latest().is_none().then(|| self.raft.rank_by_id()),
         };
         if !flushes {
-            return self.log_bound.is_whole_snapshot_due(self.log_bound_view(), log, shift);
+            let is_low = self.tables.disk().state() != DiskState::Sufficient;
+            return self.log_bound.is_whole_snapshot_due(self.log_bound_view(), log, shift)
+                || (is_low && self.tables.is_snapshot_due_for_space(&self.map, self.view()));
         }
         if self.log_bound.is_flush_due(self.log_bound_view(), log, shift) {
             return true;
@@ -177,8 +180,8 @@ impl Replica {
             tables_bound: self.tables.log_bound(&self.map),
             snapshot_bytes: self.snapshot.latest_bytes(),
             snapshot_lacked_space: self.snapshot.lacked_space(),
-            capacity_bytes: self.tables.snapshot_budget(&self.map).map(|budget| budget.capacity),
-            free_bytes: self.disk.free_bytes,
+            // The log of a read-only map is written to memory.
+            disk_bytes: self.tables.disk().size().filter(|_| self.tables.sizes().merges_enabled),
         }
     }
 
@@ -203,9 +206,10 @@ impl Replica {
         self.raft.keep_trailing_log(self.tables.trailing_log(&self.map, self.view()));
     }
 
-    /// On a full disk, drops the trailing log.
+    /// Drops the trailing log on a full disk. A map in memory, whose trailing log may be as large as a snapshot, does so
+    /// as soon as its disk lacks space that nothing else frees.
     pub(super) fn maybe_drop_trailing_log(&mut self) {
-        if self.is_disk_full() {
+        if self.is_disk_full() || (!self.map.has_tables() && self.tables.disk().lacks_space()) {
             self.drop_trailing_log();
         }
     }

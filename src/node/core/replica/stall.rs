@@ -19,6 +19,7 @@ use raftmap_storage::types::Index;
 use super::{Replica, ReplicaEnvironment};
 use crate::config::RAFT_TICK;
 use crate::kv::FrozenTree;
+use crate::node::core::disk::DiskState;
 use crate::node::core::tables::ChangeOutlook;
 use crate::wire::client::Refusal;
 use crate::wire::health::MemberHealth;
@@ -98,7 +99,7 @@ impl Replica {
             self.stall_watch.cause = Some(self.cause_of_waiting(effects));
         }
         if self.stall_watch.waited_ticks == STALL_TICKS && !self.stall_watch.is_log_hanging {
-            tracing::warn!("{}", self.stall_message(effects).unwrap_or_default());
+            tracing::warn!("{}", self.stall_message().unwrap_or_default());
         }
     }
 
@@ -157,11 +158,16 @@ impl Replica {
 
     /// Returns whether this node can keep up with writes.
     pub(super) fn health(&self, effects: &impl ReplicaEnvironment) -> MemberHealth {
-        let lacks_space = self.is_disk_full() || effects.may_lack_space_to_vote();
+        let disk = self.tables.disk();
+        if disk.state() == DiskState::Full {
+            return MemberHealth::Full;
+        }
+
+        let may_not_vote = disk.free_bytes().is_some_and(|free| effects.may_lack_space_to_vote(free));
+        let lacks_space = disk.state() == DiskState::Short || may_not_vote;
         let is_stuck = self.is_stalled() || lacks_space || self.descriptors.has_timed_out();
         match self.tables.change_outlook(&self.map, self.view()) {
-            ChangeOutlook::Refused => MemberHealth::Full,
-            ChangeOutlook::Held => MemberHealth::Impaired,
+            ChangeOutlook::Held | ChangeOutlook::Refused => MemberHealth::Impaired,
             ChangeOutlook::Flushed if is_stuck => MemberHealth::Impaired,
             ChangeOutlook::Flushed => MemberHealth::Sound,
         }
@@ -196,7 +202,7 @@ impl Replica {
 
     /// Describes why this node applies no entries, with the figures and the remedy. Returns `None` if it has not
     /// stalled.
-    pub(super) fn stall_message(&self, effects: &impl ReplicaEnvironment) -> Option<String> {
+    pub(super) fn stall_message(&self) -> Option<String> {
         if let Some(message) = self.tables_wait_message() {
             return Some(message);
         }
@@ -210,7 +216,7 @@ impl Replica {
         let why = match cause {
             StallCause::Space => format!(
                 "its disk has {} MiB free, and no room for more log or for {} MiB of changes; free some space",
-                effects.free_bytes().unwrap_or(0) >> 20,
+                self.tables.disk().free_bytes().unwrap_or(0) >> 20,
                 mebibytes(self.map.active_tree_memory_bytes().max(tables.tree_bytes))
             ),
             StallCause::Descriptors => {

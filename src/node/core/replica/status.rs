@@ -9,11 +9,12 @@
 //! Nothing in this module affects the replica's decisions.
 
 use super::{ReceivedSnapshot, Replica, ReplicaEnvironment};
+use crate::node::core::disk::DiskState;
 use crate::node::core::tables;
 use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
 use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
-use crate::wire::footprint::{MEMORY_LIMIT_GAUGE, TableStatus};
+use crate::wire::footprint::{DISK_FREE_GAUGE, DISK_SHORT_GAUGE, MEMORY_LIMIT_GAUGE, TableStatus};
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
 use crate::wire::software::peer_protocol_gauge;
@@ -140,7 +141,7 @@ impl Replica {
     fn describe_wait(&self, effects: &impl ReplicaEnvironment) -> Option<String> {
         // A stall comes first. A joining node that cannot apply entries is not let in, so the stall causes its other
         // waits.
-        if let Some(stall) = self.stall_message(effects) {
+        if let Some(stall) = self.stall_message() {
             return Some(stall);
         }
         if let Some(reason) = self.membership.reason_not_in_cluster(&self.raft) {
@@ -184,6 +185,7 @@ impl Replica {
     /// Returns this node's metrics. A new counter of the replica is added here. Other components have their own lists.
     pub(super) fn metrics(&self, effects: &impl ReplicaEnvironment) -> Metrics {
         let quota = self.quota();
+        let disk = self.tables.disk();
         let tables = TableStatus {
             cold_reads: self.counters.cold_reads,
             ..self.tables.status(&self.map, self.view())
@@ -193,6 +195,7 @@ impl Replica {
             ("map_used_bytes_now", quota.used),
             ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
             ("raft_leader_changes", self.counters.leader_changes),
+            (DISK_SHORT_GAUGE, (disk.state() >= DiskState::Short).into()),
             ("node_no_lead", self.config.no_lead.into()),
             ("node_snapshots_written", self.counters.snapshots_written),
             ("node_snapshots_sent_whole", self.transfers.whole_maps_sent()),
@@ -227,6 +230,8 @@ impl Replica {
             .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
             .chain(blocks_upgrade.map(|id| ("raft_version_held_by_now", id.0)))
             .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
+            // A file system without a limit reports `u64::MAX`, which is left out.
+            .chain(disk.free_bytes().filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)))
             .chain(tables.counters())
             .chain(self.stall_gauges())
             .chain(self.write_latencies.stage_counters());

@@ -21,13 +21,14 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::{Table, TableError};
+use raftmap_storage::table::{DiskUsage, Table, TableError};
 use raftmap_storage::types::NodeId;
 
 use super::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::node::core::membership::Membership;
 use crate::node::core::membership::files::StateFileWrite;
 use crate::node::core::stop::StopReason;
+use crate::node::core::tables::budget::LOG_CLAIM_RATIO;
 use crate::node::core::tables::damage::{ScrubResumeMark, TableDamage};
 use crate::node::core::tables::intake::RefusedSnapshot;
 use crate::node::core::tables::jobs::{TableEvent, TableJob};
@@ -62,10 +63,9 @@ impl OtherVoters<'_> {
 }
 
 impl Replica {
-    /// Sets what was found at startup: the bytes of disk that are available for tables, if known, and whether a table
-    /// was built from the snapshot.
-    pub fn set_initial_table_state(&mut self, room: Option<u64>, has_built_table: bool) {
-        self.tables.on_started(room, self.disk.disk_bytes, has_built_table);
+    /// Sets what was found at startup: the disk, if known, and whether a table was built from the snapshot.
+    pub fn set_initial_table_state(&mut self, disk: Option<DiskUsage>, has_built_table: bool) {
+        self.tables.on_started(disk, self.view(), has_built_table);
         // The tables or a small disk may lower the log bound below the configured one, `max_raft_state`.
         if self.log_bound() < self.config.max_raft_state {
             self.recompute_log_retention();
@@ -82,6 +82,7 @@ impl Replica {
     pub fn view(&self) -> ReplicaView {
         let configuration = self.raft.configuration();
         let mut voters = configuration.voters().chain(configuration.outgoing());
+        let log_bound = self.log_bound().unwrap_or(u64::MAX);
         ReplicaView {
             is_leader: self.is_leader(),
             is_sole_member: self.is_sole_member(),
@@ -97,7 +98,11 @@ impl Replica {
             is_sending_file: self.transfers.is_sending_file(),
             is_outrun: self.raft.is_outrun(),
             is_disk_full: self.is_disk_full(),
-            log_file_bytes: self.disk.disk_bytes,
+            has_new_snapshot: self.snapshot.is_new(),
+            snapshot_bytes: self.snapshot.latest_bytes(),
+            log_file_bytes: self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes()),
+            log_entry_bytes: self.raft.raft_state_bytes(),
+            log_file_bytes_max: log_bound.saturating_mul(LOG_CLAIM_RATIO).max(self.config.log_floor_bytes),
         }
     }
 
@@ -185,10 +190,10 @@ impl Replica {
                     self.on_table_event(now, *result, effects);
                 }
             }
-            TableEvent::Swept { disk_space, capacity, is_complete } => {
-                self.tables.on_swept(now, disk_space, is_complete);
-                self.tables.set_directory_capacity(capacity);
-                self.tables.recheck_refused_snapshot(now, &self.map, self.view());
+            TableEvent::Swept { usage, is_complete } => {
+                self.tables.on_swept(now, self.view(), usage, is_complete);
+                self.judge_disks(now);
+                self.purge_log_if_low(effects);
                 self.on_disk_measured(effects);
             }
         }

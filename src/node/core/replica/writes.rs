@@ -92,6 +92,9 @@ impl Replica {
         if let QueuedWrites::Session(request) = &queued.writes {
             let proposal = Proposal { at, request: request.clone() };
             if let Err(refusal) = self.propose_session_change(proposal, queued.origin, effects) {
+                // The writes that wait for a session may store values.
+                let opens = matches!(request, kv::Request::Open { .. });
+                let refusal = self.explain_refusal(now, refusal, opens, effects);
                 queued.origin.requester.reply(Err(refusal), effects);
             }
             return;
@@ -99,6 +102,7 @@ impl Replica {
 
         for (origin, write) in queued.writes() {
             if let Err(refusal) = self.propose_write(now, at, write, origin, None, effects) {
+                let refusal = self.explain_refusal(now, refusal, write.operation.stores_values(), effects);
                 self.refuse_write(origin, refusal, effects);
             }
         }
@@ -144,6 +148,7 @@ impl Replica {
             let result =
                 log_time.and_then(|at| self.propose_write(now, at, write, origin, Some(growth), effects));
             if let Err(refusal) = result {
+                let refusal = self.explain_refusal(now, refusal, write.operation.stores_values(), effects);
                 self.refuse_write(origin, refusal, effects);
             }
         }
@@ -195,7 +200,7 @@ impl Replica {
         // long made no progress. A further write would then only wait in the log until its deadline.
         if self.raft.is_disk_full() || (self.is_stalled() && self.is_disk_full()) {
             sometimes!("a write was refused for a full disk");
-            return Err(self.full_disk_refusal());
+            return Err(Refusal::NoSpace);
         }
 
         if self.pending.is_full_of_writes() {
@@ -275,7 +280,7 @@ impl Replica {
         self.check_resources_for_write()?;
         // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
         // returns through `propose_after_quota_check`.
-        let reservation = match self.check_bounds(now, write, measured) {
+        let reservation = match self.check_bounds(write, measured) {
             Ok(Verdict::Fits(reservation)) => Some(reservation),
             Ok(Verdict::ChangesNothing) => None,
             Ok(Verdict::NeedsMeasurement) => {
@@ -322,6 +327,10 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), Refusal> {
         self.check_resources_for_write()?;
+        // The entry would never commit, and its client would not learn why.
+        if self.shortage.is_quorum_full() && !self.is_sole_member() {
+            return Err(Refusal::NoSpace);
+        }
         let position = self.append_entry(self.encode_proposal(&proposal)?, effects)?;
 
         // A session's id is the index of the entry that opens it.
@@ -439,7 +448,7 @@ impl Replica {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::LogFull { .. } if self.snapshot.lacked_space() => {
                 sometimes!("a write was refused because a snapshot had no disk space");
-                self.full_disk_refusal()
+                Refusal::NoSpace
             }
             ProposeError::Busy { .. }
             | ProposeError::TransferringLeadership

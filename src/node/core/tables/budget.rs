@@ -23,6 +23,8 @@
 //! log may grow. A full merge writes up to 4.5 GB, including a margin. The node needs 10 GB, so a disk of 10 GB is low
 //! although 5 GB are free.
 //!
+//! A map in memory has the same budget, with its latest snapshot for the tables and its next for the full merge.
+//!
 //! Two more sizes recur below. The *quota* limits the size of the map. The *log bound* is the log size near which the
 //! node takes a snapshot and compacts its log.
 
@@ -38,14 +40,17 @@ const DISK_TO_QUOTA_RATIO: u64 = COPIES_DURING_REWRITE + 1;
 const DISK_TO_LOG_RATIO: u64 = 24;
 /// The Raft core accepts entries until the log is this many times its bound.
 pub const LOG_PEAK_RATIO: u64 = 2;
+/// The budget lets the log's files grow to this many times the log bound: the log at its peak, the unused parts of its
+/// first and last file, and the spare file. With less, the log of a member with slow jobs takes the space of its merge.
+pub const LOG_CLAIM_RATIO: u64 = LOG_PEAK_RATIO + 1;
 /// The log's files take up to this many times the log bound: the log at its peak, and as much again in segments that
 /// are kept for reuse.
 const LOG_FILES_RATIO: u64 = 2 * LOG_PEAK_RATIO;
+/// A file system may keep one part in this many of its size for itself. A small ext4 keeps 8 %, mostly for root.
+const FILE_SYSTEM_DIVISOR: u64 = 8;
 /// The margin for a table is one part in this many of its records. The table's indexes take that much with very long
 /// keys. They usually take far less, and the rest of the margin holds the deletes that are written to a low disk.
 const MARGIN_DIVISOR: u64 = 8;
-/// The number of leading bits that remain when a capacity is rounded down. The result is less than 2 % too small.
-const REPORTED_CAPACITY_BITS: u32 = 7;
 
 /// The space that a disk has for a node's tables, and the claims on that space. All sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -128,15 +133,6 @@ impl DiskBudget {
         self.capacity / COPIES_DURING_REWRITE >= with_margin(live_bytes)
     }
 
-    /// Returns the budget that this map would have under heavy writes on another disk of `capacity` bytes: with the map
-    /// merged into one table, and with the log and the changes in memory at their largest.
-    pub fn under_load(self, capacity: u64, log_bound: u64) -> Self {
-        let log = LOG_PEAK_RATIO * log_bound;
-        // The changes in memory are in two trees, one active and one being flushed. Each has half of the log bound.
-        let flush = log_bound;
-        Self { capacity, tables: self.full_merge, flush, log, ..self.settled() }
-    }
-
     /// Returns how much compacted log can be kept for lagging members, beside the merged map, its next merge and the
     /// regular log. `log_file_bytes` is the size of the log's existing files, which the capacity does not include.
     pub fn trailing_log_bytes(self, log_bound: u64, log_file_bytes: u64) -> u64 {
@@ -150,25 +146,6 @@ impl DiskBudget {
         // The receiving thread does not know the log bound, and assumes the bound for a map that is at its quota.
         let log = live_bytes / (DISK_TO_LOG_RATIO / DISK_TO_QUOTA_RATIO);
         with_margin(change_bytes).saturating_add(with_margin(live_bytes)).saturating_add(log)
-    }
-
-    /// Returns the capacity rounded down to its leading bits, or `None` if it is 0. The default quota follows this
-    /// size, and should not change whenever another program writes a small file.
-    pub fn reported_capacity(self) -> Option<u64> {
-        let bits = self.capacity.checked_ilog2()? + 1;
-        let dropped_bits = bits.saturating_sub(REPORTED_CAPACITY_BITS);
-        Some(self.capacity >> dropped_bits << dropped_bits)
-    }
-
-    /// Returns the disk whose default quota fits on this one beside `log_file_bytes` of log files. That is this disk,
-    /// unless it is so small that the log's smallest files take more than their part.
-    #[must_use]
-    pub fn beside_log(self, log_file_bytes: u64) -> Self {
-        // The changes in memory are at most as large as the log bound.
-        let for_copies = self.capacity.saturating_sub(log_file_bytes).saturating_sub(self.log_bound());
-        let quota = for_copies / (COPIES_DURING_REWRITE * (MARGIN_DIVISOR + 1)) * MARGIN_DIVISOR;
-        // A quota of 0 would read as an unknown disk.
-        Self::new(self.capacity.min(quota.max(1).saturating_mul(DISK_TO_QUOTA_RATIO)))
     }
 
     /// Returns the default quota that this disk allows.
@@ -192,7 +169,7 @@ impl DiskBudget {
 
     /// Returns the highest log bound for a map in memory that leaves space for two snapshots of `snapshot_bytes` each.
     pub fn log_bound_beside_snapshots(self, snapshot_bytes: u64) -> u64 {
-        let for_snapshots = COPIES_DURING_REWRITE * snapshot_bytes.min(self.quota());
-        (self.capacity - for_snapshots) / LOG_FILES_RATIO
+        let for_snapshots = COPIES_DURING_REWRITE * with_margin(snapshot_bytes.min(self.quota()));
+        (self.capacity - self.capacity / FILE_SYSTEM_DIVISOR - for_snapshots) / LOG_FILES_RATIO
     }
 }

@@ -73,9 +73,9 @@ impl Tables {
         }
     }
 
-    /// Returns whether the disk has the little free space without which not even an emptied map could be merged.
+    /// Returns whether the disk has the little free space without which not even an emptied map could be written again.
     pub fn can_shrink(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        self.budget_or_unlimited(map, view).settled().free() >= self.snapshot_file_bytes(map)
+        self.reserve(map, view).is_none_or(|budget| budget.settled().free() >= self.snapshot_file_bytes(map))
     }
 
     /// Returns whether a flush that would otherwise be due is put off, to keep the free space for a merging flush.
@@ -159,8 +159,8 @@ impl Tables {
         tree_bytes(map)
     }
 
-    /// Estimates the disk space of a snapshot's own file.
-    fn snapshot_file_bytes(&self, map: &StateMachine) -> u64 {
+    /// Estimates the disk space of a snapshot's file, without any pairs.
+    pub(super) fn snapshot_file_bytes(&self, map: &StateMachine) -> u64 {
         let ttls = if map.allows_ttls_in_tables() { 0 } else { map.ttl_bytes() };
         map.sessions_len() as u64 * SESSION_BYTES + ttls + 2 * self.sizes().block_bytes as u64
     }

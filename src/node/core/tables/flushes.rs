@@ -28,11 +28,10 @@
 
 use std::collections::VecDeque;
 
-use raftmap_storage::table::Table;
+use raftmap_storage::table::{DiskUsage, Table};
 use raftmap_storage::types::Index;
 
 use super::sizes::TableSizeLimits;
-use super::space::Measurements;
 use super::{ReplicaView, Tables};
 use crate::kv::{FrozenTree, StateMachine};
 use crate::node::core::transfers::TableSource;
@@ -114,12 +113,13 @@ impl Snapshots {
 impl Tables {
     /// Records what the node has found at its start.
     ///
-    /// `capacity` is the disk space for tables in bytes, if known, and `log_file_bytes` is the size of the log's and
-    /// the snapshot's files. `has_built_table` tells whether the start has copied a snapshot with all pairs to a table.
-    pub fn on_started(&mut self, capacity: Option<u64>, log_file_bytes: u64, has_built_table: bool) {
-        self.disk = Measurements::default();
-        self.set_capacity(capacity);
-        self.set_directory_capacity(capacity.map(|capacity| capacity.saturating_add(log_file_bytes)));
+    /// `usage` is the disk, if known. `has_built_table` tells whether the start has copied a snapshot with all pairs to
+    /// a table.
+    pub fn on_started(&mut self, usage: Option<DiskUsage>, view: ReplicaView, has_built_table: bool) {
+        self.disk.note(usage);
+        if let Some(usage) = usage {
+            self.adopt_usage(DiskUsage { snapshots: view.snapshot_bytes, ..usage }, view);
+        }
         self.snapshots.is_latest_whole = has_built_table;
     }
 
@@ -161,7 +161,13 @@ impl Tables {
         !map.has_tables()
             && map.footprint() > self.sizes().map_bytes
             && self.are_allowed(map, view)
-            && self.holds_first_table(map)
+            && (self.holds_first_table(map, view) || self.must_try_move(map, view))
+    }
+
+    /// Returns whether a follower must begin its move to tables on any disk, because the others keep writing. The move
+    /// may fail, but the frozen map then stops this node from applying entries before its memory ends.
+    fn must_try_move(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        view.has_other_voter && !view.is_leader && map.footprint() >= self.tree_bytes_max(map, view)
     }
 
     /// Returns whether the disk holds all pairs twice: in tables, and in the snapshot file from which a table was

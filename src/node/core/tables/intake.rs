@@ -22,8 +22,6 @@
 //! - A *sweep* is the background job that deletes replaced (*retired*) tables, and then measures the disk.
 //! - The *recorded* snapshot is this member's own snapshot from which a restart would begin.
 
-use std::time::Duration;
-
 use raftmap_storage::table::TableName;
 use raftmap_storage::types::Index;
 
@@ -54,9 +52,6 @@ pub struct RefusedSnapshot {
 pub(super) struct Intake {
     /// The latest refusal since a snapshot was installed.
     refused: Option<RefusedSnapshot>,
-    /// Whether a measurement since that refusal has found enough free space. The member then only waits for the
-    /// leader's next attempt.
-    has_found_space: bool,
     /// Whether the member has taken step 2, and asks for the whole map in place of changes.
     wants_whole_map: bool,
     /// The applied index at which the member has dropped its tables, if it has done so.
@@ -104,8 +99,7 @@ impl Tables {
     ) -> bool {
         sometimes!("a snapshot was refused for lack of room");
         self.intake.refused = Some(refused);
-        self.intake.has_found_space = false;
-        // Measure the disk, to notice when space becomes free.
+        // The latest measurement may be from before the disk filled up.
         self.sweeps.request();
 
         // No step applies if there are no tables, if a job is about to free space, or if the snapshot is outdated.
@@ -150,24 +144,6 @@ impl Tables {
 
         let are_already_dropped = self.intake.has_dropped_tables_of(map.applied_index());
         !are_already_dropped
-    }
-
-    /// Checks after a sweep, the job that measures the disk, whether the refused snapshot would fit. If not, schedules
-    /// another sweep.
-    pub fn recheck_refused_snapshot(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) {
-        let Some(refused) = self.refused_snapshot(map) else { return };
-
-        // The caller has just passed the same `now` to `on_swept`, which stores it in `measured_at` unless it discards
-        // the measurement. So equal times mean that this sweep has measured. An older measurement may be from before
-        // the refusal.
-        let is_measured = self.disk.measured_at == Some(now);
-        if is_measured && self.budget_or_unlimited(map, view).free() >= refused.needed {
-            self.intake.has_found_space = true;
-        }
-
-        if !self.intake.has_found_space {
-            self.sweeps.schedule();
-        }
     }
 
     /// Gives up the files of all tables, which the next sweep deletes. The caller must have made sure that a quorum of
@@ -229,8 +205,9 @@ impl Tables {
 
     /// Returns a message for the operator if this member waits for disk space, and `None` otherwise.
     pub fn disk_wait_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
+        // Once a measurement has found enough space, the member only waits for the leader's next attempt.
         if let Some(refused) = self.refused_snapshot(map)
-            && !self.intake.has_found_space
+            && self.reserve(map, view).is_none_or(|budget| budget.free() < refused.needed)
         {
             return Some(shortage_message("the leader's snapshot", refused.free, refused.needed));
         }

@@ -9,10 +9,11 @@
 //! would begin, so the tables that it needs must stay on the disk.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{Table, TableDir, TombstonePolicy};
+use raftmap_storage::table::{DiskUsage, Table, TableDir, TombstonePolicy};
 
 use super::apply::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use super::damage::TableDamage;
@@ -63,8 +64,8 @@ pub enum TableJob {
         retired: Vec<Table>,
         /// The size in bytes to which the job sets the block cache.
         cache_bytes: u64,
-        /// What the measurement starts from.
-        disk: DiskQuestion,
+        /// How long the file system may settle before the measurement, if at all.
+        patience: Option<Duration>,
     },
     /// Check a range of a table's file for damage, and report [`TableEvent::Scrubbed`]. One such job runs at a time.
     Scrub {
@@ -75,15 +76,6 @@ pub enum TableJob {
     },
     /// Free the memory of a frozen tree that has been written as a table. Nothing is reported.
     DropTree(FrozenTree),
-}
-
-/// The arguments of [`TableDir::measure`].
-#[derive(Clone, Copy, Debug)]
-pub struct DiskQuestion {
-    /// The bytes that the disk last had for the whole data directory.
-    pub(super) known: Option<u64>,
-    /// Whether even an unchanged result must be confirmed, because a refusal will rest on it.
-    pub(super) must_settle: bool,
 }
 
 /// The result of work on tables.
@@ -102,10 +94,8 @@ pub enum TableEvent {
     Merged(Vec<Table>, Option<Table>),
     /// The result of a [`TableJob::Sweep`].
     Swept {
-        /// The free bytes plus the bytes of the tables, if known.
-        disk_space: Option<u64>,
-        /// The free bytes plus the bytes of the whole data directory, if known.
-        capacity: Option<u64>,
+        /// The disk after the sweep, unless it could not be measured.
+        usage: Option<DiskUsage>,
         /// Whether all obsolete tables are unlinked.
         is_complete: bool,
     },
@@ -160,13 +150,13 @@ impl TableJob {
                     Err(error) => return Some(input_for_failed_merge(inputs, &error)),
                 }
             }
-            Self::Sweep { recorded_index, needs_tables, are_dropped, retired, cache_bytes, disk } => {
+            Self::Sweep { recorded_index, needs_tables, are_dropped, retired, cache_bytes, patience } => {
                 let unlinked = if are_dropped {
                     dir.drop_tables(recorded_index)
                 } else {
                     dir.unlink_obsolete(recorded_index, needs_tables)
                 };
-                return Some(finish_sweep(dir, unlinked, disk, retired, cache_bytes));
+                return Some(finish_sweep(dir, unlinked, patience, retired, cache_bytes));
             }
             Self::Scrub { table, range } => TableEvent::Scrubbed(table.scrub(range)),
             Self::DropTree(_frozen) => return None,
@@ -181,7 +171,7 @@ impl TableJob {
 fn finish_sweep<F: Fs>(
     dir: &TableDir<F>,
     unlinked: Result<bool, SnapshotError>,
-    disk: DiskQuestion,
+    patience: Option<Duration>,
     retired: Vec<Table>,
     cache_bytes: u64,
 ) -> ReplicaInput {
@@ -204,12 +194,9 @@ fn finish_sweep<F: Fs>(
     drop(retired);
     dir.cache().resize(cache_bytes);
 
-    let (disk_space, capacity) = match dir.measure(disk.known, disk.must_settle) {
-        Ok(measured) => (Some(measured.for_tables), Some(measured.for_directory)),
-        // The free space alone can be read even without a free descriptor.
-        Err(_) => (dir.capacity_bytes_for_tables(), None),
-    };
-    let swept = TableEvent::Swept { disk_space, capacity, is_complete };
+    // The free space alone can be read even without a free descriptor.
+    let usage = dir.measure(patience).ok().or_else(|| dir.measure_quickly());
+    let swept = TableEvent::Swept { usage, is_complete };
     match damage {
         Some(damage) => ReplicaInput::Tables(TableEvent::Damaged(damage, Some(swept.into()))),
         None => ReplicaInput::Tables(swept),

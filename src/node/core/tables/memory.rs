@@ -361,7 +361,7 @@ impl Tables {
             MemoryNeed::ReadOnly
         } else if map.has_tables() {
             MemoryNeed::Ttls
-        } else if self.are_allowed(map, view) && !self.holds_first_table(map) {
+        } else if self.are_allowed(map, view) && !self.holds_first_table(map, view) {
             MemoryNeed::NoRoomForTables
         } else {
             return Ok(());

@@ -29,14 +29,9 @@
 //! [`Tables::next_merges`] checks which merges are due. It skips the check until [`Merges::invalidate_plan`] says that
 //! something has changed, such as the end of a merge or a sweep.
 //!
-//! Two callers can ask for a full merge ahead of time:
-//!
-//! - [`Tables::request_full_merge`] sets `full_merge_through`, for a compaction or to make space for a leader's
-//!   snapshot.
-//! - A write that does not fit on the disk sets `write_lacks_space`.
-//!
-//! A successful full merge clears the requests that it satisfies. The check clears them too if the merge would gain too
-//! little or does not fit, so that no caller waits for ever.
+//! [`Tables::request_full_merge`] asks for a full merge ahead of time, for a compaction or to make space for a leader's
+//! snapshot. A successful full merge clears the request. The check clears it too if the merge would gain too little or
+//! does not fit, so that no caller waits for ever.
 
 use raftmap_storage::table::{Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
@@ -78,8 +73,6 @@ pub(super) struct Merges {
     full_merge_through: Option<Index>,
     /// Whether the last requested full merge did not fit on the disk, or the last full merge has failed.
     full_merge_failed: bool,
-    /// Whether a write waits for the space that a full merge would free.
-    write_lacks_space: bool,
     /// The disk space that is promised to a [merging flush](super::cramped), while one is under way.
     merging_flush_bytes: Option<u64>,
 }
@@ -117,12 +110,6 @@ impl Merges {
     /// Returns whether merges pause after a failure.
     pub(super) fn has_retry_pending(&self) -> bool {
         self.failures.is_pausing()
-    }
-
-    /// Notes that a write waits for disk space, which makes a full merge as urgent as on a low disk.
-    pub(super) fn on_write_lacks_space(&mut self) {
-        self.write_lacks_space = true;
-        self.invalidate_plan();
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -163,8 +150,6 @@ impl Merges {
     fn on_full_merge_ended(&mut self, through: u64, has_succeeded: bool) {
         self.full_merge_failed = !has_succeeded;
         if has_succeeded {
-            self.write_lacks_space = false;
-
             // A request for a later index still needs its own merge.
             self.full_merge_through.take_if(|requested| requested.0 <= through);
         } else {
@@ -324,7 +309,7 @@ impl Tables {
     /// Returns the merges that are due, and counts them as running.
     ///
     /// 1. If a full merge is due and can fit, only that merge may begin.
-    /// 2. Otherwise the requests for a full merge are given up, unless a full merge is running.
+    /// 2. Otherwise a request for a full merge is given up, unless a full merge is running.
     /// 3. Merges by size begin.
     /// 4. If a merge has to wait for the disk or for another member, a later check is scheduled.
     pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
@@ -344,7 +329,6 @@ impl Tables {
             }
 
             // Step 2. A requested merge counts as failed only if it was due, and so did not fit.
-            self.merges.write_lacks_space = false;
             if urgency == Urgency::Requested {
                 self.merges.full_merge_through = None;
                 self.merges.full_merge_failed = full.is_due;
@@ -383,7 +367,7 @@ impl Tables {
     fn urgency(&self, map: &StateMachine, view: ReplicaView) -> Urgency {
         if self.merges.full_merge_through.is_some_and(|index| index <= self.snapshots.recorded().index) {
             Urgency::Requested
-        } else if self.merges.write_lacks_space || self.is_low_on_space(map, view) {
+        } else if self.is_low_on_space(map, view) {
             Urgency::LowDisk
         } else {
             Urgency::Usual { slack_bytes: self.sizes().slack_bytes }

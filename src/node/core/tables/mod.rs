@@ -38,7 +38,7 @@
 //! | `sweeps`  | when replaced tables are unlinked and closed                     |
 //! | `plan`    | whether a full merge is due, and what it frees                   |
 //! | `budget`  | what fits on the disk                                            |
-//! | `space`   | when the disk is measured, and what waits for free space         |
+//! | `space`   | whether the disk is low, and what waits for free space           |
 //! | `cramped` | how a map gets out of a disk that has no space for a merge       |
 //! | `sizes`   | how the node's memory is divided                                 |
 //! | `memory`  | how several maps divide the memory of one process                |
@@ -88,11 +88,11 @@ use self::runs::Run;
 use self::scrub::Scrub;
 pub use self::scrub::{ScrubFinding, ScrubProgress};
 use self::sizes::TableSizeLimits;
-use self::space::Measurements;
 use self::status::Counters;
 pub use self::sweeps::SWEEP_DELAY_TICKS;
 use self::sweeps::Sweeps;
 use crate::kv::StateMachine;
+use crate::node::core::disk::own::OwnDisk;
 
 /// The settings of a node's tables.
 #[derive(Clone, Copy, Debug)]
@@ -102,8 +102,6 @@ pub struct TablesConfig {
     /// The configured log size in bytes at which a snapshot is due. With `None`, a map in memory takes no regular
     /// snapshots, and so never moves to tables.
     pub max_raft_state: Option<u64>,
-    /// The disk space that the log's files may take however short the log is.
-    pub log_floor_bytes: u64,
     /// The time in which the scrub, a background check for damage, reads all tables once. `None` turns the scrub off.
     pub scrub_period: Option<Duration>,
     /// Whether a leader may replace this node's map if a table is damaged.
@@ -134,8 +132,16 @@ pub struct ReplicaView {
     pub is_outrun: bool,
     /// The disk has no space for more log, or for a snapshot.
     pub is_disk_full: bool,
-    /// The bytes of the log's and the snapshot's files.
+    /// A snapshot has been written a moment ago, and the files that it replaces may still be on the disk.
+    pub has_new_snapshot: bool,
+    /// The bytes of the latest snapshot's file.
+    pub snapshot_bytes: u64,
+    /// The bytes of the log's files.
     pub log_file_bytes: u64,
+    /// The bytes of the entries after the recorded snapshot.
+    pub log_entry_bytes: u64,
+    /// The bytes to which the log's files may grow. `u64::MAX` if the log is unbounded.
+    pub log_file_bytes_max: u64,
 }
 
 /// The state from which a replica decides what happens to its tables. The tables themselves belong to the map.
@@ -153,7 +159,7 @@ pub struct Tables {
     snapshots: Snapshots,
     merges: Merges,
     sweeps: Sweeps,
-    disk: Measurements,
+    disk: OwnDisk,
     intake: Intake,
     run: Run,
     scrub: Scrub,
@@ -173,7 +179,7 @@ impl Tables {
             snapshots: Snapshots::new(map),
             merges: Merges::default(),
             sweeps: Sweeps::default(),
-            disk: Measurements::default(),
+            disk: OwnDisk::default(),
             intake: Intake::default(),
             run: Run::default(),
             scrub: Scrub::default(),
@@ -201,7 +207,7 @@ impl Tables {
         let sizes = self.config.sizes.within_process(self.process_share);
 
         // A map without merges is read-only. It writes nothing, so the disk does not limit its sizes.
-        self.sizes = match self.disk.capacity {
+        self.sizes = match self.disk.table_capacity() {
             Some(capacity) if sizes.merges_enabled => sizes.within_disk(capacity),
             _ => sizes,
         };
@@ -230,10 +236,7 @@ impl Tables {
         self.count_merge_wait(now, map, view);
         self.merges.tick();
         self.sweeps.tick(now);
-
-        let scrub_job = self.next_scrub_job(now, map);
-        self.watch_disk(map, view);
-        scrub_job
+        self.next_scrub_job(now, map)
     }
 
     /// Returns whether a failed merge waits for its retry. The pause is counted in ticks, so the node must keep
@@ -258,7 +261,7 @@ impl Tables {
 
     /// Returns the sweep and the merges that are due, and counts them as running. The caller must start them.
     pub fn due_jobs(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
-        let mut jobs = Vec::from_iter(self.next_sweep());
+        let mut jobs = Vec::from_iter(self.next_sweep(map));
         jobs.extend(self.next_merges(map, view));
         jobs
     }

@@ -68,7 +68,7 @@ pub(super) enum Urgency {
     /// The merge keeps the tables in proportion to the map. `slack_bytes` more are tolerated, so that a small map is
     /// not merged all the time.
     Usual { slack_bytes: u64 },
-    /// The disk is low on space, or a write does not fit.
+    /// The disk is low on space.
     LowDisk,
     /// A requested compaction or a leader's snapshot waits for all the space that a merge can free.
     Requested,

@@ -9,7 +9,7 @@ use super::sizes::ttl_memory_limit;
 use super::{ReplicaView, Tables, file_bytes, tree_bytes};
 use crate::kv::StateMachine;
 use crate::wire::footprint::TableStatus;
-use crate::wire::table_report::MemberTableReport;
+use crate::wire::table_report::{MemberTableReport, mark_as_size};
 
 /// Counts of what has happened since the node started. They serve only as metrics.
 #[derive(Debug, Default)]
@@ -61,11 +61,12 @@ impl Tables {
         // A map that has moved to tables stays there, however small it becomes.
         let map_bytes = if map.has_tables() { Some(0) } else { self.move_threshold() };
 
+        let sets_quota = view.cluster_allows_tables && self.are_allowed(map, view);
         MemberTableReport {
             base,
             map_bytes,
-            disk_space: if view.cluster_allows_tables { self.capacity_for_quota(map, view) } else { None },
-            is_low_on_space: self.is_low_on_space(map, view),
+            disk_space: self.disk.size().filter(|_| sets_quota).map(mark_as_size),
+            is_low_on_space: self.disk.is_reported_low(),
             damaged_at: self.awaits_repair().then(|| map.applied_index().0),
         }
     }

@@ -35,7 +35,7 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::Table;
+use raftmap_storage::table::{DiskUsage, Table};
 use raftmap_storage::types::Index;
 
 use super::jobs::TableJob;
@@ -43,7 +43,7 @@ use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
 
 /// The ticks (of 10 ms each) until a scheduled sweep runs: three seconds. Such a sweep polls for changes that no input
-/// reports, such as freed disk space, or a reader that has released a table.
+/// reports, such as a reader that has released a table, or space that was freed for an idle node's merge.
 pub const SWEEP_DELAY_TICKS: u32 = 300;
 
 /// The time after which retired tables that readers hold count as pinned. A job releases its tables soon, but a
@@ -269,11 +269,12 @@ impl Tables {
     }
 
     /// Returns the next sweep and counts it as running, or returns `None` if no sweep is due.
-    pub(super) fn next_sweep(&mut self) -> Option<TableJob> {
-        let sweeps = &mut self.sweeps;
-        if !sweeps.is_due() {
+    pub(super) fn next_sweep(&mut self, map: &StateMachine) -> Option<TableJob> {
+        if !self.sweeps.is_due() {
             return None;
         }
+        let is_ample = self.is_disk_ample(map);
+        let sweeps = &mut self.sweeps;
         sweeps.is_requested = false;
         sweeps.is_running = true;
 
@@ -285,19 +286,26 @@ impl Tables {
         let recorded = self.snapshots.recorded();
         sweeps.unlisted_until.take_if(|index| *index <= recorded.index);
 
+        let patience = self.disk.begin_measurement(!retired.is_empty() && !is_ample);
         Some(TableJob::Sweep {
             recorded_index: recorded.index.0,
             needs_tables: recorded.has_tables,
             are_dropped: recorded.has_tables && self.intake.has_dropped_tables_of(recorded.index),
             retired,
             cache_bytes: self.sizes().cache_bytes,
-            disk: self.disk.next_question(),
+            patience,
         })
     }
 
-    /// Records the end of a sweep. `capacity` is the disk space for tables that the sweep has measured, and
-    /// `is_complete` tells whether it has unlinked all obsolete tables.
-    pub fn on_swept(&mut self, now: Duration, capacity: Option<u64>, is_complete: bool) {
+    /// Records the end of a sweep. `usage` is what the sweep has measured, and `is_complete` tells whether it has
+    /// unlinked all obsolete tables.
+    pub fn on_swept(
+        &mut self,
+        now: Duration,
+        view: ReplicaView,
+        usage: Option<DiskUsage>,
+        is_complete: bool,
+    ) {
         self.sweeps.is_running = false;
         if self.sweeps.closing_bytes > 0 {
             self.sweeps.closing_bytes = 0;
@@ -307,13 +315,13 @@ impl Tables {
             self.sweeps.schedule();
         }
 
-        // While the tables of a replaced map are still on the disk, the measurement is too low, and is ignored.
-        if !self.sweeps.has_unlisted_tables() {
-            self.disk.measured_at = Some(now);
-            self.set_capacity(capacity);
-        } else if self.sweeps.is_record_late {
-            // No better measurement is coming, and a refusal must not wait for one.
-            self.disk.measured_at = Some(now);
+        self.disk.end_measurement(now);
+        self.disk.note(usage);
+        // While the tables of a replaced map are still on the disk, the measurement is too low for the budget.
+        if let Some(usage) = usage
+            && !self.sweeps.has_unlisted_tables()
+        {
+            self.adopt_usage(usage, view);
         }
 
         self.merges.invalidate_plan();

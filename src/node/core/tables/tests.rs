@@ -3,25 +3,22 @@
 mod space;
 mod tiers;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
-use raftmap_storage::table::{BlockCache, TableDir, TombstonePolicy};
-use raftmap_storage::types::{DiskId, Index, NodeId, Position};
+use raftmap_storage::table::{BlockCache, DiskUsage, TableDir, TombstonePolicy};
+use raftmap_storage::types::{DiskId, Index, Position};
 
 use super::damage::{TableDamage, TableFileOffset};
 use super::intake::RefusedSnapshot;
 use super::memory::{MapUsage, MemorySource, ProcessLimits, ProcessUsage};
-use super::space::MEASUREMENT_AGE_MAX;
 use super::sweeps::PINNED_AFTER;
 use super::*;
 use crate::kv::{Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::node::core::backoff::FIRST_PAUSE_TICKS;
+use crate::node::core::disk::DiskState;
 use crate::raft::BatchNumber;
-use crate::raft::membership::configuration::Configuration;
-use crate::wire::table_report::MemberTableReport;
 
 const OWNER: SessionOwner = SessionOwner([1; 16]);
 const SCRUB_PERIOD: Duration = Duration::from_secs(10_000);
@@ -46,7 +43,6 @@ impl Member {
         let config = TablesConfig {
             sizes: TableSizeLimits { slack_bytes: 0, log_bytes: 0, ..TableSizeLimits::for_memory(None) },
             max_raft_state: Some(1 << 20),
-            log_floor_bytes: 0,
             scrub_period: Some(SCRUB_PERIOD),
             repair_enabled: true,
         };
@@ -118,7 +114,7 @@ impl Member {
         let mut merges = Vec::new();
         for job in self.tables.due_jobs(&self.map, self.view) {
             match job {
-                TableJob::Sweep { .. } => self.tables.on_swept(self.now, self.room, true),
+                TableJob::Sweep { .. } => self.end_sweep(),
                 TableJob::Merge { inputs, tombstones, .. } => merges.push((inputs, tombstones)),
                 other => panic!("{other:?}"),
             }
@@ -143,7 +139,23 @@ impl Member {
 
     fn measure(&mut self, room: u64) {
         self.room = Some(room);
-        self.tables.on_swept(self.now, self.room, true);
+        self.end_sweep();
+    }
+
+    fn end_sweep(&mut self) {
+        let usage = self.room.map(|room| DiskUsage { size: 1 << 30, free: room, ..DiskUsage::default() });
+        self.tables.on_swept(self.now, self.view, usage, true);
+    }
+
+    /// Judges the disk, and takes the measurements that the member asks for. Starts no merge.
+    fn judge(&mut self) -> DiskState {
+        loop {
+            self.tables.judge_disk(self.now, &self.map, self.view, false);
+            if self.tables.next_sweep(&self.map).is_none() {
+                return self.tables.disk().state();
+            }
+            self.end_sweep();
+        }
     }
 
     fn budget(&self) -> budget::DiskBudget {
@@ -151,7 +163,7 @@ impl Member {
     }
 
     fn expects_room(&mut self) -> bool {
-        self.tables.make_space_for_write(self.now, &self.map, self.view)
+        self.tables.is_freeing_space(&self.map, self.view)
     }
 
     /// Refuses a leader's snapshot that is as large as the map. Returns whether only dropping the tables would help.
@@ -268,18 +280,68 @@ fn a_merge_keeps_tombstones_only_for_other_members() {
 }
 
 #[test]
-fn a_write_is_refused_for_room_only_by_a_fresh_measurement() {
+fn a_member_is_short_only_if_its_disk_is_still_low_after_it_has_settled() {
     let mut member = Member::new();
-    let needed = file_bytes(member.map.tables()) + member.budget().full_merge;
-    member.measure(needed + needed / 8);
-    assert!(!member.tables.is_low_on_space(&member.map, member.view));
-    member.measure(needed - 1);
-    assert!(member.tables.is_low_on_space(&member.map, member.view));
-    assert!(!member.expects_room());
-    member.now += MEASUREMENT_AGE_MAX;
-    assert!(member.expects_room());
+    let needed = member.budget().needed();
+    member.measure(needed + 1);
+    assert_eq!(member.judge(), DiskState::Sufficient);
+
+    // The file system shows the space of a deleted file late.
+    member.measure(needed);
+    member.room = Some(needed + 1);
+    member.tables.judge_disk(member.now, &member.map, member.view, false);
+    assert_eq!(member.tables.disk().state(), DiskState::Low);
+    assert_eq!(member.judge(), DiskState::Sufficient);
+
+    member.measure(needed);
+    assert_eq!(member.judge(), DiskState::Short);
+    assert!(member.tables.report(&member.map, member.view).is_low_on_space);
+}
+
+#[test]
+fn a_member_is_not_short_while_a_merge_will_make_its_disk_suffice() {
+    let mut member = Member::new();
+    member.put_table(0..10);
+    member.measure(member.budget().needed());
+    assert_eq!(member.judge(), DiskState::Low);
+    assert!(!member.tables.report(&member.map, member.view).is_low_on_space);
     member.run_jobs();
-    assert!(!member.expects_room());
+    assert_eq!(member.judge(), DiskState::Sufficient);
+
+    // Here the merge fits too, but leaves the disk low.
+    member.view.log_file_bytes_max = 1 << 20;
+    member.put_table(0..10);
+    member.measure(member.budget().needed() - member.map.footprint() / 2);
+    assert!(member.expects_room());
+    assert_eq!(member.judge(), DiskState::Short);
+}
+
+#[test]
+fn a_map_in_memory_that_has_grown_towards_its_quota_is_not_short_while_its_snapshot_is_written() {
+    let mut member = Member::new();
+    member.map = StateMachine::new(Limits::default());
+    member.apply(Request::Open { owner: OWNER });
+    member.put(0..4_000);
+    let size = 3 * member.map.bytes_after_full_merge();
+    // The log bound is still that of an empty map.
+    member.view = ReplicaView { is_writing_snapshot: true, log_file_bytes_max: size / 2, ..member.view };
+    member.tables = Tables::new(member.tables.config, &member.map);
+    member.tables.on_started(
+        Some(DiskUsage { size, free: size, ..DiskUsage::default() }),
+        member.view,
+        false,
+    );
+
+    member.tables.judge_disk(member.now, &member.map, member.view, false);
+    assert_eq!((member.tables.disk().state(), member.tables.disk().lacks_space()), (DiskState::Low, false));
+}
+
+#[test]
+fn the_growth_of_the_log_since_the_measurement_is_not_taken_for_free_space() {
+    let mut member = Member::new();
+    member.measure(1 << 20);
+    member.view.log_file_bytes += 5_000;
+    assert_eq!(member.budget().capacity, (1 << 20) - 5_000);
 }
 
 #[test]
@@ -299,33 +361,6 @@ fn writes_wait_only_for_a_while_for_a_replaced_table_that_a_reader_holds() {
     drop(held);
     member.run_jobs();
     assert!(member.tables.sweeps.retired().is_empty());
-}
-
-#[test]
-fn a_write_needs_a_quorum_that_keeps_up_and_has_room() {
-    let member = Member::new();
-    let configuration = Configuration::from_bootstrap_voters(&[1, 2, 3].map(NodeId).into());
-    let without_room = |rooms: &[u64], absent: u64, behind: u64| {
-        let low = |room: &u64| MemberTableReport {
-            is_low_on_space: true,
-            disk_space: Some(*room),
-            ..MemberTableReport::default()
-        };
-        let reports: BTreeMap<_, _> = (2..).map(NodeId).zip(rooms.iter().map(low)).collect();
-        let found = member.tables.follower_without_space(
-            &member.map,
-            member.view,
-            &configuration,
-            |id| reports.get(&id).copied().unwrap_or_default(),
-            |id| id.0 != absent,
-            |id| id.0 == behind,
-        );
-        found.map(|(id, room)| (id.0, room.is_low()))
-    };
-    assert_eq!(without_room(&[1], 0, 0), None);
-    assert_eq!(without_room(&[1], 3, 0), Some((2, true)));
-    assert_eq!(without_room(&[1], 0, 3), Some((2, false)));
-    assert_eq!(without_room(&[1, 1 << 30], 0, 0), Some((3, false)));
 }
 
 #[test]
@@ -363,7 +398,11 @@ fn a_member_without_room_for_a_snapshot_merges_then_asks_for_the_whole_map_then_
 
     assert!(!member.refuse_snapshot(false));
     assert_eq!(member.tables.report(&member.map, member.view).base, 0);
+    assert_eq!(member.tables.disk_wait_message(&member.map, member.view), None, "the disk has room by now");
+    let room = member.room.unwrap();
+    member.measure(member.budget().tables);
     assert!(member.tables.disk_wait_message(&member.map, member.view).unwrap().contains("waits for room"));
+    member.measure(room);
 
     assert!(member.refuse_snapshot(true));
     member.tables.drop_all(&mut member.map);

@@ -40,6 +40,9 @@ use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
 
+/// The smallest disk on which a map at its default quota is sure to fit beside the log's files, in bytes.
+const SUPPORTED_DISK_BYTES_MIN: u64 = 64 << 20;
+
 impl<F: Fs> NodeOpener<'_, F> {
     /// Builds the Raft core and the replica from the recovered state.
     ///
@@ -115,7 +118,17 @@ impl<F: Fs> NodeOpener<'_, F> {
         let mut replica =
             Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
         replica.set_recovered_file_bytes(wal.disk_bytes());
-        replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
+        let disk = tables.measure_quickly();
+        replica.set_initial_table_state(disk, has_built_table);
+        if let Some(size) = disk.map(|disk| disk.size)
+            && size < SUPPORTED_DISK_BYTES_MIN
+            && !options.is_read_only()
+        {
+            tracing::warn!(
+                size,
+                "on a disk below 64 MiB, writes may be refused within the default quota: use a larger disk"
+            );
+        }
         // The scrub, a background check of the tables for damage, continues where the last run has left it.
         replica.resume_scrub(|| files.read_scrub_mark());
         if let Some(private) = &options.private {

@@ -40,16 +40,17 @@ impl TableCluster {
         self
     }
 
-    /// Writes as a client does, which retries while the leader is busy.
+    /// Writes as a client does, which retries while the leader is busy or changes.
     fn transact(&mut self, transaction: Transaction) -> Result<(), Refusal> {
         self.sequence += 1;
         let id = RequestId { session: self.session, sequence: self.sequence, acked_below: self.sequence };
         for _ in 0..500 {
+            self.leader = self.cluster.leader();
             let body = RequestBody::Transact(Transact { id, transaction: transaction.clone() });
             let request = self.cluster.send_request(self.leader, body);
             self.run_ticks_with_reports(2);
             match self.take_response(request).expect("a write that is accepted is applied") {
-                Err(Refusal::Busy) => {}
+                Err(Refusal::Busy | Refusal::Lost | Refusal::NotLeader { .. }) => {}
                 response => return response.map(drop),
             }
         }
@@ -78,7 +79,7 @@ fn a_map_whose_rest_fits_gets_out_of_a_disk_without_space_for_its_tombstones() {
     for count in [20, 50] {
         let mut cluster = TableCluster::of_three().crowd(count, None, 6_000);
         let put = Transaction::new().put("new", "1");
-        assert!(matches!(cluster.transact(put.clone()), Err(Refusal::AtQuota { .. })));
+        assert!(matches!(cluster.transact(put.clone()), Err(Refusal::ShortOfSpace { is_full: false, .. })));
 
         for number in 0..count {
             cluster.clear_key(number).unwrap();
@@ -105,7 +106,8 @@ fn deletes_that_neither_disk_nor_memory_can_take_are_refused_and_reads_go_on() {
     let deleted = (0..100).take_while(|number| cluster.clear_key(*number).is_ok()).count();
     assert_eq!(deleted, 60);
     assert_eq!(cluster.clear_key(deleted), Err(Refusal::NoSpace));
-    assert_eq!(cluster.transact(Transaction::new().put("new", "1")), Err(Refusal::NoSpace));
+    let refused = cluster.transact(Transaction::new().put("new", "1"));
+    assert!(matches!(refused, Err(Refusal::ShortOfSpace { is_full: true, .. })), "{refused:?}");
     cluster.assert_readable();
 
     for (disk, _) in &cluster.disks {
@@ -117,6 +119,19 @@ fn deletes_that_neither_disk_nor_memory_can_take_are_refused_and_reads_go_on() {
 
 #[test]
 fn a_put_is_not_told_to_delete_keys_where_not_even_an_empty_map_would_fit() {
-    let mut cluster = TableCluster::of_three().crowd(10, None, 0);
-    assert_eq!(cluster.transact(Transaction::new().put("new", "1")), Err(Refusal::NoSpace));
+    for (free, is_told_to_delete) in [(0, false), (2_000, true)] {
+        let mut cluster = TableCluster::sole_node(small_table_sizes());
+        let disk = &cluster.disks[0].0;
+        disk.set_quota(Some(disk.used() + free));
+        let refused = RefusedSnapshot { index: Index(0), is_whole: false, length: 0, needed: 0, free };
+        cluster.cluster.step(0, ReplicaInput::SnapshotRefused(refused));
+        cluster.run_ticks_and_jobs(300);
+
+        let write = cluster.send_write(put("new", "1"));
+        match cluster.take_response(write) {
+            Some(Err(Refusal::AtQuota { .. })) if is_told_to_delete => {}
+            Some(Err(Refusal::NoSpace)) if !is_told_to_delete => {}
+            other => panic!("with {free} bytes free: {other:?}"),
+        }
+    }
 }

@@ -49,10 +49,7 @@ fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
     cluster.cluster.stalled_disks = vec![0];
     cluster.run_job(0, snapshot);
     // The result of a sweep makes the replica look at its tables again.
-    cluster.cluster.step(
-        0,
-        ReplicaInput::Tables(TableEvent::Swept { disk_space: None, capacity: None, is_complete: true }),
-    );
+    cluster.cluster.step(0, ReplicaInput::Tables(TableEvent::Swept { usage: None, is_complete: true }));
     assert_eq!(cluster.replica(0).map().tables().len(), 2);
     assert!(cluster.take_job(0, is_merge_job).is_none());
     cluster.cluster.stalled_disks.clear();

@@ -241,7 +241,10 @@ fn a_damaged_member_reports_that_its_disk_has_no_space_for_the_repair() {
         needed: 3 << 20,
         free: 1 << 20,
     };
+    let (disk, _) = &cluster.disks[follower];
+    disk.set_quota(Some(disk.used() + refused.free));
     cluster.cluster.step(follower, ReplicaInput::SnapshotRefused(refused));
+    cluster.run_ticks_with_reports(1);
     let Ok(ResponseBody::NodeInfo(info)) = cluster.cluster.call(follower, RequestBody::NodeInfo) else {
         panic!("it answers")
     };

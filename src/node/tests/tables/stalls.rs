@@ -114,10 +114,13 @@ fn followers_without_space_for_a_table_say_so_and_stop_the_writes_once_the_rest_
     cluster.assert_stalled(first, "space", "no room for more log or for 1 MiB of changes");
 
     cluster.refuse_flush(second);
-    cluster.fill_trees_with_reports(5);
-    let write = cluster.send_write(Command::Delete { key: CACHED_KEY.into() });
+    cluster.run_ticks_with_reports(STALL_TICKS + 1);
+    let write = cluster.send_write(put(CACHED_KEY, "new"));
     let response = cluster.take_response(write);
-    assert!(matches!(response, Some(Err(Refusal::NoSpace | Refusal::Busy))), "{response:?}");
+    assert!(
+        matches!(response, Some(Err(Refusal::ShortOfSpace { members: [(1..), (1..), 0], .. }))),
+        "{response:?}"
+    );
 }
 
 #[test]

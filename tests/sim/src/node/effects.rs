@@ -154,8 +154,8 @@ impl MembershipEffects for EffectBuffer {
 }
 
 impl MeasurementEffects for EffectBuffer {
-    fn free_bytes(&self) -> Option<u64> {
-        self.files.as_ref()?.free_bytes()
+    fn read_disk(&self) -> Option<raftmap::storage::table::DiskUsage> {
+        self.files.as_ref()?.read_disk()
     }
 
     fn usable_memory(&self) -> Option<u64> {

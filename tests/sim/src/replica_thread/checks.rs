@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use raftmap::QuotaSource;
+use raftmap::node::core::disk::DiskState;
 use raftmap::node::core::tables::sizes::automatic_quota;
 use raftmap::raft::{FollowerLogRegression, RoleKind};
 use raftmap::storage::types::Index;
@@ -13,6 +14,14 @@ use crate::world::World;
 
 /// An approximate upper bound of a message's delay.
 const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// Returns whether the run with these effects has made its node the leader.
+fn is_elected(buffer: &EffectBuffer) -> bool {
+    buffer
+        .others
+        .iter()
+        .any(|effect| matches!(effect, Effect::SoftStateChanged(state) if state.role == RoleKind::Leader))
+}
 
 impl World {
     /// Checks a node that waits for the repair of its damaged tables. `awaited_repair` says whether the node already waited
@@ -33,11 +42,23 @@ impl World {
         node.last_index_awaiting_repair = process.replica.raft().last_index();
 
         // The node transfers leadership when it begins to wait, and whenever it is elected.
-        let is_elected = buffer.others.iter().any(
-            |effect| matches!(effect, Effect::SoftStateChanged(state) if state.role == RoleKind::Leader),
-        );
-        if !awaited_repair || is_elected {
+        if !awaited_repair || is_elected(buffer) {
             self.checker.election_budget += 2;
+        }
+    }
+
+    /// Allows an election for a leader whose disk has just become worse off, or that was elected with such a disk.
+    pub(super) fn allow_handover_for_space(
+        &mut self,
+        node_index: usize,
+        buffer: &EffectBuffer,
+        before: DiskState,
+    ) {
+        let Some(process) = &self.nodes[node_index].process else { return };
+        let state = process.replica.tables().disk().lasting_state();
+        let is_leader = process.replica.soft_state().role == RoleKind::Leader;
+        if is_leader && state >= DiskState::Low && (state > before || is_elected(buffer)) {
+            self.checker.election_budget += 1;
         }
     }
 

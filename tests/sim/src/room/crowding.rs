@@ -188,7 +188,7 @@ impl World {
         }
     }
 
-    fn live_bytes(&self) -> u64 {
+    pub(super) fn live_bytes(&self) -> u64 {
         let maps = (0..self.nodes.len()).filter_map(|member| Some(self.replica(member)?.map()));
         maps.map(|map| map.bytes_after_full_merge()).max().unwrap_or(0)
     }

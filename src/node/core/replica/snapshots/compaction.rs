@@ -15,6 +15,7 @@
 use raftmap_storage::types::Index;
 use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
 
+use crate::node::core::disk::DiskState;
 use crate::node::core::replica::{
     BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaEnvironment, Requester,
 };
@@ -51,6 +52,7 @@ pub(in crate::node::core::replica) struct CompactionState {
 /// |---|---|---|---|
 /// | `Idle` | `Rotating` | a compaction is due | `maybe_begin_compaction` |
 /// | `Idle` | `Purging` | requests find nothing wasted | `maybe_begin_compaction` |
+/// | `Idle` | `Purging` | the disk is low | `purge_log_if_low` |
 /// | `Rotating` | `Snapshotting` | the log reports back | `on_log_space_reclaimed` |
 /// | `Snapshotting` | `Merging` | the snapshot is recorded | `advance_space_reclaiming_compaction` |
 /// | `Merging` | `Purging` | no merge is left | `advance_space_reclaiming_compaction` |
@@ -115,6 +117,16 @@ impl Replica {
             return requester.reply(Err(Refusal::Busy), effects);
         }
         self.compaction.queued_requests.push((requester, condition));
+    }
+
+    /// Has the log delete the files that it keeps for reuse, if the disk is low and no compaction will do so.
+    pub(in crate::node::core::replica) fn purge_log_if_low(&mut self, effects: &mut impl ReplicaEnvironment) {
+        let is_low = self.tables.disk().state() != DiskState::Sufficient;
+        let has_leftovers = self.tables.leftover_bytes(&self.map, self.view()) > 0;
+        if is_low && has_leftovers && self.compaction.stage == CompactionStage::Idle {
+            self.compaction.stage = CompactionStage::Purging;
+            effects.reclaim_log_space(SpaceReclaimStep::Purge);
+        }
     }
 
     /// Records the map's current size if it is the largest since the last compaction began.
@@ -210,12 +222,13 @@ impl Replica {
 
         match self.compaction.stage {
             // Do not begin a snapshot that cannot fit. It would only fill the disk for other programs.
-            CompactionStage::Rotating if self.lacks_space_for_snapshot(effects) => {
-                self.compaction.finish(&Err(Refusal::NoSpace), effects);
-            }
-            // Go on even if the rotation has failed, because a snapshot still frees the older segments.
+            // Otherwise go on even if the rotation has failed, because a snapshot still frees the older segments.
             CompactionStage::Rotating => {
-                self.compaction.stage = CompactionStage::Snapshotting(self.raft.commit_index())
+                if self.lacks_space_for_snapshot(effects) {
+                    self.compaction.finish(&Err(Refusal::NoSpace), effects);
+                } else {
+                    self.compaction.stage = CompactionStage::Snapshotting(self.raft.commit_index());
+                }
             }
             CompactionStage::Purging => {
                 let response = match outcome {
@@ -233,13 +246,13 @@ impl Replica {
     }
 
     /// Returns whether the disk has the space for a compaction's snapshot, and for the merge of any tables.
-    fn can_afford_compaction(&self, effects: &impl ReplicaEnvironment) -> bool {
+    fn can_afford_compaction(&mut self, effects: &impl ReplicaEnvironment) -> bool {
         self.tables.smallest_merge_fits(&self.map, self.view()) && !self.lacks_space_for_snapshot(effects)
     }
 
     /// Returns whether the disk is known to have less free space than the next snapshot takes at least.
-    fn lacks_space_for_snapshot(&self, effects: &impl ReplicaEnvironment) -> bool {
-        let Some(free) = effects.free_bytes() else { return false };
+    fn lacks_space_for_snapshot(&mut self, effects: &impl ReplicaEnvironment) -> bool {
+        let Some(free) = self.current_free_bytes(effects) else { return false };
         // A snapshot writes the whole map, or for a map with tables only the changes in memory.
         free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
     }

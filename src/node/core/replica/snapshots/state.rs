@@ -138,6 +138,11 @@ impl SnapshotState {
     /// Returns whether disk space is about to become free, because a snapshot is replacing its predecessor and the log,
     /// or has just done so.
     pub(crate) fn is_returning_space(&self) -> bool {
-        (self.is_writing() && !self.lacked_space) || self.freed_ticks > 0
+        (self.is_writing() && !self.lacked_space) || self.is_new()
+    }
+
+    /// Returns whether the latest snapshot was written so recently that its predecessor may still be on the disk.
+    pub(crate) fn is_new(&self) -> bool {
+        self.freed_ticks > 0
     }
 }

@@ -31,6 +31,7 @@ use raftmap_storage::types::{Index, SnapshotId};
 
 use super::next::SnapshotContent;
 use crate::kv::SnapshotImage;
+use crate::node::core::disk::DiskState;
 use crate::node::core::replica::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::node::core::stop::chain;
 use crate::raft::Version;
@@ -60,7 +61,7 @@ impl Replica {
     }
 
     /// Slows the snapshot that is being written in favour of client writes, as long as the log is below its bound and
-    /// no member waits for the snapshot.
+    /// neither a member nor a low disk waits for the snapshot.
     pub(in crate::node::core::replica) fn throttle_snapshot_writing(
         &self,
         effects: &mut impl ReplicaEnvironment,
@@ -70,12 +71,11 @@ impl Replica {
         }
 
         let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
-        if is_awaited || self.is_disk_full() {
+        if is_awaited || self.tables.disk().state() != DiskState::Sufficient {
             return;
         }
 
-        // The affordable bound is the log bound, lowered if the disk has little free space for the next snapshot.
-        let Some(bound) = self.log_bound.affordable_bytes(self.log_bound_view()) else { return };
+        let Some(bound) = self.log_bound() else { return };
         if self.raft.raft_state_bytes() < bound {
             effects.request_background_pause();
         }
@@ -89,19 +89,10 @@ impl Replica {
     ) {
         self.snapshot.next.on_job_ended();
 
-        // Record first whether the disk is full, because the next two steps depend on that. It counts as full only if
-        // the node cannot do without the snapshot that did not fit.
+        // The disk counts as full only if the node cannot do without the snapshot that did not fit.
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
         let counts_as_full = no_space && self.is_snapshot_essential();
         self.snapshot.set_lacked_space(counts_as_full);
-
-        // On a full disk, the hard limit may rise, so that the log can take the deletes that shrink the map.
-        if counts_as_full {
-            self.set_hard_log_limit();
-        }
-
-        // On a full disk, also give up the old entries that are kept only for slow followers.
-        self.maybe_drop_trailing_log();
 
         match result {
             Ok(snapshot) => self.adopt_written_snapshot(snapshot),

@@ -1,7 +1,7 @@
 //! Checks that the map and the disk can take a write.
 //!
 //! [`WriteBounds`](crate::node::core::bounds::WriteBounds) decides whether a write may grow the map. This module
-//! collects the facts for that decision, and begins the relief that the bounds ask for.
+//! collects the facts for that decision.
 //!
 //! # The log's files
 //!
@@ -18,20 +18,18 @@
 //! - It appends a *cancellation*: a small transaction without effect that takes the write's sequence number. Once the
 //!   cancellation is applied, no earlier attempt can be.
 
-use std::time::Duration;
-
 use raftmap_storage::types::{NodeId, Position};
 use smallvec::SmallVec;
 
 use crate::kv::{FootprintGrowth, Request, StateMachine, WriteRef};
-use crate::node::core::bounds::{BoundsView, Disks, Relief, Resources, Verdict, Voter};
+use crate::node::core::bounds::{BoundsView, Disks, Resources, Verdict, Voter};
 use crate::node::core::replica::{Replica, ReplicaEnvironment, Requester};
 use crate::node::core::tables::ChangeOutlook;
-use crate::node::core::tables::budget::DiskBudget;
 use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::wire::client::{Refusal, response_for_outcome};
 use crate::wire::quota::{Quota, QuotaSource};
+use crate::wire::table_report::marked_size;
 
 /// The quota is updated at every tick. With up to this many voters, that allocates nothing.
 const USUAL_VOTERS_MAX: usize = 7;
@@ -51,27 +49,19 @@ impl Replica {
     #[inline]
     pub(super) fn check_bounds(
         &mut self,
-        now: Duration,
         write: WriteRef<'_>,
         measured: Option<FootprintGrowth>,
     ) -> Result<Verdict, Refusal> {
         let view = self.bounds_view(&self.map);
-        let checked = self.bounds.check(now, &view, write, measured);
-        checked.map_err(|obstacle| obstacle.into_refusal(|relief| self.begin_relief(now, relief)))
-    }
+        let checked = self.bounds.check(&view, write, measured);
 
-    /// Begins `relief`, and returns whether it may help soon.
-    fn begin_relief(&mut self, now: Duration, relief: Relief) -> bool {
-        let view = self.view();
-        match relief {
-            Relief::Measure => {
-                let counts_disk = self.tables.capacity_for_quota(&self.map, view).is_some()
-                    || matches!(self.quota().set_by, Some(QuotaSource::Disk { .. }));
-                counts_disk && !self.tables.confirm_measurement(now)
-            }
-            Relief::MakeSpace => self.tables.make_space_for_write(now, &self.map, view),
-            Relief::MoveTtls => self.request_version_5(),
+        // At cluster version 5, TTLs go into tables and need no bound.
+        if let Err(Refusal::AtQuota { set_by: QuotaSource::Ttls, .. }) = checked
+            && self.request_version_5()
+        {
+            return Err(Refusal::Busy);
         }
+        checked
     }
 
     /// Recomputes the automatic quota, and the other limits that depend on the voters' memory and disks.
@@ -98,11 +88,6 @@ impl Replica {
             most_memory,
             own_id,
             own_sizes: *self.tables.sizes(),
-            own_snapshot_disk: self.tables.snapshot_capacity(&self.map).and_then(|bytes| {
-                // A node that starts on a full disk has only the space of its log, which still takes some writes.
-                let log_bytes = self.config.log_floor_bytes.min(bytes / 2);
-                DiskBudget::new(bytes).beside_log(log_bytes).reported_capacity()
-            }),
             // Only a snapshot writes a table, and only a bounded log has regular snapshots.
             moves_to_tables: may_use_tables && self.config.max_raft_state.is_some(),
             cluster_allows_tables: view.cluster_allows_tables,
@@ -120,61 +105,56 @@ impl Replica {
     /// Describes the voter `id`, which may use `memory` bytes.
     fn voter(&self, id: NodeId, memory: u64) -> Voter {
         if id == self.membership.node_id() {
-            let disk = self.tables.capacity_for_quota(&self.map, self.view());
-            return Voter { id, memory, disk, has_tables: self.map.has_tables() };
+            let size = self.tables.disk().size();
+            let writes_snapshots =
+                self.config.max_raft_state.is_some() || !self.tables.sizes().merges_enabled;
+            return Voter {
+                id,
+                memory,
+                table_disk: size.filter(|_| self.tables.are_allowed(&self.map, self.view())),
+                snapshot_disk: size.filter(|_| writes_snapshots),
+                has_tables: self.map.has_tables(),
+            };
         }
 
         // A member with tables reports that it moves a map of any size to them.
         let has_tables = self.transfers.report_of(id).map_bytes == Some(0);
-        Voter { id, memory, disk: self.membership.peer_table_capacity(id), has_tables }
+        let reported = self.membership.peer_table_capacity(id);
+        let size = reported.and_then(marked_size);
+        Voter { id, memory, table_disk: size.or(reported), snapshot_disk: size, has_tables }
     }
 
     /// Returns the facts that the bounds decide by. The view borrows only `map`, so the bounds can change meanwhile.
     #[inline]
     pub(in crate::node::core::replica) fn bounds_view<'a>(&self, map: &'a StateMachine) -> BoundsView<'a> {
+        let may_lack_space = map.has_tables()
+            || self.shortage.holds_values()
+            || !self.tables.is_disk_ample_beside(map, self.bounds.reserved_bytes());
         BoundsView {
             map,
-            own_id: self.membership.node_id(),
             operator_quota: self.raft.configuration().quota,
             inherited_log_bytes: (!self.has_applied_current_term()).then(|| self.raft.raft_state_bytes()),
             log_time: self.expiry.latest(),
-            disks: self.bounds.outgrows_a_voter(map).then(|| self.disks()),
+            disks: may_lack_space.then(|| self.disks()),
         }
     }
 
-    /// Returns the disks that can stop the writes to a map in tables.
+    /// Returns what the disks allow.
     fn disks(&self) -> Disks {
         let view = self.view();
-        let own_id = self.membership.node_id();
-        let low_follower = self.tables.follower_without_space(
-            &self.map,
-            view,
-            self.raft.configuration(),
-            |id| self.transfers.report_of(id),
-            |id| id == own_id || self.membership.is_connected_peer(id),
-            |id| id != own_id && self.raft.is_behind_snapshot(id),
-        );
-        let changes = self.change_outlook();
+        let own = self.tables.reserve(&self.map, view);
         Disks {
-            own: self.tables.budget(&self.map, view),
-            undisturbed_capacity: self.tables.undisturbed_capacity(),
-            low_follower,
-            changes,
-            is_past_shrinking: changes == ChangeOutlook::Held && !self.tables.can_shrink(&self.map, view),
-            is_sole_member: view.is_sole_member,
+            own,
+            write_bytes_max: own.filter(|_| view.is_sole_member).map(|budget| budget.settled().free()),
+            holds_values: self.shortage.holds_values(),
+            changes: self.change_outlook(),
         }
     }
 
-    /// Returns what becomes of further changes to the map. They are also refused if no quorum could apply them, because
-    /// the next leader would then serve no reads.
+    /// Returns what becomes of further changes to the map. They are also refused if no quorum could store and apply
+    /// them.
     pub(in crate::node::core::replica) fn change_outlook(&self) -> ChangeOutlook {
-        let configuration = self.raft.configuration();
-        let can_apply = |id| {
-            id == self.membership.node_id()
-                || (self.membership.is_connected_peer(id) && !self.health_notes.is_full(id))
-        };
-        let has_full_member = self.health_notes.impaired().any(|id| self.health_notes.is_full(id));
-        if has_full_member && !configuration.is_quorum(|voter| can_apply(voter.id)) {
+        if self.shortage.is_quorum_full() {
             return ChangeOutlook::Refused;
         }
         self.tables.change_outlook(&self.map, self.view())
@@ -192,23 +172,17 @@ impl Replica {
             return Ok(());
         }
 
-        let Some(free) = effects.free_bytes() else { return Ok(()) };
+        let Some(free) = self.current_free_bytes(effects) else { return Ok(()) };
 
         // Use only half of the free space. The rest is for the unused ends of segments, and for other programs.
         let capacity_bytes = free.saturating_sub(first_segment_bytes) / 2;
         if capacity_bytes < raftmap_storage::types::frame_len(payload_len as u64) {
             sometimes!("a write was refused because no segment would fit");
-            return Err(self.full_disk_refusal());
+            return Err(Refusal::NoSpace);
         }
 
         self.raft.set_preallocated_bytes(Some(capacity_bytes), false);
         Ok(())
-    }
-
-    /// Returns the refusal for a write on a full disk. It is `Busy` if a merge or a snapshot is about to free space.
-    pub(super) fn full_disk_refusal(&self) -> Refusal {
-        let is_temporary = self.tables.is_returning_space() || self.snapshot.is_returning_space();
-        if is_temporary { Refusal::Busy } else { Refusal::NoSpace }
     }
 
     /// Answers a retry with the reply that its session has cached. Returns `false`, and sends nothing, if there is no

@@ -30,7 +30,7 @@ fn all_histories() -> Vec<History> {
 }
 
 impl Member {
-    /// A member with this history. Its log has files of the size of its bound.
+    /// A member with this history. Its log has half of the files that it may have.
     fn with_history(history: History) -> Self {
         let mut member = Self::new();
         member.map.allow_ttls_in_tables();
@@ -60,6 +60,7 @@ impl Member {
 
         member.view.is_streaming = history.is_streaming;
         member.view.log_file_bytes = 6_000;
+        member.view.log_file_bytes_max = 12_000;
         member.tables.config.sizes.log_bytes = member.view.log_file_bytes;
         member
     }
@@ -141,11 +142,11 @@ fn a_flush_waits_only_for_a_merge_that_begins_and_ends_the_wait() {
 }
 
 #[test]
-fn what_is_called_reclaimable_is_dropped_for_a_write_that_waits() {
+fn what_is_called_reclaimable_is_dropped_on_a_low_disk() {
     sweep(|mut member, case| {
         let reclaimable = member.tables.reclaimable_bytes(&member.map, member.view);
         assert_eq!(member.expects_room(), reclaimable > 0, "{case}");
-        if reclaimable > 0 {
+        if reclaimable > 0 && member.budget().is_low() {
             assert!(member.run_full_merge() >= Some(reclaimable), "{case}: {reclaimable} were reclaimable");
         }
     });
@@ -171,11 +172,10 @@ fn the_deletes_of_an_emptied_map_are_not_held_back_where_a_merging_flush_fits() 
 }
 
 #[test]
-fn the_merge_for_a_write_is_repeated_after_a_failure_although_the_disk_is_not_low() {
+fn the_merge_on_a_low_disk_is_repeated_after_a_failure() {
     let mut member = Member::new();
     member.put_table(0..10);
-    member.measure(1 << 20);
-    assert!(member.expects_room());
+    member.measure(member.budget().needed());
     let (inputs, _) = member.due_merges().pop().unwrap();
     member.tables.on_merged(&mut member.map, inputs, None);
     for _ in 0..FIRST_PAUSE_TICKS {
@@ -214,13 +214,12 @@ fn the_space_that_superseded_records_take_is_reported_with_compression() {
 }
 
 #[test]
-fn a_measurement_that_is_discarded_does_not_make_the_older_one_fresh() {
+fn a_measurement_beside_replaced_tables_that_await_their_record_does_not_lower_the_budget() {
     let mut member = Member::new();
     member.measure(1 << 20);
-    member.now += MEASUREMENT_AGE_MAX;
     member.tables.sweeps.on_tables_replaced(Index(u64::MAX));
     member.measure(1);
-    assert!(!member.tables.confirm_measurement(member.now));
+    assert_eq!((member.budget().capacity, member.tables.disk().free_bytes()), (1 << 20, Some(1)));
 }
 
 #[test]
@@ -231,9 +230,22 @@ fn the_budget_has_the_figures_of_the_manual() {
 
     // A map at either default quota is not low after its merge, also beside the snapshot file of a leader without tables.
     for (live, file) in [(8_000, 0), (6_000, 6_000)] {
-        let map = DiskBudget { full_merge: budget::with_margin(live), ..disk };
-        assert!(!map.under_load(disk.capacity - file, disk.log_bound()).is_low());
+        let copy = budget::with_margin(live);
+        let log = budget::LOG_CLAIM_RATIO * disk.log_bound();
+        let map = DiskBudget { tables: copy, flush: disk.log_bound(), log, full_merge: copy, ..disk };
+        assert!(map.needed() + file < disk.capacity);
     }
+}
+
+#[test]
+fn a_map_in_memory_has_room_at_its_quota_where_the_file_system_keeps_a_tenth() {
+    let disk = DiskBudget::new(24_000);
+    let copy = budget::with_margin(disk.quota());
+
+    // The log bound follows the latest snapshot, which a low disk replaces only once it is this far behind.
+    let snapshot = disk.quota() - disk.quota() / plan::LOW_DISK_SUPERSEDED_DIVISOR;
+    let log = budget::LOG_CLAIM_RATIO * disk.log_bound_beside_snapshots(snapshot);
+    assert!(!DiskBudget { tables: copy, log, full_merge: copy, ..DiskBudget::new(21_600) }.is_low());
 }
 
 #[test]
@@ -243,19 +255,6 @@ fn no_write_waits_for_the_tables_that_a_failed_snapshot_was_to_free() {
     assert!(member.expects_room());
 
     member.tables.on_snapshot_failed();
-    member.now += MEASUREMENT_AGE_MAX;
     member.run_jobs();
     assert!(!member.expects_room());
-}
-
-#[test]
-fn a_map_at_its_default_quota_fits_beside_the_smallest_files_of_a_members_log() {
-    const LOG_FILES: u64 = 3 << 20;
-    for capacity in (4..64).map(|mebibytes| mebibytes << 20) {
-        let disk = DiskBudget::new(capacity);
-        let quota = disk.beside_log(LOG_FILES).quota();
-        let copies = 2 * crate::node::core::tables::budget::with_margin(quota);
-        assert!(copies + LOG_FILES + disk.log_bound() <= capacity, "{capacity} bytes");
-        assert_eq!(quota == disk.quota(), capacity >= 15 << 20, "{capacity} bytes");
-    }
 }

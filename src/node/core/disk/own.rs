@@ -1,0 +1,201 @@
+//! Holds every measurement of this node's disk, decides when the next is due, and judges the disk's [`DiskState`].
+//!
+//! A *sweep*, the background job that deletes replaced tables, takes the measurements. A file system may show the space
+//! of a deleted file late, so a disk is believed to be short only after it has had time to *settle*.
+//!
+//! For example, another program fills the disk. The next poll, within a second, finds it low. No snapshot or merge
+//! fits, so two more sweeps confirm the measurement, and a quarter of a second later the member is short.
+
+use std::time::Duration;
+
+use raftmap_storage::table::DiskUsage;
+
+use super::DiskState;
+
+/// The time between two measurements.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same on a low disk, for which writes are waiting.
+const LOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two polls that let a short disk settle, which costs btrfs a commit.
+const SETTLING_INTERVAL: Duration = Duration::from_secs(3);
+/// The time that a disk usually gets to settle.
+const SETTLING_PAUSE: Duration = Duration::from_millis(1);
+/// The pauses before the measurements that confirm a shortage. xfs needs the second on a busy machine.
+const CONFIRMING_PAUSES: [Duration; 2] = [SETTLING_PAUSE, Duration::from_millis(250)];
+
+/// A disk that has been low for this long is reported to the other members, and after twice as long its leader hands
+/// over. Members with equal disks, which merge at the same time, thus know of each other by then.
+const LONG_LOW: Duration = Duration::from_secs(1);
+
+/// What the latest measurement and the node's own jobs say of its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// The disk is not low.
+    Fits,
+    /// The disk is low, until the node has freed space that its own files take.
+    FitsSoon,
+    /// The disk is low, and would stay so.
+    Lacks,
+    /// The log or a snapshot has run out of space, which needs no confirmation.
+    Failed {
+        /// Whether the node can take no more entries.
+        is_full: bool,
+    },
+}
+
+/// What a node knows of its disk.
+#[derive(Debug, Default)]
+pub struct OwnDisk {
+    /// The measurement that the budget rests on. `None` if the disk has never answered.
+    usage: Option<DiskUsage>,
+    /// The size of the log's files when `usage` arrived.
+    log_file_bytes: u64,
+    /// The free bytes in the very latest measurement, which may be newer than `usage`.
+    free_bytes: Option<u64>,
+    /// The largest size that the disk has shown in this run. A ZFS dataset seems to shrink as others fill its pool.
+    size: Option<u64>,
+    measured_at: Duration,
+    settled_at: Duration,
+    /// The number of measurements that have confirmed the finding [`Finding::Lacks`]. `None` without that finding.
+    confirmations: Option<usize>,
+    /// Whether the running sweep began under that finding, and so can confirm it.
+    is_confirming: bool,
+    state: DiskState,
+    /// When the disk became low, or the time of the latest finding if it is not.
+    low_since: Duration,
+    /// For how long the disk had been low at the latest finding.
+    low_for: Duration,
+}
+
+impl OwnDisk {
+    pub fn state(&self) -> DiskState {
+        self.state
+    }
+
+    /// Returns the state, but overlooks a disk that is low only for a moment.
+    pub fn lasting_state(&self) -> DiskState {
+        let is_brief = self.state == DiskState::Low && self.low_for < 2 * LONG_LOW;
+        if is_brief { DiskState::Sufficient } else { self.state }
+    }
+
+    /// Returns whether the other members are told that this disk is low. That needs no confirmation, because a leader
+    /// holds writes back for a while before it refuses them.
+    pub fn is_reported_low(&self) -> bool {
+        self.lacks_space() || self.low_for >= LONG_LOW
+    }
+
+    /// Returns the size of the disk in bytes, if known.
+    #[inline]
+    pub fn size(&self) -> Option<u64> {
+        self.size
+    }
+
+    /// Returns the free bytes at the latest measurement, if known.
+    pub fn free_bytes(&self) -> Option<u64> {
+        self.free_bytes
+    }
+
+    /// Returns the free space plus the files of the tables, if known.
+    #[inline]
+    pub fn table_capacity(&self) -> Option<u64> {
+        self.usage.map(|usage| usage.free.saturating_add(usage.tables))
+    }
+
+    /// Returns the size of the snapshot files and the temporary files.
+    pub fn snapshot_file_bytes(&self) -> u64 {
+        self.usage.map_or(0, |usage| usage.snapshots)
+    }
+
+    /// Returns how much of the measured free space the log has taken since, if its files now have `log_file_bytes`.
+    pub fn log_growth(&self, log_file_bytes: u64) -> u64 {
+        log_file_bytes.saturating_sub(self.log_file_bytes)
+    }
+
+    /// Returns whether the disk is low, and the node has nothing left to free.
+    pub fn lacks_space(&self) -> bool {
+        self.confirmations.is_some() || self.state >= DiskState::Short
+    }
+
+    /// Returns whether a finding waits for a measurement that confirms it.
+    pub fn awaits_confirmation(&self) -> bool {
+        self.confirmations.is_some_and(|count| count < CONFIRMING_PAUSES.len())
+    }
+
+    /// Returns whether the latest measurement is too old. A disk without a limit is measured only once it has failed.
+    pub fn is_poll_due(&self, now: Duration) -> bool {
+        let interval = match self.state {
+            DiskState::Sufficient if self.free_bytes.is_none_or(|free| free == u64::MAX) => return false,
+            DiskState::Low => LOW_POLL_INTERVAL,
+            DiskState::Sufficient | DiskState::Short | DiskState::Full => POLL_INTERVAL,
+        };
+        now >= self.measured_at + interval
+    }
+
+    /// Notes that a sweep begins, and returns how long it lets the disk settle, if at all. `frees_space` tells whether
+    /// the sweep closes tables whose space may soon be needed.
+    pub fn begin_measurement(&mut self, frees_space: bool) -> Option<Duration> {
+        self.is_confirming = self.awaits_confirmation();
+        if let Some(pause) = self.confirmations.and_then(|count| CONFIRMING_PAUSES.get(count)) {
+            return Some(*pause);
+        }
+
+        // The operator may have deleted files.
+        let is_settling_due = self.lacks_space() && self.measured_at >= self.settled_at + SETTLING_INTERVAL;
+        if is_settling_due {
+            self.settled_at = self.measured_at;
+        }
+        (frees_space || is_settling_due).then_some(SETTLING_PAUSE)
+    }
+
+    /// Notes that a sweep has ended, whatever it has measured.
+    pub fn end_measurement(&mut self, now: Duration) {
+        self.on_polled(now);
+        if std::mem::take(&mut self.is_confirming) {
+            self.confirmations = self.confirmations.map(|count| count + 1);
+        }
+    }
+
+    /// Begins the pause before the next poll.
+    pub fn on_polled(&mut self, now: Duration) {
+        self.measured_at = now;
+    }
+
+    /// Records the size and the free space of a measurement. With `None` the disk has not answered.
+    pub fn note(&mut self, usage: Option<DiskUsage>) {
+        if let Some(usage) = usage {
+            self.free_bytes = Some(usage.free);
+            self.size = self.size.max(Some(usage.size));
+        }
+    }
+
+    /// Bases the budget on `usage`, beside log files of `log_file_bytes`.
+    pub fn adopt(&mut self, usage: DiskUsage, log_file_bytes: u64) {
+        self.usage = Some(usage);
+        self.log_file_bytes = log_file_bytes;
+    }
+
+    /// Updates the state to a new finding.
+    pub fn judge(&mut self, now: Duration, finding: Finding) {
+        if finding != Finding::Lacks {
+            self.confirmations = None;
+            self.is_confirming = false;
+        } else if self.confirmations.is_none() {
+            // A member that has just failed to write stays short.
+            let confirmed = if self.state >= DiskState::Short { CONFIRMING_PAUSES.len() } else { 0 };
+            self.confirmations = Some(confirmed);
+        }
+
+        let was_low = self.state == DiskState::Low;
+        self.state = match finding {
+            Finding::Fits => DiskState::Sufficient,
+            Finding::FitsSoon => DiskState::Low,
+            Finding::Lacks if self.awaits_confirmation() => DiskState::Low,
+            Finding::Lacks | Finding::Failed { is_full: false } => DiskState::Short,
+            Finding::Failed { is_full: true } => DiskState::Full,
+        };
+        if !was_low || self.state != DiskState::Low {
+            self.low_since = now;
+        }
+        self.low_for = now.saturating_sub(self.low_since);
+    }
+}
