@@ -40,4 +40,9 @@ impl Backoff {
     pub(in crate::node) fn has_attempts(self) -> bool {
         self.attempts > 0
     }
+
+    /// Returns whether more than one attempt has been counted.
+    pub(in crate::node) fn has_retried(self) -> bool {
+        self.attempts > 1
+    }
 }

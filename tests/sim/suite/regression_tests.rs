@@ -41,6 +41,18 @@ fn the_log_of_a_slow_member_does_not_take_the_space_of_its_merge() {
     }
 }
 
+/// The log grew while a slow sweep measured the disk, and the budget counted that space as free.
+#[test]
+fn the_budget_counts_what_the_log_takes_during_a_measurement() {
+    World::new(Setup::draw(315_579)).run_to_end();
+}
+
+/// The log took the last space of a full merge. Flushes went on during the pause after that failure, until no merge fit.
+#[test]
+fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
+    World::new(Setup::draw(308_443)).run_to_end();
+}
+
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.
 #[test]
 fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {

@@ -48,7 +48,7 @@ pub enum Finding {
 pub struct OwnDisk {
     /// The measurement that the budget rests on. `None` if the disk has never answered.
     usage: Option<DiskUsage>,
-    /// The size of the log's files when `usage` arrived.
+    /// The size of the log's files when `usage` was measured.
     log_file_bytes: u64,
     /// The free bytes in the very latest measurement, which may be newer than `usage`.
     free_bytes: Option<u64>,

@@ -225,6 +225,13 @@ impl Tables {
         }
     }
 
+    /// Returns whether a full merge would free space on a low disk, and has failed at most once. The log may have taken
+    /// its space for a moment, and the flushes during its pause would take that space for good.
+    pub(super) fn is_full_merge_worth_a_wait(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        let merge = self.plan_full_merge(map, view, Urgency::LowDisk);
+        merge.is_due && merge.fits && merge.dropped_bytes > 0 && !self.merges.failures.has_retried()
+    }
+
     /// Estimates the disk space that the [reclaimable](Self::reclaimable_bytes) records take.
     pub fn reclaimable_file_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
         self.contents(map).file_bytes_of(self.reclaimable_bytes(map, view))

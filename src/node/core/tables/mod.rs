@@ -261,7 +261,7 @@ impl Tables {
 
     /// Returns the sweep and the merges that are due, and counts them as running. The caller must start them.
     pub fn due_jobs(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
-        let mut jobs = Vec::from_iter(self.next_sweep(map));
+        let mut jobs = Vec::from_iter(self.next_sweep(map, view));
         jobs.extend(self.next_merges(map, view));
         jobs
     }

@@ -185,7 +185,7 @@ impl Tables {
         }
 
         // Merge first, because the table would take the space that the merge needs.
-        budget.is_low() && self.reclaimable_bytes(map, view) > 0
+        budget.is_low() && self.is_full_merge_worth_a_wait(map, view)
     }
 
     /// Returns whether a map in memory should take its snapshot early: its disk is low, and the snapshot fits and would

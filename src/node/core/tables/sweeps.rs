@@ -70,6 +70,8 @@ pub(super) struct Sweeps {
     is_pinned: bool,
     /// The file size of the retired tables that the running sweep closes.
     closing_bytes: u64,
+    /// The size of the log's files when the latest sweep began.
+    log_file_bytes: u64,
     /// The ticks until the log and the snapshot, if they found the disk full, have noticed the space that the last
     /// sweep has freed.
     freed_ticks: u32,
@@ -269,7 +271,7 @@ impl Tables {
     }
 
     /// Returns the next sweep and counts it as running, or returns `None` if no sweep is due.
-    pub(super) fn next_sweep(&mut self, map: &StateMachine) -> Option<TableJob> {
+    pub(super) fn next_sweep(&mut self, map: &StateMachine, view: ReplicaView) -> Option<TableJob> {
         if !self.sweeps.is_due() {
             return None;
         }
@@ -277,6 +279,7 @@ impl Tables {
         let sweeps = &mut self.sweeps;
         sweeps.is_requested = false;
         sweeps.is_running = true;
+        sweeps.log_file_bytes = view.log_file_bytes;
 
         // Give the job the tables that no reader holds.
         let retired: Vec<Table> = sweeps.retired.extract_if(.., |table| !table.is_shared()).collect();
@@ -321,7 +324,9 @@ impl Tables {
         if let Some(usage) = usage
             && !self.sweeps.has_unlisted_tables()
         {
-            self.adopt_usage(usage, view);
+            // The log may have grown since the sweep read the free space.
+            let log_file_bytes = view.log_file_bytes.min(self.sweeps.log_file_bytes);
+            self.adopt_usage(usage, ReplicaView { log_file_bytes, ..view });
         }
 
         self.merges.invalidate_plan();

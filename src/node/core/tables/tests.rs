@@ -151,7 +151,7 @@ impl Member {
     fn judge(&mut self) -> DiskState {
         loop {
             self.tables.judge_disk(self.now, &self.map, self.view, false);
-            if self.tables.next_sweep(&self.map).is_none() {
+            if self.tables.next_sweep(&self.map, self.view).is_none() {
                 return self.tables.disk().state();
             }
             self.end_sweep();

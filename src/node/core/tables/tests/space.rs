@@ -87,6 +87,8 @@ impl Member {
             dir: TableDir::new(fs, Path::new("/d"), DiskId([1; 16]), BlockCache::new(1 << 20)),
             ..*self
         };
+        member.tables.sweeps.request();
+        member.tables.next_sweep(&member.map, member.view).unwrap();
         member.measure(capacity);
         member
     }
