@@ -428,7 +428,7 @@ impl World {
         let followers = self.followers(script);
         let (full, absent) = (followers[0], &followers[1..=self.nodes.len() / 2]);
         let free = self.take_disk_space(script, full);
-        let lacks_room = free + LOG_SHRINKAGE_MAX < self.live_bytes();
+        let used = self.nodes[full].disk.used();
         for member in absent {
             let crash = self.draw_crash();
             self.crash(*member, crash);
@@ -440,8 +440,10 @@ impl World {
         let mut count = script.key_count(30);
         let mut in_doubt = Vec::new();
         if self.try_overwrite_without_room(script, &mut in_doubt) {
+            // The follower may have freed space of its own meanwhile.
+            let freed = used.saturating_sub(self.nodes[full].disk.used());
             assert!(
-                !lacks_room,
+                free + freed + LOG_SHRINKAGE_MAX >= self.live_bytes(),
                 "values were written although no quorum had room{}",
                 self.describe_members()
             );
