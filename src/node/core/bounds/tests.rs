@@ -170,7 +170,8 @@ fn lock(name: &'static str) -> Transaction {
 #[test]
 fn a_low_disk_or_a_short_quorum_refuses_an_overwrite_and_takes_a_delete_and_a_lock() {
     let low = Disks { own: Some(low_disk()), ..Disks::default() };
-    let short_quorum = Disks { own: Some(DiskBudget::new(MIB)), holds_values: true, ..Disks::default() };
+    let ample = DiskBudget { tables: KIB, ..DiskBudget::new(MIB) };
+    let short_quorum = Disks { own: Some(ample), holds_values: true, ..Disks::default() };
     for disks in [low, short_quorum, Disks { own: None, ..short_quorum }] {
         let mut leader = Leader::new(&[]);
         leader.write(put("a", 1_000)).unwrap();
