@@ -188,15 +188,15 @@ fn a_low_disk_or_a_short_quorum_refuses_an_overwrite_and_takes_a_delete_and_a_lo
 
 #[test]
 fn one_write_may_make_the_disk_low_and_locks_then_have_their_whole_headroom() {
-    let with_capacity =
-        |capacity| Some(Disks { own: Some(DiskBudget { capacity, ..low_disk() }), ..Disks::default() });
-    let mut leader = Leader { disks: with_capacity(MIB + 1), ..Leader::new(&[]) };
+    let with_tables =
+        |tables| Some(Disks { own: Some(DiskBudget { tables, ..low_disk() }), ..Disks::default() });
+    let mut leader = Leader { disks: with_tables(MIB / 2 - 1), ..Leader::new(&[]) };
     leader.propose(put("a", 32 * KIB)).unwrap();
     assert!(leader.propose(put("b", 100)).is_err());
 
     // The write has left less than a lock of the 64 KiB that follow the bound.
     leader.apply();
-    leader.disks = with_capacity(MIB - 64 * KIB + 10);
+    leader.disks = with_tables(MIB / 2 + 64 * KIB - 10);
     leader.write(lock("l/")).unwrap();
 }
 
