@@ -269,6 +269,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a write inside a segment found the disk full",
     "a write near the quota waited for a cold read",
     "a write near the quota waited for earlier writes",
+    "a write waited while only other members were full",
     "a write was held back for a turn",
     "a write was refused at the limit of pending writes",
     "a write was refused because a snapshot had no disk space",

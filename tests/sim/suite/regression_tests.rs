@@ -53,6 +53,13 @@ fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
     World::new(Setup::draw(308_443)).run_to_end();
 }
 
+/// Beside a full member, a second one recovered. Its two notes arrived apart, and between them no quorum seemed to be left.
+#[test]
+fn a_write_waits_for_the_second_note_of_a_member_that_has_room_again() {
+    let report = World::new(Setup::draw(420_003_010_235)).run_to_end();
+    assert!(report.marks.contains_key("a write waited while only other members were full"));
+}
+
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.
 #[test]
 fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {

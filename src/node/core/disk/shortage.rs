@@ -5,7 +5,8 @@
 //! | sufficient            | sufficient      | pass                            | pass              |
 //! | any other             | sufficient      | wait for the handover           | pass, or wait     |
 //! | any                   | low or short    | wait for a while, and then fail | pass, or wait     |
-//! | any                   | full            | fail                            | fail              |
+//! | any but full          | full            | wait for a while, and then fail | the same          |
+//! | full                  | full            | fail                            | fail              |
 //!
 //! The *best quorum* is the one whose worst [`DiskState`] is best. With three voters that are sufficient, short and
 //! full, it is short.
@@ -49,6 +50,7 @@ impl Shortage {
     ) {
         let was_own_short = self.own >= DiskState::Short;
         let was_quorum_short = self.quorum >= Some(DiskState::Short);
+        let was_quorum_full = self.is_quorum_full();
         self.own = own;
         self.quorum = [DiskState::Sufficient, DiskState::Low, DiskState::Short, DiskState::Full]
             .into_iter()
@@ -57,9 +59,9 @@ impl Shortage {
             });
 
         // After deletes or a cleanup, the members recover one after another. The others get a new grace period.
-        if (was_own_short && own < DiskState::Short)
-            || (was_quorum_short && self.quorum == Some(DiskState::Low))
-        {
+        let is_recovering = (was_own_short && own < DiskState::Short)
+            || (was_quorum_short && self.quorum == Some(DiskState::Low));
+        if is_recovering || (self.are_only_others_full() && !was_quorum_full) {
             self.since = None;
         }
 
@@ -92,6 +94,12 @@ impl Shortage {
         self.quorum == Some(DiskState::Full)
     }
 
+    /// Returns whether no quorum can take any write, although this node could. That may be over in a moment: a member
+    /// reports its state in two notes, and between them it seems to have failed.
+    pub fn are_only_others_full(&self) -> bool {
+        self.is_quorum_full() && self.own < DiskState::Full
+    }
+
     /// Returns the worst state that a successor may have, if this node lacks space and the others are a quorum that
     /// would take writes which this node does not.
     pub fn successor_state(&self) -> Option<DiskState> {
@@ -111,5 +119,28 @@ impl Shortage {
     /// Returns the ids of the first voters that lack space, filled up with zeros.
     pub fn members(&self) -> [u64; NAMED_MEMBERS_MAX] {
         self.members
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_recovers_beside_a_full_one_gets_a_grace_period_between_its_two_notes() {
+        let configuration = Configuration::from_bootstrap_voters(&(1..=3).map(NodeId).collect());
+        let mut shortage = Shortage::default();
+        let mut is_in_grace = |seconds, second: Option<DiskState>| {
+            let now = Duration::from_secs(seconds);
+            let states = [Some(DiskState::Sufficient), second, Some(DiskState::Full)];
+            shortage.count(DiskState::Sufficient, &configuration, |id| states[id.0 as usize - 1]);
+            shortage.update_grace(now, true);
+            shortage.is_in_grace(now, 0)
+        };
+
+        assert!(is_in_grace(0, Some(DiskState::Short)));
+        assert!(!is_in_grace(60, Some(DiskState::Short)));
+        assert!(is_in_grace(61, None));
+        assert!(!is_in_grace(66, None), "a member that stays away is not waited for");
     }
 }
