@@ -61,6 +61,28 @@ fn calls_wait_through_each_takeover_of_a_sole_member_and_count_once() {
     assert!(runs_member(&third));
 }
 
+#[test]
+fn a_handle_that_has_lost_its_secret_leaves_the_member_to_one_that_can_run_it() {
+    let deployment = Deployment::with_secret(1);
+    let runner = start_shared(&deployment, 1);
+    runner.init_cluster(DEADLINE).unwrap();
+    let old_secret = deployment.dir.path().join("old secret");
+    copy_files(&deployment.secret(), &old_secret);
+    let options = NodeOptions::for_member(deployment.data(1), 1, deployment.members.clone(), &old_secret);
+    let old = Map::start(options.unwrap().shared()).unwrap().with_deadline(DEADLINE).resolving(DEADLINE);
+
+    std::fs::remove_dir_all(&old_secret).unwrap();
+    runner.close().unwrap();
+    eventually_blocking("the old handle has failed to run the member", || {
+        let error = old.wait_ready(std::time::Duration::from_millis(100)).unwrap_err();
+        error.to_string().contains("will be started again")
+    });
+
+    let new = start_shared(&deployment, 1);
+    eventually_blocking("the new handle runs the member", || runs_member(&new));
+    assert_eq!(old.add("hits", 1).unwrap(), 1);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handle_that_does_not_run_the_member_observes_it_and_reads_from_it() {
     let deployment = Deployment::with_secret(2);

@@ -68,6 +68,11 @@ impl MemberAccess {
         *lock(&self.idle_connection) = None;
     }
 
+    /// Records that another process holds the directory, so that a failure in this one no longer explains a silence.
+    pub(in crate::node) fn forget_own_failure(&self) {
+        *lock(&self.state) = OwnPart::Client;
+    }
+
     /// Returns the node, if this process runs the member.
     pub(in crate::node) fn node_in_this_process(&self) -> Option<Arc<Node>> {
         match &*lock(&self.state) {

@@ -1,12 +1,12 @@
 //! The task that does one process's part for a shared member, from the start to the close.
 //!
 //! ```text
-//! keep_member
-//! ├─ wait_for_lock       as a client, while another process runs the member
-//! ├─ run_with_restarts   with the lock, which is kept across restarts so that the pauses hold for all processes
+//! run
+//! ├─ keep_member
+//! │  ├─ wait_for_lock    as a client, while another process runs the member
 //! │  ├─ start_node
 //! │  ├─ run_node         until the application closes the member, or the node stops by itself
-//! │  └─ pause            if a restart may help
+//! │  └─ pause            if a restart may help: as a client without the lock, since the cause may lie in this process
 //! └─ leave_to_others     otherwise as a client again, if another process can run the member
 //! ```
 //!
@@ -163,23 +163,14 @@ impl Keeper {
         false
     }
 
-    /// Waits for the lock, and runs the member. Returns the reason for a stop that no restart mends, or `None` if the
-    /// application has closed the member.
+    /// Runs the member whenever this process gets the lock. Returns the reason for a stop that no restart mends, or
+    /// `None` if the application has closed the member.
     async fn keep_member(&self, report: &mut StartReport) -> Result<Option<StopReason>, StartError> {
-        let Some((_lock, dir)) = self.wait_for_lock(report).await? else { return Ok(None) };
-        self.run_with_restarts(&dir, report).await
-    }
-
-    /// Runs the member on the locked `dir`. The result is that of [`keep_member`](Self::keep_member).
-    async fn run_with_restarts(
-        &self,
-        dir: &PinnedDirFs,
-        report: &mut StartReport,
-    ) -> Result<Option<StopReason>, StartError> {
         let mut pauses = RestartPauses::new();
 
         loop {
-            let (pause, why) = match self.start_node(dir).await {
+            let Some((lock, dir)) = self.wait_for_lock(report).await? else { return Ok(None) };
+            let (pause, why) = match self.start_node(&dir).await {
                 Ok(node) => {
                     let began = Instant::now();
                     let Some(reason) = self.run_node(node, report).await else { return Ok(None) };
@@ -194,11 +185,21 @@ impl Keeper {
                 },
             };
 
-            tracing::warn!(node = self.options.config.id, why, "the member is started again in {pause:?}");
+            // The cause may lie in this process alone, such as its lack of descriptors, so any other may try meanwhile.
+            drop(dir);
+            drop(lock);
+
+            tracing::warn!(
+                node = self.options.config.id,
+                why,
+                "the member is started again in {pause:?}, unless another process takes it over"
+            );
             self.access.set_own_part(OwnPart::Restarts(why));
             self.published.forget_leader();
-            if tokio::time::timeout(pause, wait_for_ending(&self.ending)).await.is_ok() {
-                return Ok(None);
+            tokio::select! {
+                () = sleep(pause) => {}
+                _ = wait_for_ending(&self.ending) => return Ok(None),
+                never = self.poll_views() => match never {},
             }
         }
     }
@@ -230,7 +231,7 @@ impl Keeper {
             loop {
                 sleep(LOCK_POLL_INTERVAL).await;
                 match self.on_directory(try_lock).await {
-                    Ok(None) => {}
+                    Ok(None) => self.access.forget_own_failure(),
                     Err(error) if restarts::lacks_descriptors(&error) => {}
                     Ok(Some(locked)) => {
                         tracing::info!(node = self.options.config.id, "this process takes the member over");
