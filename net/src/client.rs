@@ -9,6 +9,10 @@
 //!    other passes each reply to the caller's [`ReplyHandler`].
 //! 4. However the connection ends, [`ReplyHandler::closed`] is called once.
 //!
+//! A socket is replaced after a few failed attempts to connect. A NAT forwards all packets from one port to where it sent
+//! the first, even if the container there has been replaced, and each retry renews that entry. From a new port, the NAT
+//! decides anew. Open connections keep their socket, which closes with the last of them.
+//!
 //! Payloads are opaque here. Matching replies to requests, and retrying, are left to the caller.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -33,6 +37,9 @@ use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
 use crate::supervise::{TransportTaskSupervisor, lock};
 use crate::tls::{self, AdmitError, Alpn, TlsError};
 use crate::trust::{CA_DROPPED_CLOSE_REASON, REVOKED_CLOSE_REASON};
+
+/// The number of failed attempts to connect, to any nodes, after which a socket is replaced.
+const FAILURES_PER_SOCKET_MAX: u32 = 2;
 
 /// Receives the replies of one connection. Runs on a transport task, so its methods must not block.
 pub trait ReplyHandler: Send + 'static {
@@ -158,15 +165,24 @@ struct ClientEndpointState {
     limits: TransportLimits,
     /// The settings for new connections, which a renewal of the identity replaces.
     configs: Mutex<QuicClientConfigs>,
-    /// A signal that closes every connection that was begun before the signal was sent.
+    /// A signal that closes every connection that was begun before the signal was sent. Dropping the sender closes all.
     closing: watch::Sender<()>,
     tasks: TransportTaskSupervisor,
     /// Whether a task of this endpoint has panicked.
     dead: Arc<AtomicBool>,
-    /// The QUIC endpoint for IPv4 addresses, opened on first use.
-    v4: Mutex<Option<Endpoint>>,
-    /// The QUIC endpoint for IPv6 addresses, opened on first use.
-    v6: Mutex<Option<Endpoint>>,
+    /// The socket for new connections to IPv4 addresses, opened on first use.
+    v4: Mutex<Option<ClientSocket>>,
+    /// The socket for new connections to IPv6 addresses, opened on first use.
+    v6: Mutex<Option<ClientSocket>>,
+}
+
+/// A UDP socket, with the QUIC endpoint that runs on it.
+#[derive(Debug)]
+struct ClientSocket {
+    endpoint: Endpoint,
+    /// The attempts to connect that have failed since the socket was opened. A success with one node says nothing about
+    /// the way to another, and so does not reset the count.
+    failures: u32,
 }
 
 /// The QUIC settings for loopback addresses and for remote addresses, which differ in their largest packet size.
@@ -259,10 +275,10 @@ impl ClientEndpoint {
         let closing = self.0.closing.subscribe();
         let connecting = async move {
             let attempt = this.connect_and_exchange_hellos(addr, hello);
-            let greeted = match tokio::time::timeout(timeout, attempt).await {
-                Ok(greeted) => greeted?,
-                Err(_) => return Err(NodeConnectError::Timeout { addr, timeout }),
-            };
+            let greeted = tokio::time::timeout(timeout, attempt)
+                .await
+                .unwrap_or(Err(NodeConnectError::Timeout { addr, timeout }))
+                .inspect_err(|_| this.0.count_failure(addr))?;
             Ok(this.0.spawn_connection(greeted, Box::new(handler), closing))
         };
 
@@ -368,31 +384,49 @@ impl Drop for CloseGuard {
 }
 
 impl ClientEndpointState {
-    /// Returns the QUIC endpoint for the address family of `addr`, and opens its socket on first use.
+    /// Returns the place of the socket for the address family of `addr`.
+    fn socket_for(&self, addr: SocketAddr) -> &Mutex<Option<ClientSocket>> {
+        if addr.is_ipv4() { &self.v4 } else { &self.v6 }
+    }
+
+    /// Records that an attempt to connect to `addr` has failed.
+    fn count_failure(&self, addr: SocketAddr) {
+        if let Some(socket) = &mut *lock(self.socket_for(addr)) {
+            socket.failures = socket.failures.saturating_add(1);
+        }
+    }
+
+    /// Returns the QUIC endpoint for a new connection to `addr`. Opens a socket on first use, and after repeated failures.
     fn endpoint_for(&self, addr: SocketAddr) -> Result<Endpoint, NodeConnectError> {
         if self.dead.load(Ordering::SeqCst) {
             return Err(NodeConnectError::Dead);
         }
 
-        let (slot, any_port) = match addr {
-            SocketAddr::V4(_) => (&self.v4, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
-            SocketAddr::V6(_) => (&self.v6, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))),
-        };
-        let mut slot = lock(slot);
-        if let Some(endpoint) = &*slot {
-            return Ok(endpoint.clone());
+        let mut slot = lock(self.socket_for(addr));
+        if let Some(socket) = &*slot
+            && socket.failures < FAILURES_PER_SOCKET_MAX
+        {
+            return Ok(socket.endpoint.clone());
         }
 
-        let opened = BoundSocket::bind_blocking(any_port, self.limits.socket_buffer)
-            .and_then(|bound| {
-                endpoint::open_quic_endpoint(bound, &self.identity, None, &self.limits, &self.tasks)
-            })
-            .map_err(|source| NodeConnectError::Socket { addr, source })?;
-        Ok(slot.insert(opened).clone())
+        let any_port = match addr {
+            SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
+            SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
+        };
+        let opened = BoundSocket::bind_blocking(any_port, self.limits.socket_buffer).and_then(|bound| {
+            endpoint::open_quic_endpoint(bound, &self.identity, None, &self.limits, &self.tasks)
+        });
+
+        match (opened, &*slot) {
+            (Ok(endpoint), _) => Ok(slot.insert(ClientSocket { endpoint, failures: 0 }).endpoint.clone()),
+            // A process that is out of descriptors goes on with the socket that it has.
+            (Err(_), Some(socket)) => Ok(socket.endpoint.clone()),
+            (Err(source), None) => Err(NodeConnectError::Socket { addr, source }),
+        }
     }
 
     /// Starts the tasks that write a connection's requests and read its replies. The connection is closed when
-    /// `closing` is signalled.
+    /// `closing` is signalled, or its sender is dropped.
     fn spawn_connection(
         &self,
         greeted: GreetedNodeConnection,
@@ -422,7 +456,7 @@ impl ClientEndpointState {
             tokio::select! {
                 error = read_replies(&mut frames, guard.handler.as_mut()) => guard.close_after_error(&error),
                 _ = connection.closed() => {}
-                Ok(()) = closing.changed() => {}
+                _ = closing.changed() => {}
             }
             writer.abort();
         });
@@ -538,15 +572,5 @@ impl ClientConnection {
 impl Drop for ClientConnectionState {
     fn drop(&mut self) {
         stream::close(&self.connection, CloseCode::Done, "done");
-    }
-}
-
-impl Drop for ClientEndpointState {
-    fn drop(&mut self) {
-        for slot in [&self.v4, &self.v6] {
-            if let Some(endpoint) = &*lock(slot) {
-                endpoint.close(quinn::VarInt::from_u32(CloseCode::Done as u32), b"done");
-            }
-        }
     }
 }

@@ -20,8 +20,8 @@ _PYTHON_NAMES = {
     "`Clerk::allow_member`": "`Map.allow_member`",
     "`Node::wait_ready`": "`Map.wait_ready`",
     # Members. `start` always joins, and advertises its own entry of `members`.
-    "on 0.0.0.0 with `NodeOptions::listen`, and keep that address as the one that others call": (
-        'with `listen="0.0.0.0:PORT"`, and keep that address in `members`'
+    "on every interface with `NodeOptions::listen`, and keep that address as the one that others call": (
+        'with `listen=":PORT"`, and keep that address in `members`'
     ),
     ", and with `NodeOptions::join`": "",
     "`NodeOptions::advertise`, or its own entry in `NodeConfig::peers`": "own entry in `members`",

@@ -18,6 +18,7 @@ mod initials;
 mod links;
 mod nodes;
 mod peers;
+mod ports;
 mod relay;
 mod snapshots;
 mod world;

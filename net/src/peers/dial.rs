@@ -24,6 +24,13 @@
 //! - A parameter `peer: Option<u64>` is the node that is expected to answer. It is `None` in discovery, which accepts
 //!   any other node.
 //!
+//! # The source port
+//!
+//! A node dials from its listening socket, because the other node takes a connection's source for the node's address.
+//! But a NAT forwards all packets from one port to where it sent the first, even if the container there has been
+//! replaced, and each retry renews that entry. So every few rounds, a silent address is also dialled from a new port.
+//! That port gets the connection only if the address answers there, and is still silent towards the listening port.
+//!
 //! # Hellos on unwanted connections
 //!
 //! A hello also tells the handler about the other node's cluster. So in two cases the nodes exchange hellos although
@@ -35,13 +42,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quinn::Connection;
+use quinn::{Connection, Endpoint};
 use raftmap_process::runtime::lookup_host;
 
 use super::PeerTransportState;
 use super::backoff::{DialBackoff, longest_pause};
 use super::greet::{self, EstablishedPeerConnection, PeerHelloError, RemotePeer};
 use super::link::LinkToPeer;
+use crate::endpoint::{self, BoundSocket};
 use crate::identity::{LoopbackOnlyIdentityError, SERVER_NAME};
 use crate::quic;
 use crate::stream::{self, CloseCode};
@@ -117,6 +125,28 @@ fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
 pub(super) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// The most socket addresses that are tried for one host name.
 const RESOLVED_ADDRESSES_MAX: usize = 8;
+/// One round in this many also tries a new source port.
+const ROUNDS_PER_NEW_PORT: u32 = 3;
+
+/// The ports from which a round dials.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourcePorts {
+    Listening,
+    /// The listening port, and a new port for each socket address that is silent.
+    ListeningOrNew,
+}
+
+/// Counts the rounds of one loop.
+#[derive(Default)]
+struct Rounds(u32);
+
+impl Rounds {
+    /// Begins a round, and returns its ports. No NAT lies before a node that listens on loopback.
+    fn begin(&mut self, shared: &PeerTransportState) -> SourcePorts {
+        self.0 = (self.0 + 1) % ROUNDS_PER_NEW_PORT;
+        if self.0 == 0 && !shared.local { SourcePorts::ListeningOrNew } else { SourcePorts::Listening }
+    }
+}
 
 /// Dials an address whose node id is unknown, until the transport stops. The first round begins after `pause`. A round
 /// is skipped if a peer is connected and the handler asks for no more peers.
@@ -125,6 +155,7 @@ pub(super) async fn discover_peer_at(
     address: Arc<str>,
     mut pause: Duration,
 ) {
+    let mut rounds = Rounds::default();
     while !shared.tasks.is_stopping() {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -138,7 +169,8 @@ pub(super) async fn discover_peer_at(
         }
 
         let mut answers = RoundAnswers::default();
-        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), &mut answers).await;
+        let ports = rounds.begin(&shared);
+        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), ports, &mut answers).await;
         if let Ok((node, established)) = dialled {
             shared.hand_to_link(node, established);
         }
@@ -168,7 +200,8 @@ pub(super) async fn dial_while_in_doubt(shared: &Arc<PeerTransportState>, link: 
         }
 
         let addresses = link.addresses();
-        match dial_any(shared, Some(link.peer), &addresses, &mut RoundAnswers::default()).await {
+        let ports = SourcePorts::Listening;
+        match dial_any(shared, Some(link.peer), &addresses, ports, &mut RoundAnswers::default()).await {
             Ok((node, established)) => shared.hand_to_link(node, established),
             Err(failure) => {
                 tracing::debug!(peer = link.peer, failure, "no other process of the peer was found")
@@ -219,12 +252,14 @@ pub(super) async fn dial_until_connected(
     pauses: &mut DialBackoff,
 ) -> EstablishedPeerConnection {
     let mut has_failed = false;
+    let mut rounds = Rounds::default();
     loop {
         let longest = longest_pause(shared, link.peer, has_failed);
         let pause = pauses.next(shared.handler.seeks_peers()).min(longest);
         tokio::time::sleep(pause).await;
 
-        match dial_any(shared, Some(link.peer), addresses, &mut RoundAnswers::default()).await {
+        let ports = rounds.begin(shared);
+        match dial_any(shared, Some(link.peer), addresses, ports, &mut RoundAnswers::default()).await {
             Ok((_, established)) => return established,
             // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
@@ -246,6 +281,7 @@ async fn dial_any(
     shared: &PeerTransportState,
     peer: Option<u64>,
     addresses: &[Arc<str>],
+    ports: SourcePorts,
     answers: &mut RoundAnswers,
 ) -> Result<(u64, EstablishedPeerConnection), String> {
     let mut tried = Vec::new();
@@ -271,7 +307,7 @@ async fn dial_any(
             }
             tried.push(addr);
 
-            match dial(shared, peer, address, addr).await {
+            match dial(shared, peer, address, addr, ports).await {
                 Ok(established) => {
                     // An unknown node may be at a socket address that is left untried.
                     answers.found_node = true;
@@ -326,12 +362,19 @@ async fn dial(
     peer: Option<u64>,
     address: &str,
     addr: SocketAddr,
+    ports: SourcePorts,
 ) -> Result<(u64, EstablishedPeerConnection), DialError> {
     shared.identity.check_address_allowed(addr)?;
 
     // Note the certificate before the handshake begins, so that the link notices a concurrent renewal.
     let presented = shared.trust.own_certificate();
-    let connection = perform_handshake(shared, addr).await?;
+    let connection = match perform_handshake(shared, &shared.endpoint, addr).await {
+        Err(silence @ DialError::Timeout(_)) if ports == SourcePorts::ListeningOrNew => {
+            let Some(new_port) = find_answered_port(shared, addr).await else { return Err(silence) };
+            perform_handshake_from_either_port(shared, new_port, addr).await?
+        }
+        connected => connected?,
+    };
     let remote = identify_node(shared, peer, address, &connection).await?;
     let limit = shared.limits.handshake;
 
@@ -364,10 +407,52 @@ async fn dial(
     }
 }
 
-/// Opens a QUIC connection to `addr`, and waits until its TLS handshake is complete.
-async fn perform_handshake(shared: &PeerTransportState, addr: SocketAddr) -> Result<Connection, DialError> {
+/// Opens a new port, and returns its endpoint if `addr` completes a handshake with it.
+async fn find_answered_port(shared: &PeerTransportState, addr: SocketAddr) -> Option<Endpoint> {
+    let mut any_port = shared.endpoint.local_addr().ok()?;
+    any_port.set_port(0);
+    let bound = BoundSocket::bind_blocking(any_port, shared.limits.socket_buffer).ok()?;
+    let new_port =
+        endpoint::open_quic_endpoint(bound, &shared.identity, None, &shared.limits, &shared.tasks).ok()?;
+
+    let connection = perform_handshake(shared, &new_port, addr).await.ok()?;
+    stream::close(&connection, CloseCode::Done, "only a test of the way");
+    Some(new_port)
+}
+
+/// Connects to `addr`, which has just answered `new_port`. The node there may merely have started a moment ago, so the
+/// listening port gets another attempt first.
+async fn perform_handshake_from_either_port(
+    shared: &PeerTransportState,
+    new_port: Endpoint,
+    addr: SocketAddr,
+) -> Result<Connection, DialError> {
+    let connection = match perform_handshake(shared, &shared.endpoint, addr).await {
+        Err(DialError::Timeout(_)) => perform_handshake(shared, &new_port, addr).await?,
+        answered => return answered,
+    };
+    tracing::info!(%addr, "the address does not answer the listening port, so the connection uses another");
+
+    // The port closes with its connection, or with the transport.
+    let tasks = shared.tasks.clone();
+    shared.tasks.spawn("new port", async move {
+        tokio::select! {
+            () = new_port.wait_idle() => {}
+            () = tasks.wait_for_stop_signal() => super::close_for_stop(&new_port),
+        }
+        new_port.wait_idle().await;
+    });
+    Ok(connection)
+}
+
+/// Opens a QUIC connection from `source` to `addr`, and waits until its TLS handshake is complete.
+async fn perform_handshake(
+    shared: &PeerTransportState,
+    source: &Endpoint,
+    addr: SocketAddr,
+) -> Result<Connection, DialError> {
     let config = lock(&shared.dial_config).clone();
-    let connecting = shared.endpoint.connect_with(config, addr, SERVER_NAME)?;
+    let connecting = source.connect_with(config, addr, SERVER_NAME)?;
 
     let limit = shared.limits.handshake;
     let handshake = tokio::time::timeout(limit, connecting).await.map_err(|_| DialError::Timeout(limit))?;

@@ -162,8 +162,8 @@ fn bind_error_advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::AddrInUse => "; is another node running there?",
         ErrorKind::AddrNotAvailable => {
-            ", which is not an address of this machine; behind a NAT, or in a container, listen on 0.0.0.0 with \
-             `NodeOptions::listen`, and keep that address as the one that others call"
+            ", which is not an address of this machine; behind a NAT, or in a container, listen on every interface \
+             with `NodeOptions::listen`, and keep that address as the one that others call"
         }
         ErrorKind::PermissionDenied => "; ports below 1024 need a privilege",
         _ => "",
@@ -628,6 +628,11 @@ impl PeerTransportState {
     /// Signals all tasks to stop, and closes every connection.
     fn stop(&self) {
         self.tasks.stop();
-        self.endpoint.close(quinn::VarInt::from_u32(CloseCode::Stopping as u32), b"stopping");
+        close_for_stop(&self.endpoint);
     }
+}
+
+/// Closes every connection of `endpoint`, and tells the other sides that this node is stopping.
+fn close_for_stop(endpoint: &Endpoint) {
+    endpoint.close(quinn::VarInt::from_u32(CloseCode::Stopping as u32), b"stopping");
 }

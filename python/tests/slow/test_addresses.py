@@ -32,7 +32,7 @@ def serve(programs, id, *flags):
 def a_member_behind_a_nat_follows_its_advice_and_begins_its_cluster():
     enter()
     members = {1: "192.0.2.1:7001"}
-    with pytest.raises(raftmap.NotDone, match='listen="0.0.0.0:PORT"'):
+    with pytest.raises(raftmap.NotDone, match='listen=":PORT"'):
         start(1, members)
 
     m = start(1, members, listen="0.0.0.0:7002")
