@@ -6,7 +6,8 @@
 //!
 //! 1. It is a write, and too many earlier writes of this client have no outcome yet.
 //! 2. Several processes share the map, and none of them has taken over running it.
-//! 3. A server has refused the call. The call keeps the latest refusal as its *fallback*.
+//! 3. A server has refused the call. The call keeps the latest refusal as its *fallback*. That a server was stopping
+//!    counts only if no other can follow it.
 //! 4. No connection could be made.
 //! 5. No server has answered.
 //!
@@ -152,12 +153,25 @@ impl ClientMachine {
             Some(CallOutcome::NotDone(Refusal::Stopping)) if self.obstacle.is_some() => {
                 self.why_no_leader_served(None)
             }
+            // To the caller, `Stopping` means that its own map is closed. That is false while a server may follow.
+            Some(CallOutcome::NotDone(Refusal::Stopping)) if self.may_find_another_server() => {
+                self.why_unanswered()
+            }
             Some(outcome) => outcome,
-            // 4 and 5. No server has responded. Report why the connections have failed, if they have.
-            None => match self.servers.worst_connect_failure() {
-                Some(failure) => CallOutcome::Unreached(failure.why.clone()),
-                None => CallOutcome::NoAnswer,
-            },
+            None => self.why_unanswered(),
+        }
+    }
+
+    /// Returns whether a server that has stopped can be followed by another, or by its own next run.
+    fn may_find_another_server(&self) -> bool {
+        self.is_guest() || !(self.ends_with_its_server() || self.servers.are_all_gone())
+    }
+
+    /// Returns the outcome for the causes 4 and 5: why the connections have failed, if they have.
+    fn why_unanswered(&self) -> CallOutcome {
+        match self.servers.worst_connect_failure() {
+            Some(failure) => CallOutcome::Unreached(failure.why.clone()),
+            None => CallOutcome::NoAnswer,
         }
     }
 

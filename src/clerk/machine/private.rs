@@ -143,7 +143,6 @@ impl ClientMachine {
     /// - `Lost`: the node cannot tell yet whether the request will be committed.
     /// - `AdminRequest`: the node does not support the request yet. A final refusal of this kind ends its call at once,
     ///   and does not get here.
-    /// - `Stopping`, for a guest: another process is about to take over the map.
     ///
     /// If the node has stopped since the refusal, more time would not help, and the call reports the stop.
     pub(super) fn outcome_for_private_map(&self, outcome: CallOutcome) -> CallOutcome {
@@ -158,7 +157,6 @@ impl ClientMachine {
                     CallOutcome::NoAnswer
                 }
             }
-            CallOutcome::NotDone(Refusal::Stopping) if self.is_guest() => CallOutcome::NoAnswer,
             outcome => outcome,
         }
     }
