@@ -16,7 +16,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import TypeVar
 
 from . import _errors, _gevent, _native
@@ -36,11 +36,13 @@ _EXIT_SECONDS = 1.0
 _FAULTS = {signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGTRAP}
 _PROGRAMS_SIGNALS = signal.valid_signals() - _FAULTS
 
-# Guards the four collections below, and each connection's `clients`. Nothing waits while it is held. The
+# Guards the five collections below, and each connection's `clients`. Nothing waits while it is held. The
 # garbage collector may close a client at any point, so the lock is reentrant.
 _registry_lock = threading.RLock()
 _connections: "weakref.WeakValueDictionary[Hashable, Connection]" = weakref.WeakValueDictionary()
 _clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
+# For each cluster or member, the lock of the thread that is finding or making its connection.
+_turns: "weakref.WeakValueDictionary[Hashable, threading.RLock]" = weakref.WeakValueDictionary()
 # The connections of members, each with its place, until the program closes them.
 _members: "dict[Connection, Member]" = {}
 # The locks that are held, each with its client. This keeps both alive, whatever the program keeps.
@@ -158,7 +160,8 @@ class Client:
             if self.is_closed:
                 raise _errors.from_rust("NotDone", "the map is closed: open it again", False)
             if self._connection is None:
-                self._connection = self._join_connection()
+                with _turn_to_connect(self.place):
+                    self._connection = self._join_connection()
             return self._connection
 
     def connect(self) -> _native.Handle:
@@ -179,7 +182,6 @@ class Client:
                 if not connection.is_closing:
                     return connection
 
-        # Two threads may get here at once. Each then has its own connection, as two processes would.
         connection = Connection(self.place)
         key = self.place.sharing_key()
         with _registry_lock:
@@ -224,6 +226,18 @@ class Client:
             self.close_unasked(_EXIT_SECONDS)
 
 
+def _turn_to_connect(place: Place) -> AbstractContextManager[object]:
+    """Keeps two threads from making two connections to a cluster: `reads="own"` sees the writes of only one."""
+    # All reads of a map on a path see all writes, and each `open` may wait only as long as its own timeout.
+    if isinstance(place, Directory):
+        return nullcontext()
+
+    # A member has no sharing key until its directory exists.
+    key = place.path if isinstance(place, Member) else place.sharing_key()
+    with _registry_lock:
+        return _turns.setdefault(key, threading.RLock())
+
+
 @contextmanager
 def _logging_errors() -> Iterator[None]:
     try:
@@ -246,7 +260,7 @@ def _notice_fork() -> None:
     with _fork_locks.setdefault(os.getpid(), threading.RLock()):
         if _origin.is_ancestor():
             _registry_lock = threading.RLock()
-            for collection in _connections, _members, held_locks:
+            for collection in _connections, _turns, _members, held_locks:
                 collection.clear()
             for client in list(_clients):
                 client.disconnect()

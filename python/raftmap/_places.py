@@ -36,7 +36,7 @@ class Servers:
         return connector.connect(list(self.addresses), self.identity).wait()
 
     def sharing_key(self) -> Hashable | None:
-        return self
+        return frozenset(self.addresses), self.identity
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ import gc
 import shutil
 
 import pytest
-from conftest import PATIENCE, free_ports, started_members, wait_until
+from conftest import PATIENCE, free_ports, in_threads, started_members, wait_until
 
 import raftmap
 
@@ -38,6 +38,26 @@ def test_a_mere_client_has_no_member_to_ask(pair):
         pytest.raises(raftmap.NotDone, match="raftmap.start"),
     ):
         m.status()
+
+
+def assert_threads_get_one_connection(connect):
+    handles = in_threads(4, connect)
+    connections = {handle._client.connection() for handle in handles}
+    for handle in handles:
+        handle.close()
+    assert len(connections) == 1
+
+
+def test_threads_that_connect_at_once_share_a_connection_in_any_order_of_the_addresses(pair):
+    members, secret, _ = pair
+    addresses = list(members.values())
+    assert_threads_get_one_connection(lambda _: raftmap.connect(addresses, identity=secret))
+    assert_threads_get_one_connection(lambda n: raftmap.connect(addresses[:: (-1) ** n], identity=secret))
+
+
+def test_threads_that_start_a_new_member_at_once_share_a_connection(pair, tmp_path):
+    place = {"id": 1, "members": {1: f"127.0.0.1:{free_ports(1)[0]}"}, "identity": pair[1]}
+    assert_threads_get_one_connection(lambda _: raftmap.start(tmp_path / "data", **place))
 
 
 def test_a_member_runs_on_without_its_handle_and_gives_the_reason_for_its_stop(tmp_path):
