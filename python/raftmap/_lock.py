@@ -1,10 +1,17 @@
-"""Locks that hold across all processes of a map."""
+"""Locks that hold across all processes of a map.
+
+Ctrl-C may strike before the first line of `__exit__`, so no Python code can promise a release. But a `with`
+statement looks its `__exit__` up before it begins, and drops it when it is over, however it ends. So each statement
+gets an `__exit__` of its own, and a weak reference to that calls native code, which releases what is still held.
+"""
 
 import asyncio
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary, ref
 
 from . import _native
@@ -14,8 +21,10 @@ from ._scope import MISSING, Scope
 from ._values import Seconds
 from ._wait import block, finish
 
-# How long a release waits, and then goes on in the background. A block that was interrupted must end soon even
-# if the host is stopped.
+T = TypeVar("T")
+
+# The longest that a release waits, whatever the timeouts are. It then goes on in the background. A block that was
+# interrupted must end soon even if the host is stopped.
 _RELEASE_SECONDS = 30.0
 _RELEASE_SECONDS_AFTER_INTERRUPT = 1.0
 
@@ -24,7 +33,22 @@ _RELEASE_SECONDS_AFTER_INTERRUPT = 1.0
 _taken_in_context: ContextVar[tuple["ref[Lock]", ...]] = ContextVar("taken_locks", default=())
 _taken_by_tasks: "WeakValueDictionary[object, Lock]" = WeakValueDictionary()
 
-_KEEPING_METHODS = {"__enter__": "_enter_and_keep", "__aenter__": "_aenter_and_keep"}
+# What a program gets that calls these methods itself.
+_DIRECT_METHODS = {"__enter__": "_enter_and_keep", "__aenter__": "_aenter_and_keep", "__exit__": "_exit"}
+
+# Its `exit` refers weakly to the `__exit__` of the `with` statement that is about to call `__enter__`.
+_beginning_statement = threading.local()
+
+
+class _ExitOfStatement:
+    """Gives each `with` statement an `__exit__` of its own, which no traceback keeps alive."""
+
+    def __get__(self, locking: "Locking | None", _class: object = None) -> Callable[..., None]:
+        if locking is None:
+            return Locking._exit
+        own = partial(Locking._exit, locking)
+        _beginning_statement.exit = ref(own)
+        return own
 
 
 def _current_task() -> object:
@@ -46,6 +70,8 @@ class Lock:
         self._origin = _native.Origin()
         self._thread = threading.get_ident()
         self._task = _current_task()
+        # The weak reference that releases the lock once its `with` statement is over.
+        self._statement: object = None
         self.token = token
         """A number that is higher for each later holder. Other systems can refuse a stale holder by it."""
 
@@ -86,8 +112,7 @@ class Locking:
         self._timeout = timeout
         self._full_name = scope._longer_prefix(name)
         # The holds that await their release. There are several only if the earlier ones have been lost.
-        # Nothing else owns a native lock. If Ctrl-C cuts the beginning or the end of a `with` block short, this
-        # object is dropped, which releases the lock.
+        # Dropping this object releases them.
         self._holds: dict[Lock, _native.Lock] = {}
         self._was_taken = False
 
@@ -96,18 +121,18 @@ class Locking:
         def __getattribute__(self, name: str) -> Any:
             # A program that calls `__enter__` itself may drop this object, so its lock is kept as by `acquire`.
             # A `with` statement finds `__enter__` on the class, and does not come here.
-            return object.__getattribute__(self, _KEEPING_METHODS.get(name, name))
+            return object.__getattribute__(self, _DIRECT_METHODS.get(name, name))
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = MISSING) -> bool:
         """Takes the lock, or returns `False` if it is not free: at once, or else within `timeout`.
 
         `timeout` is by default the one that `lock` was given. The lock is held until `release`.
         """
-        return self._keep(self._hold(block(self._request(blocking, timeout, blocks_thread=True))))
+        return self._take(self._request(blocking, timeout, blocks_thread=True), self._keep)
 
     def release(self) -> None:
         """Releases the lock. Raises `LockLost` if it has ended earlier, and `RuntimeError` if it was not taken."""
-        self.__exit__(None)
+        self._exit(None)
 
     @property
     def held(self) -> bool:
@@ -122,11 +147,11 @@ class Locking:
         return lock.token if lock else None
 
     def __enter__(self) -> Lock:
-        return self._or_timeout(self._hold(block(self._request(True, MISSING, blocks_thread=True))))
+        statement = vars(_beginning_statement).pop("exit", None)
+        return self._take(self._request(True, MISSING, blocks_thread=True), self._or_timeout, statement)
 
     async def __aenter__(self) -> Lock:
-        request = self._request(True, MISSING, blocks_thread=False)
-        return self._or_timeout(self._hold(await finish(request)))
+        return await self._take_async(self._request(True, MISSING, blocks_thread=False), self._or_timeout)
 
     def _enter_and_keep(self) -> Lock:
         self._keep(lock := Locking.__enter__(self))
@@ -137,11 +162,17 @@ class Locking:
         return lock
 
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        if release := self._release(raised):
+        # While a traceback keeps this frame and its `release`, it also keeps the lock's weak reference.
+        lock = self._hold_to_release()
+        if release := self._release(lock, raised):
             self._report(block(release), raised)
 
+    _exit = __exit__
+    if not TYPE_CHECKING:
+        __exit__ = _ExitOfStatement()
+
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        if release := self._release(raised):
+        if release := self._release(self._hold_to_release(), raised):
             self._report(await finish(release), raised)
 
     def _callers_hold(self) -> Lock | None:
@@ -169,11 +200,42 @@ class Locking:
         limit = self._timeout if timeout is MISSING else None if timeout == -1 else timeout
         return handle.lock(self._name, self._ttl, limit)
 
-    def _hold(self, native: _native.Lock | None) -> Lock | None:
+    def _take(
+        self,
+        request: "_native.Call[_native.Lock | None]",
+        result_of: Callable[[Lock | None], T],
+        statement: "ref[object] | None" = None,
+    ) -> T:
+        """Waits for the lock, and returns `result_of` it. A caller that gets an exception does not hold it."""
+        native = None
+        try:
+            native = block(request)
+            return result_of(self._hold(native, statement))
+        except BaseException:
+            if native:
+                native.abandon(None)
+            raise
+
+    async def _take_async(
+        self, request: "_native.Call[_native.Lock | None]", result_of: Callable[[Lock | None], T]
+    ) -> T:
+        native = None
+        try:
+            native = await finish(request)
+            return result_of(self._hold(native, None))
+        except BaseException:
+            if native:
+                native.abandon(None)
+            raise
+
+    def _hold(self, native: _native.Lock | None, statement: "ref[object] | None") -> Lock | None:
         if native is None:
             return None
 
         lock = Lock(self, native.token)
+        # A variable would let a traceback keep the statement's `__exit__` alive.
+        if statement and statement():
+            lock._statement = ref(statement(), native.abandon)
         if lock._task:
             _taken_by_tasks[lock._identity] = lock
         else:
@@ -196,12 +258,15 @@ class Locking:
             )
         return lock
 
-    def _release(self, raised: type[BaseException] | None) -> "_native.Call[bool] | None":
-        """Returns the call that releases the lock, or `None` in a forked child, where the lock is the parent's."""
+    def _hold_to_release(self) -> Lock:
         # A lock may be released by another thread than the one that took it.
         lock = self._callers_hold() or next(iter([*self._holds][::-1]), None)
         if lock is None:
             raise RuntimeError(f"the lock {self._full_name!r} has not been acquired through this object")
+        return lock
+
+    def _release(self, lock: Lock, raised: type[BaseException] | None) -> "_native.Call[bool] | None":
+        """Returns the call that releases `lock`, or `None` in a forked child, where the lock is the parent's."""
         native = self._holds.pop(lock, None)
         held_locks.pop((self, lock), None)
         if native is None or lock._origin.is_ancestor():
@@ -225,7 +290,7 @@ class AsyncLocking(Locking):
     async def acquire(  # type: ignore[override]
         self, blocking: bool = True, timeout: Seconds | None = MISSING
     ) -> bool:
-        return self._keep(self._hold(await finish(self._request(blocking, timeout, blocks_thread=False))))
+        return await self._take_async(self._request(blocking, timeout, blocks_thread=False), self._keep)
 
     async def release(self) -> None:  # type: ignore[override]
         await self.__aexit__(None)

@@ -2,7 +2,10 @@
 
 import contextvars
 import gc
+import itertools
+import sys
 import time
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -55,8 +58,8 @@ def test_a_wait_ends_at_its_timeout_and_gives_up_its_place(m, either):
         waited = time.monotonic() - began
 
     assert waited >= 0.05 and raised.value.retryable is True
-    # After a stall of five seconds, the message rightly blames the host instead.
-    assert '"job" was not free' in str(raised.value) or waited >= 5
+    # After a stall of a second, the message rightly blames the host instead.
+    assert '"job" was not free' in str(raised.value) or waited >= 1
     take(m, "job")
 
 
@@ -93,7 +96,14 @@ def test_acquire_says_whether_it_has_the_lock_and_release_needs_it(m, open_handl
     lock, other = m.lock("job", ttl=timedelta(hours=1)), open_handle().lock("job", ttl=LONG)
     assert lock.acquire() and lock.held
     assert not lock.acquire(blocking=False)
-    assert not in_thread(other.acquire, True, timedelta(milliseconds=10))()
+
+    def is_refused():
+        # A stall of a second raises instead.
+        with suppress(raftmap.Timeout):
+            assert not in_thread(other.acquire, True, timedelta(milliseconds=10))()
+            return True
+
+    wait_until(is_refused)
     m.transact(lambda t: t.set("a", 1), holding=lock)
 
     first = lock.token
@@ -127,6 +137,38 @@ def test_a_block_that_is_cut_short_releases_its_lock_although_its_variable_lives
     lock = raftmap.Locking.__enter__(m.lock("job", ttl=LONG))
     take(m, "job")
     assert not lock.held
+
+
+def interrupt_at(step):
+    """Returns a trace function that raises as Ctrl-C does, at one of the calls and lines of the lock's module."""
+    steps = itertools.count()
+
+    def trace(frame, event, _):
+        if frame.f_globals["__name__"] != "raftmap._lock":
+            return None
+        if event in ("call", "line") and next(steps) == step:
+            raise KeyboardInterrupt
+        return trace
+
+    return trace
+
+
+def test_ctrl_c_at_any_step_of_a_with_statement_releases_a_lock_whose_object_and_traceback_live(m):
+    locking, kept, earlier_trace = m.lock("job", ttl=LONG), [], sys.gettrace()
+    for step in itertools.count():
+        sys.settrace(interrupt_at(step))
+        try:
+            with locking:
+                pass
+        except KeyboardInterrupt as interrupt:
+            kept.append(interrupt)
+        else:
+            break
+        finally:
+            sys.settrace(earlier_trace)
+        assert not locking.held, step
+        take(m, "job")
+    assert len(kept) > 20
 
 
 @pytest.mark.parametrize("call", ["acquire", "__enter__"])

@@ -75,8 +75,11 @@ impl Election {
         let clerk = self.clerk.clone();
         let progress = WaitProgress::default();
         let change = self.wait_for_change(&progress);
-        let changed = clerk.timeout_after_first_check(timeout, &progress, change).await?;
-        Ok(changed.is_some())
+        match clerk.timeout_after_first_check(timeout, &progress, change).await {
+            Ok(changed) => Ok(changed.is_some()),
+            Err(error) if clerk.is_outage(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Waits for another holder, through outages and cluster changes, and records that holder. Tells `progress`

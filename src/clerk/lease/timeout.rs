@@ -1,7 +1,8 @@
-//! Timeouts that limit the wait for other clients, but not the first check.
+//! Timeouts that leave a call time for its first check.
 //!
 //! A call that waits for a lock first checks whether it has to wait at all. A plain timeout that is shorter than a
-//! round trip or a disk sync would end the call before that check, and so fail even on a free lock.
+//! round trip or a disk sync would end the call before that check, and so fail even on a free lock. But a stopped host
+//! never answers the check, so the check has a limit too: see [`Clerk::limit_of_wait`].
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,11 +11,14 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::keeper::Lease;
-use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
+use crate::clerk::{Clerk, DEFAULT_DEADLINE};
 
 /// The pause before a lease is requested again during an outage.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long a wait with a shorter timeout gets for its first check, and any wait for leaving its queue. That is enough
+/// for a few round trips and syncs.
+pub(super) const SHORT_WAIT_GRACE: Duration = Duration::from_secs(1);
 
 /// What a waiting call has found so far, which decides when and how its timeout ends it.
 #[derive(Debug, Default)]
@@ -34,10 +38,7 @@ impl WaitProgress {
 
     /// Records that a request of `clerk` has failed with `error`, and that the call tries again.
     pub(super) fn on_outage(&self, clerk: &Clerk, error: Error) {
-        // A key whose insert is in doubt expires by itself, so the wait as a whole has no lasting effect. Keeping the
-        // `Pending` would also block the client's later writes.
-        let error = if error.is_in_doubt() { Error::NoAnswer { deadline: clerk.deadline } } else { error };
-        *self.lock_outage() = Some(error);
+        *self.lock_outage() = Some(clerk.without_doubt(error));
     }
 
     fn lock_outage(&self) -> MutexGuard<'_, Option<Error>> {
@@ -46,13 +47,27 @@ impl WaitProgress {
 }
 
 impl Clerk {
+    /// Returns the time after which a wait of `timeout` ends even if no server has answered. A `timeout` of zero asks
+    /// for no wait, so its call has the deadline of any other, or else the default one.
+    #[doc(hidden)]
+    pub fn limit_of_wait(&self, timeout: Duration) -> Duration {
+        let of_any_call = if self.has_deadline() { self.deadline } else { DEFAULT_DEADLINE };
+        if timeout.is_zero() { of_any_call } else { timeout.max(SHORT_WAIT_GRACE.min(of_any_call)) }
+    }
+
+    /// Replaces an unknown outcome, because a wait that fails has no lasting effect: a key whose insert is in doubt
+    /// expires by itself. Keeping the `Pending` would also block the client's later writes.
+    fn without_doubt(&self, error: Error) -> Error {
+        if error.is_in_doubt() { Error::NoAnswer { deadline: self.deadline } } else { error }
+    }
+
     /// Creates a [lease](Self::lease) for a wait of up to `timeout`, and tries again through an outage for that long.
     #[doc(hidden)]
     pub async fn lease_within(&self, ttl: Duration, timeout: Duration) -> Result<Lease> {
         let began = Instant::now();
         loop {
             let error = match self.lease(ttl).await {
-                Err(error) if self.is_outage(&error) => error,
+                Err(error) if self.is_outage(&error) => self.without_doubt(error),
                 created => return created,
             };
 
@@ -61,23 +76,25 @@ impl Clerk {
             if may_be_mistaken || began.elapsed() >= timeout {
                 return Err(error);
             }
-            drop(error);
             tokio::time::sleep(LEASE_RETRY_PAUSE).await;
         }
     }
 
     /// Runs `call` until it ends, or until `timeout` has passed and the call has made its first check. Returns `None`
-    /// if the call was given up, and the error of an outage that lasts at that moment.
+    /// if the call was given up, the error of an outage that lasts at that moment, and [`Error::NoAnswer`] if the first
+    /// check has got no response.
     ///
-    /// `call` reports to `progress`. The first check itself is limited by this handle's deadline.
+    /// `call` reports to `progress`. The first check itself ends at the [limit](Self::limit_of_wait) of the wait.
     pub(super) async fn timeout_after_first_check<T>(
         &self,
         timeout: Duration,
         progress: &WaitProgress,
         call: impl Future<Output = Result<T>>,
     ) -> Result<Option<T>> {
+        let limit = self.limit_of_wait(timeout);
+        *progress.lock_outage() = Some(Error::NoAnswer { deadline: limit });
         let give_up = async {
-            let looked = tokio::time::timeout(self.deadline, progress.must_wait.notified());
+            let looked = tokio::time::timeout(limit, progress.must_wait.notified());
             tokio::join!(tokio::time::sleep(timeout), looked)
         };
 
