@@ -13,8 +13,8 @@ RUN install -d -o 10001 -g 10001 -m 700 /var/lib/raftmap
 USER 10001:10001
 ENV RAFTMAP_DIR=/var/lib/raftmap/data \
     RAFTMAP_IDENTITY=/etc/raftmap/identity \
-    RAFTMAP_LISTEN=0.0.0.0:7001 \
-    RAFTMAP_HTTP=0.0.0.0:7080
+    RAFTMAP_LISTEN=:7001 \
+    RAFTMAP_HTTP=:7080
 VOLUME /var/lib/raftmap
 EXPOSE 7001/udp 7080/tcp
 ENTRYPOINT ["raftmap"]

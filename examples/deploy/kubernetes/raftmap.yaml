@@ -82,8 +82,8 @@ spec:
             - { name: DOMAIN, value: "raftmap.$(NAMESPACE).svc" }
             - { name: RAFTMAP_ADVERTISE, value: "$(POD).$(DOMAIN):7001" }
             - { name: RAFTMAP_JOIN, value: "raftmap-1.$(DOMAIN):7001,raftmap-2.$(DOMAIN):7001,raftmap-3.$(DOMAIN):7001" }
-            - { name: RAFTMAP_LISTEN, value: "0.0.0.0:7001" }
-            - { name: RAFTMAP_HTTP, value: "0.0.0.0:7080" }
+            - { name: RAFTMAP_LISTEN, value: ":7001" }
+            - { name: RAFTMAP_HTTP, value: ":7080" }
             - { name: RAFTMAP_DIR, value: /var/lib/raftmap/data }
             - { name: RAFTMAP_IDENTITY, value: /etc/raftmap/identity }
             - { name: RAFTMAP_LOG_FORMAT, value: json }
