@@ -12,6 +12,9 @@
 //! - Byte strings use `octets`, and text uses `text`. Both borrow from the input and then copy once, whereas `Vec<u8>`
 //!   and `String` would allocate first.
 //! - Lists use `deserialize_at_most`, because their elements may take more memory than input bytes.
+//!
+//! Public types use these helpers too, and a program may serialize those in any format. So a helper must also read what
+//! cannot be borrowed, such as JSON's lists of numbers, escaped strings, or the input of a reader.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -184,15 +187,44 @@ fn decode_with_memory_limit<'de, T: Deserialize<'de>, const MEMORY: usize>(
 
 /// Encodes a field of [`bytes::Bytes`]. Use it as `#[serde(with = "crate::codec::octets")]`.
 pub(crate) mod octets {
+    use std::fmt;
+
     use bytes::Bytes;
-    use serde::{Deserialize, Deserializer, Serializer};
+    use serde::de::{Error, SeqAccess, Visitor};
+    use serde::{Deserializer, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(bytes)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-        <&'de [u8]>::deserialize(deserializer).map(Bytes::copy_from_slice)
+        deserializer.deserialize_bytes(OctetsVisitor)
+    }
+
+    struct OctetsVisitor;
+
+    impl<'de> Visitor<'de> for OctetsVisitor {
+        type Value = Bytes;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a byte string")
+        }
+
+        fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Bytes, E> {
+            Ok(Bytes::copy_from_slice(bytes))
+        }
+
+        fn visit_str<E: Error>(self, text: &str) -> Result<Bytes, E> {
+            self.visit_bytes(text.as_bytes())
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Bytes, A::Error> {
+            let mut bytes = Vec::<u8>::new();
+            while let Some(byte) = sequence.next_element()? {
+                bytes.push(byte);
+            }
+            Ok(bytes.into())
+        }
     }
 }
 
@@ -206,20 +238,46 @@ pub(crate) mod optional_octets {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
-        Option::<&'de [u8]>::deserialize(deserializer).map(|slice| slice.map(Bytes::copy_from_slice))
+        #[derive(Deserialize)]
+        #[serde(transparent)]
+        struct Octets(#[serde(with = "super::octets")] Bytes);
+
+        Ok(Option::<Octets>::deserialize(deserializer)?.map(|octets| octets.0))
     }
 }
 
 /// Encodes a field of `String`. Use it as `#[serde(with = "crate::codec::text")]`.
 pub(crate) mod text {
+    use std::fmt;
+
+    use serde::de::{Error, Visitor};
     use serde::{Deserialize, Deserializer, Serializer};
+
+    /// A string that is decoded by this module, for use inside an `Option` or a map.
+    #[derive(Deserialize)]
+    #[serde(transparent)]
+    pub(crate) struct Text(#[serde(deserialize_with = "deserialize")] pub(crate) String);
 
     pub(crate) fn serialize<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(text)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-        <&'de str>::deserialize(deserializer).map(str::to_owned)
+        deserializer.deserialize_str(TextVisitor)
+    }
+
+    struct TextVisitor;
+
+    impl Visitor<'_> for TextVisitor {
+        type Value = String;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a string")
+        }
+
+        fn visit_str<E: Error>(self, text: &str) -> Result<String, E> {
+            Ok(text.to_owned())
+        }
     }
 }
 
@@ -227,8 +285,12 @@ pub(crate) mod text {
 /// `#[serde(with = "crate::codec::named_numbers")]`.
 pub(crate) mod named_numbers {
     use std::collections::BTreeMap;
+    use std::fmt;
 
+    use serde::de::{Error, MapAccess, Visitor};
     use serde::{Deserializer, Serialize, Serializer};
+
+    use super::text::Text;
 
     /// The most names that are decoded. Real messages have a few dozen.
     const NAMES_MAX: usize = 4096;
@@ -243,8 +305,28 @@ pub(crate) mod named_numbers {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<BTreeMap<String, u64>, D::Error> {
-        let pairs: Vec<(&'de str, u64)> = super::deserialize_at_most::<NAMES_MAX, _, _>(deserializer)?;
-        Ok(pairs.into_iter().map(|(name, number)| (name.to_owned(), number)).collect())
+        deserializer.deserialize_map(NumbersVisitor)
+    }
+
+    struct NumbersVisitor;
+
+    impl<'de> Visitor<'de> for NumbersVisitor {
+        type Value = BTreeMap<String, u64>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "a map of at most {NAMES_MAX} numbers")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
+            let mut numbers = Vec::new();
+            while let Some((Text(name), number)) = entries.next_entry()? {
+                if numbers.len() == NAMES_MAX {
+                    return Err(A::Error::invalid_length(NAMES_MAX + 1, &self));
+                }
+                numbers.push((name, number));
+            }
+            Ok(numbers.into_iter().collect())
+        }
     }
 }
 

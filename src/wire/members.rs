@@ -11,6 +11,7 @@ use raftmap_storage::types::DiskId;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::deserialize_at_most;
+use crate::codec::text::Text;
 use crate::kv::Limits;
 use crate::raft::membership::configuration::BAN_LIST_MAX;
 
@@ -133,5 +134,5 @@ impl Members {
 fn deserialize_optional_text<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<String>, D::Error> {
-    Ok(<Option<&'de str>>::deserialize(deserializer)?.map(str::to_owned))
+    Ok(Option::<Text>::deserialize(deserializer)?.map(|text| text.0))
 }

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use raftmap_process::error::{apply, debug_with_message};
-use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// The maximum length of an address, in bytes. A configuration encodes the length in a single byte.
@@ -108,7 +107,22 @@ fn is_host_name(host: &str) -> bool {
 
 impl<'de> Deserialize<'de> for Address {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::parse_stored(<&'de str>::deserialize(deserializer)?).map_err(D::Error::custom)
+        deserializer.deserialize_str(AddressVisitor)
+    }
+}
+
+/// Reads an address from a string of any lifetime. A `String` would be allocated before its length is checked.
+struct AddressVisitor;
+
+impl serde::de::Visitor<'_> for AddressVisitor {
+    type Value = Address;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a host and a port")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Address, E> {
+        Address::parse_stored(text).map_err(E::custom)
     }
 }
 
