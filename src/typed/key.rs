@@ -33,6 +33,13 @@ pub trait MapKey: Sized {
         let key = Self::read(&mut bytes)?;
         bytes.is_empty().then_some(key)
     }
+
+    /// Returns the key as an error shows it. The default is the escaped encoding.
+    fn readable_key(&self) -> String {
+        let mut bytes = Vec::new();
+        self.write_last(&mut bytes);
+        bytes.escape_ascii().to_string()
+    }
 }
 
 /// A key of several parts, whose pairs can be selected by the first part: see
@@ -73,6 +80,10 @@ macro_rules! integers {
 
             fn read(bytes: &mut &[u8]) -> Option<Self> {
                 MapKey::read(bytes).map(|encoded| Self::from_be_bytes(encoded) ^ Self::MIN)
+            }
+
+            fn readable_key(&self) -> String {
+                self.to_string()
             }
         }
     )*};
@@ -146,6 +157,10 @@ impl MapKey for String {
     fn read_last(bytes: &[u8]) -> Option<Self> {
         Self::from_utf8(bytes.to_vec()).ok()
     }
+
+    fn readable_key(&self) -> String {
+        self.escape_debug().to_string()
+    }
 }
 
 /// Implements [`MapKey`] for a tuple. The arguments are the type parameter and the field index of each part but the
@@ -169,6 +184,10 @@ macro_rules! tuple {
 
             fn read_last(mut bytes: &[u8]) -> Option<Self> {
                 Some(($($part::read(&mut bytes)?,)* Last::read_last(bytes)?))
+            }
+
+            fn readable_key(&self) -> String {
+                [$(self.$at.readable_key(),)* self.$last.readable_key()].join("/")
             }
         }
     };

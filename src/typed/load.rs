@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedError, TypedMap, encode_value};
+use super::{MapKey, Result, TypedError, TypedMap};
 use crate::errors::{BulkLoadStopCause, LoadError};
 use crate::results::Row;
 
@@ -70,7 +70,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         let encoded = rows.into_iter().map(|row| {
             let pair = row.into_pair().map_err(LoadRowFailure::Row)?;
             let key = self.key(&pair.0);
-            match encode_value(&key, &pair.1) {
+            match self.encode_value(&key, &pair.1) {
                 Ok(json) => Ok((key, json)),
                 Err(error) => Err(LoadRowFailure::Value(pair, error)),
             }

@@ -11,6 +11,7 @@
 mod finite;
 mod key;
 mod load;
+mod naming;
 mod snapshot;
 mod transaction;
 mod views;
@@ -18,6 +19,7 @@ mod watch;
 
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,11 +46,11 @@ pub enum TypedError {
     Call(#[from] Error),
     /// A stored value does not deserialize to the map's type, or a new value cannot be stored as JSON. Nothing was
     /// written.
-    #[error("the value of `{}` does not fit this map's type as JSON", key.escape_ascii())]
+    #[error("the value of `{}` does not fit this map's type as JSON", naming::name_of_key(key, source))]
     Value {
         /// The encoded key, including the map's name.
         key: Bytes,
-        /// The JSON error.
+        /// The JSON error. Unless the key is plain text, this is a data error whose message begins with the key.
         source: serde_json::Error,
     },
     /// A key under this map's name does not decode as the map's key type.
@@ -57,6 +59,24 @@ pub enum TypedError {
         /// The encoded key, including the map's name.
         key: Bytes,
     },
+}
+
+impl TypedError {
+    /// Returns whether the write may have been applied, or may still be applied: see [`Error::is_in_doubt`].
+    pub fn is_in_doubt(&self) -> bool {
+        match self {
+            Self::Call(error) => error.is_in_doubt(),
+            Self::Value { .. } | Self::Key { .. } => false,
+        }
+    }
+
+    /// Returns whether the call had no effect, and may succeed after a pause: see [`Error::is_retryable`].
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Call(error) => error.is_retryable(),
+            Self::Value { .. } | Self::Key { .. } => false,
+        }
+    }
 }
 
 /// A named map from `K` to `V`: see [`Clerk::typed`]. Cheap to clone. Each call works and fails like the same call of
@@ -68,12 +88,19 @@ pub struct TypedMap<K, V> {
     /// The bytes with which every stored key begins: the name, a slash, and the key parts that [`within`](Self::within)
     /// has fixed.
     prefix: Bytes,
+    /// `prefix` as errors show it, with a slash after each part.
+    readable_prefix: Arc<str>,
     types: PhantomData<fn(K) -> V>,
 }
 
 impl<K, V> Clone for TypedMap<K, V> {
     fn clone(&self) -> Self {
-        Self { clerk: self.clerk.clone(), prefix: self.prefix.clone(), types: PhantomData }
+        Self {
+            clerk: self.clerk.clone(),
+            prefix: self.prefix.clone(),
+            readable_prefix: self.readable_prefix.clone(),
+            types: PhantomData,
+        }
     }
 }
 
@@ -98,7 +125,9 @@ impl Clerk {
     /// # Ok(()) }
     /// ```
     pub fn typed<K: MapKey, V: Serialize + DeserializeOwned>(&self, name: &str) -> TypedMap<K, V> {
-        TypedMap { clerk: self.clone(), prefix: format!("{name}/").into(), types: PhantomData }
+        let prefix = format!("{name}/");
+        let readable_prefix = prefix.as_str().into();
+        TypedMap { clerk: self.clone(), prefix: prefix.into(), readable_prefix, types: PhantomData }
     }
 }
 
@@ -106,7 +135,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// Returns the value of `key`, or `None` if the key is absent.
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.key(key);
-        decode_if_found(&key, self.clerk.get(&key).await?.as_ref())
+        self.decode_if_found(&key, self.clerk.get(&key).await?.as_ref())
     }
 
     /// Returns the value of `key` and its version, or `None` if the key is absent. The version is the log index of the
@@ -114,14 +143,14 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     pub async fn get_versioned(&self, key: &K) -> Result<Option<(V, u64)>> {
         let key = self.key(key);
         let Some(found) = self.clerk.get(&key).await? else { return Ok(None) };
-        Ok(Some((decode_value(&key, &found.value)?, found.version)))
+        Ok(Some((self.decode_value(&key, &found.value)?, found.version)))
     }
 
     /// Returns the values of up to 1,024 keys at one point in time, in the order of `keys`.
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.encode_keys(keys);
         let (_index, found) = self.clerk.get_many(&keys).await?;
-        decode_all_found(&keys, &found)
+        self.decode_all_found(&keys, &found)
     }
 
     /// Returns the value of `key` and the time until it expires, or `None` if the key is absent. The time is `None` if
@@ -130,26 +159,26 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         let key = self.key(key);
         let found = self.clerk.get_with_ttl([&key]).await?.pop().flatten();
         let Some(WithTtl { found, left }) = found else { return Ok(None) };
-        Ok(Some((decode_value(&key, &found.value)?, left)))
+        Ok(Some((self.decode_value(&key, &found.value)?, left)))
     }
 
     /// Stores `value` under `key`, and returns the key's new version.
     pub async fn put(&self, key: &K, value: &V) -> Result<u64> {
         let key = self.key(key);
-        Ok(self.clerk.put(&key, encode_value(&key, value)?).await?)
+        Ok(self.clerk.put(&key, self.encode_value(&key, value)?).await?)
     }
 
     /// Stores `value` under `key`, which expires after `ttl`. Returns the key's new version.
     #[doc(alias("put_with_ttl", "setex"))]
     pub async fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<u64> {
         let key = self.key(key);
-        Ok(self.clerk.put_for(&key, encode_value(&key, value)?, ttl).await?)
+        Ok(self.clerk.put_for(&key, self.encode_value(&key, value)?, ttl).await?)
     }
 
     /// Stores `value` only if `key` is at `version`, where 0 means absent, as [`Clerk::compare_and_put`].
     pub async fn compare_and_put(&self, key: &K, version: u64, value: &V) -> Result<Compared> {
         let key = self.key(key);
-        Ok(self.clerk.compare_and_put(&key, version, encode_value(&key, value)?).await?)
+        Ok(self.clerk.compare_and_put(&key, version, self.encode_value(&key, value)?).await?)
     }
 
     /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version are unchanged.
@@ -230,7 +259,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 
     /// Decodes a stored key, which includes this map's prefix, and its JSON value.
     fn decode_pair(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
-        Ok((self.decode_key(key)?, decode_value(key, value)?))
+        Ok((self.decode_key(key)?, self.decode_value(key, value)?))
     }
 }
 
@@ -267,7 +296,9 @@ impl<K: TupleKey, V> TypedMap<K, V> {
         // `write` ends the part with its delimiter, so the encoding of no other first part begins with these bytes.
         let mut prefix = self.prefix.to_vec();
         first.write(&mut prefix);
-        TypedMap { clerk: self.clerk.clone(), prefix: prefix.into(), types: PhantomData }
+
+        let readable_prefix = format!("{}{}/", self.readable_prefix, first.readable_key()).into();
+        TypedMap { clerk: self.clerk.clone(), prefix: prefix.into(), readable_prefix, types: PhantomData }
     }
 }
 
@@ -288,38 +319,36 @@ impl<K: MapKey> TypedMap<K, i64> {
 impl<V: Serialize + DeserializeOwned> TypedMap<String, V> {
     /// Stores `value` under a new key that sorts after all keys that were pushed before, and returns that key.
     pub async fn push(&self, value: &V) -> Result<String> {
-        let json = encode_value(&self.prefix, value)?;
+        let json = self.encode_value(&self.prefix, value)?;
         let key = self.clerk.push(&self.prefix, json).await?;
         self.decode_key(&key)
     }
 }
 
-/// Encodes `value` as JSON, and refuses a value that could not be read back. `key` is only for the error.
-fn encode_value<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
-    // JSON would store `null` for a NaN or an infinity.
-    let json = value.serialize(finite::FiniteFloatCheck).and_then(|()| serde_json::to_vec(value));
-    let json = json.map_err(|source| TypedError::Value { key: key.clone(), source })?;
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
+    /// Encodes `value` as JSON, and refuses a value that could not be read back. `key` is only for the error.
+    fn encode_value(&self, key: &[u8], value: &V) -> Result<Vec<u8>> {
+        // JSON would store `null` for a NaN or an infinity.
+        let json = value.serialize(finite::FiniteFloatCheck).and_then(|()| serde_json::to_vec(value));
+        let json = json.map_err(|source| self.value_error(key, source))?;
 
-    // A value that serializes may still fail to deserialize.
-    decode_value::<V>(key, &json)?;
-    Ok(json)
-}
+        // A value that serializes may still fail to deserialize.
+        self.decode_value(key, &json)?;
+        Ok(json)
+    }
 
-/// Decodes a JSON value. `key` is only for the error.
-fn decode_value<V: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<V> {
-    serde_json::from_slice(json)
-        .map_err(|source| TypedError::Value { key: Bytes::copy_from_slice(key), source })
-}
+    /// Decodes a JSON value. `key` is only for the error.
+    fn decode_value(&self, key: &[u8], json: &[u8]) -> Result<V> {
+        serde_json::from_slice(json).map_err(|source| self.value_error(key, source))
+    }
 
-/// Decodes the result of reading `key`, where `None` means that the key is absent.
-fn decode_if_found<V: DeserializeOwned>(key: &Bytes, found: Option<&Versioned>) -> Result<Option<V>> {
-    found.map(|found| decode_value(key, &found.value)).transpose()
-}
+    /// Decodes the result of reading `key`, where `None` means that the key is absent.
+    fn decode_if_found(&self, key: &[u8], found: Option<&Versioned>) -> Result<Option<V>> {
+        found.map(|found| self.decode_value(key, &found.value)).transpose()
+    }
 
-/// Decodes the results of reading several keys. `found` has one entry for each of `keys`, in the same order.
-fn decode_all_found<V: DeserializeOwned>(
-    keys: &[Bytes],
-    found: &[Option<Versioned>],
-) -> Result<Vec<Option<V>>> {
-    keys.iter().zip(found).map(|(key, found)| decode_if_found(key, found.as_ref())).collect()
+    /// Decodes the results of reading several keys. `found` has one entry for each of `keys`, in the same order.
+    fn decode_all_found(&self, keys: &[Bytes], found: &[Option<Versioned>]) -> Result<Vec<Option<V>>> {
+        keys.iter().zip(found).map(|(key, found)| self.decode_if_found(key, found.as_ref())).collect()
+    }
 }

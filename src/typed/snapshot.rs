@@ -12,7 +12,7 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TupleKey, TypedError, TypedMap, decode_all_found, decode_if_found};
+use super::{MapKey, Result, TupleKey, TypedError, TypedMap};
 use crate::Snapshot;
 use crate::results::PairRef;
 use crate::results::Pairs;
@@ -80,13 +80,13 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     /// Returns the value that `key` had, or `None` if the key was absent. See [`Snapshot::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
-        decode_if_found(&key, self.snapshot.get(&key).await?.as_ref())
+        self.map.decode_if_found(&key, self.snapshot.get(&key).await?.as_ref())
     }
 
     /// Returns the values that up to 1,024 keys had, in the order of `keys`. See [`Snapshot::get_many`].
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.map.encode_keys(keys);
-        decode_all_found(&keys, &self.snapshot.get_many(&keys).await?)
+        self.map.decode_all_found(&keys, &self.snapshot.get_many(&keys).await?)
     }
 
     /// Returns a stream of the pairs of a range in ascending key order. See [`Snapshot::range`].

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedMap, encode_value};
+use super::{MapKey, Result, TypedMap};
 use crate::{Condition, Transaction};
 
 /// Typed conditions and steps, which need the feature `json`. Each method takes an async or a blocking typed map. One
@@ -85,7 +85,7 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().when(Condition::holds(&key, encode_value(&key, value)?))))
+        Ok(self.with_parts_in(map, Self::new().when(Condition::holds(&key, map.encode_value(&key, value)?))))
     }
 
     /// Adds the condition that the number of keys in `range` is within `pairs`, and that none has a version above
@@ -111,7 +111,7 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().put(&key, encode_value(&key, value)?)))
+        Ok(self.with_parts_in(map, Self::new().put(&key, map.encode_value(&key, value)?)))
     }
 
     /// Adds a step that stores `value` under `key`, which expires after `ttl`, like [`put_for`](Self::put_for).
@@ -124,7 +124,7 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().put_for(&key, encode_value(&key, value)?, ttl)))
+        Ok(self.with_parts_in(map, Self::new().put_for(&key, map.encode_value(&key, value)?, ttl)))
     }
 
     /// Adds a step that stores `value` under `key` and keeps the key's TTL, like [`replace`](Self::replace).
@@ -136,7 +136,7 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().replace(&key, encode_value(&key, value)?)))
+        Ok(self.with_parts_in(map, Self::new().replace(&key, map.encode_value(&key, value)?)))
     }
 
     /// Adds a step that removes `key`, like [`delete`](Self::delete).
@@ -213,7 +213,7 @@ impl Transaction {
         value: &V,
     ) -> Result<Self> {
         let map = map.as_ref();
-        Ok(self.with_parts_in(map, Self::new().push(&map.prefix, encode_value(&map.prefix, value)?)))
+        Ok(self.with_parts_in(map, Self::new().push(&map.prefix, map.encode_value(&map.prefix, value)?)))
     }
 
     /// Adds a step that pushes `value` under a new key that expires after `ttl`, like [`push_for`](Self::push_for).
@@ -224,7 +224,10 @@ impl Transaction {
         ttl: Duration,
     ) -> Result<Self> {
         let map = map.as_ref();
-        Ok(self.with_parts_in(map, Self::new().push_for(&map.prefix, encode_value(&map.prefix, value)?, ttl)))
+        Ok(self.with_parts_in(
+            map,
+            Self::new().push_for(&map.prefix, map.encode_value(&map.prefix, value)?, ttl),
+        ))
     }
 
     /// Returns the keys that the typed push steps create in `map` if the transaction is committed at `version`. The

@@ -17,9 +17,7 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{
-    MapKey, Result, TupleKey, TypedChange, TypedMap, decode_all_found, decode_if_found, encode_value,
-};
+use super::{MapKey, Result, TupleKey, TypedChange, TypedMap};
 use crate::results::{PushedKey, View};
 use crate::{Attempt, Condition, Error, Keys, Mirror, Update};
 
@@ -83,13 +81,13 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     /// Returns the value of `key`, or `None` if the key is absent. See [`Attempt::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
-        decode_if_found(&key, self.attempt.get(&key).await?.as_ref())
+        self.map.decode_if_found(&key, self.attempt.get(&key).await?.as_ref())
     }
 
     /// Returns the values of several keys, in the order of `keys`. See [`Attempt::get_many`].
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.map.encode_keys(keys);
-        decode_all_found(&keys, &self.attempt.get_many(&keys).await?)
+        self.map.decode_all_found(&keys, &self.attempt.get_many(&keys).await?)
     }
 
     /// Returns all pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB. See [`Attempt::range`].
@@ -115,7 +113,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     /// Stores `value` under `key` at the commit, and clears the key's TTL. See [`Attempt::put`].
     pub fn put(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
-        let json = encode_value(&key, value)?;
+        let json = self.map.encode_value(&key, value)?;
         self.attempt.put(&key, json);
         Ok(())
     }
@@ -123,7 +121,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     /// Stores `value` under `key` at the commit. The key expires after `ttl`. See [`Attempt::put_for`].
     pub fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<()> {
         let key = self.map.key(key);
-        let json = encode_value(&key, value)?;
+        let json = self.map.encode_value(&key, value)?;
         self.attempt.put_for(&key, json, ttl);
         Ok(())
     }
@@ -131,7 +129,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     /// Stores `value` under `key` at the commit, and keeps the key's TTL. See [`Attempt::replace`].
     pub fn replace(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
-        let json = encode_value(&key, value)?;
+        let json = self.map.encode_value(&key, value)?;
         self.attempt.replace(&key, json);
         Ok(())
     }
@@ -189,14 +187,14 @@ impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
     /// decodes the new key. See [`Attempt::push`].
     pub fn push(&self, value: &V) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
-        let json = encode_value(prefix, value)?;
+        let json = self.map.encode_value(prefix, value)?;
         Ok(self.attempt.push(prefix, json))
     }
 
     /// Stores `value` as [`push`](Self::push) does, under a new key that expires after `ttl`.
     pub fn push_for(&self, value: &V, ttl: Duration) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
-        let json = encode_value(prefix, value)?;
+        let json = self.map.encode_value(prefix, value)?;
         Ok(self.attempt.push_for(prefix, json, ttl))
     }
 }
@@ -255,7 +253,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedView<K, V> {
     /// Returns the value of `key`, or `None` if the key is absent.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
-        decode_if_found(&key, self.view.get(&key))
+        self.map.decode_if_found(&key, self.view.get(&key))
     }
 
     /// Returns the pairs of a range in ascending key order.

@@ -12,7 +12,7 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedMap, decode_if_found};
+use super::{MapKey, Result, TypedMap};
 use crate::results::{Change, Event};
 use crate::{Error, Watch};
 
@@ -82,8 +82,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(TypedChange {
             key: self.decode_key(key)?,
             // Ignore an old value of the wrong type: a write that replaces it is still a valid change.
-            before: decode_if_found(key, before.as_ref()).ok().flatten(),
-            now: decode_if_found(key, now.as_ref())?,
+            before: self.decode_if_found(key, before.as_ref()).ok().flatten(),
+            now: self.decode_if_found(key, now.as_ref())?,
             expired: *expired,
         })
     }

@@ -27,6 +27,7 @@ mod durations;
 mod forks;
 mod growing;
 mod handles;
+mod json;
 mod large;
 mod large_crashes;
 mod leases;
