@@ -15,8 +15,7 @@ impl Clerk {
     /// Returns a handle to the same client that prepends `prefix` to all keys, including the keys of transactions,
     /// mirrors and locks. Keys are returned without the prefix.
     ///
-    /// Commit a [`Lock::held`](crate::Lock::held) condition under the same prefix as the lock's lease. Under any other
-    /// prefix, the condition is not met.
+    /// The condition [`Lock::held`](crate::Lock::held) of a lock of this client keeps the prefix of its lease.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -545,6 +545,10 @@ impl Transaction {
         self.conditions.len() + self.steps.len() > NARROW_TRANSACTION_PARTS_MAX
     }
 
+    pub(crate) fn conditions_mut(&mut self) -> &mut [Condition] {
+        &mut self.conditions
+    }
+
     pub(crate) fn has_conditions(&self) -> bool {
         !self.conditions.is_empty()
     }

@@ -5,8 +5,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
-use raftmap::{Error, Keys, Node, Transaction};
-use support::{eventually, pause};
+use raftmap::{Condition, Error, Keys, Node, Transaction};
+use support::{eventually, eventually_blocking, pause};
 
 use crate::handles::HOUR;
 
@@ -140,4 +140,70 @@ fn a_claim_survives_a_change_of_its_value() {
     let version = map.put("shard", "taken").unwrap();
     assert!(matches!(claim.set_value("serving"), Err(Error::Unmet { current, .. }) if current == version));
     assert!(matches!(lease.lock("job").unwrap().set_value("here"), Err(Error::Protocol(_))));
+}
+
+#[test]
+fn a_lock_whose_key_is_deleted_is_no_longer_held_long_before_its_renewal() {
+    let map = Map::temporary().unwrap();
+    let lease = map.within("app/").lease(HOUR).unwrap();
+    let mut claim = lease.claim("shard", "loading").unwrap().unwrap();
+    claim.set_value("serving").unwrap();
+    let locks = [lease.lock("job").unwrap(), lease.permit("pool", 2).unwrap(), claim];
+    let kept = map.lease(HOUR).unwrap().lock("other").unwrap();
+
+    map.delete_all(Keys::prefix("app/")).unwrap();
+    for lock in &locks {
+        eventually_blocking("the loss", || !lock.is_held() && lock.valid_for().is_zero());
+    }
+    assert!(kept.is_held());
+}
+
+#[tokio::test]
+async fn a_lease_watches_a_bounded_number_of_locks_and_the_others_in_turn() {
+    let map = Node::temporary().await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
+    let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let before = tasks();
+    let mut claims = Vec::new();
+    for number in 0..70 {
+        claims.push(lease.claim(format!("shard/{number}"), "").await.unwrap().unwrap());
+    }
+    eventually("64 watches", async || tasks() == before + 64).await;
+
+    map.delete_all(Keys::all()).await.unwrap();
+    eventually("all losses", async || !claims.iter().any(raftmap::Lock::is_held)).await;
+    eventually("the end of the watches", async || tasks() <= before).await;
+}
+
+#[test]
+fn the_condition_of_a_lock_is_met_under_every_prefix_until_the_lock_is_lost() {
+    let map = Map::temporary().unwrap();
+    let prefixes = ["", "a/", "b/"];
+    for of_lease in prefixes {
+        let lock = map.within(of_lease).lease(HOUR).unwrap().lock("job").unwrap();
+        let guarded_writes = || {
+            prefixes.map(|prefix| map.within(prefix)).into_iter().flat_map(|handle| {
+                let transaction = Transaction::new().when(Condition::absent("none")).when(lock.held());
+                let in_attempt = handle.transact(|attempt| {
+                    attempt.when(Condition::absent("none"));
+                    attempt.when(lock.held());
+                    attempt.put("out", "");
+                    Ok::<_, Error>(())
+                });
+                [handle.apply(transaction.put("out", "")).map(drop), in_attempt]
+            })
+        };
+
+        for written in guarded_writes() {
+            written.unwrap();
+        }
+        assert!(prefixes.iter().all(|prefix| map.get(format!("{prefix}out")).unwrap().is_some()));
+        let of_another_key = Transaction::new().when(Condition::at("out", lock.token()));
+        assert!(matches!(map.within("b/").apply(of_another_key), Err(Error::Unmet { .. })));
+
+        map.delete_all(Keys::all()).unwrap();
+        for written in guarded_writes() {
+            assert!(matches!(written, Err(Error::Unmet { condition: 1, .. })), "{written:?}");
+        }
+    }
 }

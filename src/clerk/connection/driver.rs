@@ -61,6 +61,7 @@ use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, Serve
 use super::shelf::{LentMapReader, Loan};
 use super::shortcuts::ShortcutCell;
 use crate::clerk::NodeFailure;
+use crate::clerk::lease::conditions::LockKeys;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
     CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, UnsentRequestReason,
@@ -110,6 +111,8 @@ pub(in crate::clerk) struct ClientCore {
     /// The replica of a private map: the part of the node that serves requests. A blocking caller may run it on its own
     /// thread.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn CallerThreadReplica>>,
+    /// The keys of this client's locks, by which it recognizes their conditions.
+    pub(in crate::clerk) lock_keys: LockKeys,
 }
 
 /// The state behind the client's lock: the state machine, with its callers and connections.
@@ -171,6 +174,7 @@ impl ClientCore {
             shortcuts: ShortcutCell::default(),
             node_failure: OnceLock::new(),
             replica: OnceLock::new(),
+            lock_keys: LockKeys::default(),
         });
 
         tokio::spawn(boxed(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&core)), timer)));

@@ -52,6 +52,18 @@ struct LeaseValidity {
     until: Duration,
     /// Whether the key is gone, changed or released. Unlike a validity that has run out, this is final.
     has_ended: bool,
+    watch: KeyWatch,
+}
+
+/// Whether a task watches for the removal of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum KeyWatch {
+    /// The key holds no lock yet.
+    Unwanted,
+    /// The key holds a lock, and the lease is going to watch it.
+    Wanted,
+    /// The lease or the key's guard has started a watch.
+    Begun,
 }
 
 /// The owner's handle to a key that a lease renews. Dropping the guard removes the key.
@@ -64,14 +76,19 @@ pub(in crate::clerk) struct LeasedKeyGuard {
     /// The key, and the version with which it was stored.
     pub(in crate::clerk) entry: LeasedKey,
     shared_validity: Arc<SharedLeaseValidity>,
-    /// The task that watches for the key's removal. The first call of [`LeasedKeyGuard::wait_until_lost`] starts it.
+    /// The task that watches for the key's removal. [`LeasedKeyGuard::wait_until_lost`] starts it, unless the lease
+    /// watches the key already.
     watch: ForkGuarded<OnceLock<AbortOnDrop>>,
 }
 
 impl SharedLeaseValidity {
     /// Creates the validity of a key with `ttl`, whose insert was first sent at the time `sent`.
     pub(super) fn new(sent: Duration, ttl: Duration) -> Self {
-        let validity = LeaseValidity { until: lease_valid_until(sent, ttl), has_ended: false };
+        let validity = LeaseValidity {
+            until: lease_valid_until(sent, ttl),
+            has_ended: false,
+            watch: KeyWatch::Unwanted,
+        };
         Self(ForkGuarded::new(watch::Sender::new(validity)))
     }
 
@@ -94,18 +111,58 @@ impl SharedLeaseValidity {
 
     /// Records that this lease has finished removing the key.
     fn mark_removed(&self) {
-        self.0.send_replace(LeaseValidity { until: Duration::ZERO, has_ended: true });
+        self.0.send_modify(|validity| {
+            validity.until = Duration::ZERO;
+            validity.has_ended = true;
+        });
     }
 
     /// Returns how much longer the key is sure to exist. Returns zero if the key is lost.
     fn remaining(&self) -> Duration {
-        let LeaseValidity { until, has_ended } = *self.0.borrow();
+        let LeaseValidity { until, has_ended, .. } = *self.0.borrow();
         if has_ended { Duration::ZERO } else { until.saturating_sub(clock::time_since_boot()) }
     }
 
     /// Returns whether the key may have expired or was removed, so that a later holder may have stored it again.
     fn may_have_expired(&self) -> bool {
         self.0.borrow().until <= clock::time_since_boot()
+    }
+
+    /// Returns whether the key holds a lock, and nothing watches it yet.
+    pub(super) fn wants_watch(&self) -> bool {
+        self.0.borrow().watch == KeyWatch::Wanted
+    }
+
+    /// Sets the state of the key's watch, and returns the previous state.
+    fn replace_watch(&self, watch: KeyWatch) -> KeyWatch {
+        let mut previous = watch;
+        self.0.send_if_modified(|validity| {
+            previous = std::mem::replace(&mut validity.watch, watch);
+            false
+        });
+        previous
+    }
+
+    /// Returns the task that watches the key, or `None` if the key has such a task already. The task ends once the key
+    /// is lost or released. `clerk` is bound to the key's cluster.
+    pub(super) fn begin_watch(
+        self: &Arc<Self>,
+        clerk: &Clerk,
+        entry: &LeasedKey,
+    ) -> Option<Boxed<'static, ()>> {
+        if self.replace_watch(KeyWatch::Begun) == KeyWatch::Begun {
+            return None;
+        }
+
+        let mut validity = self.0.subscribe();
+        let watch = self.clone().watch_for_removal(clerk.clone(), entry.clone());
+        Some(boxed(async move {
+            tokio::select! {
+                biased;
+                _ = validity.wait_for(|validity| validity.has_ended) => {}
+                () = watch => {}
+            }
+        }))
     }
 
     /// Watches the key, and marks it as lost as soon as another client removes or replaces it. Ends without marking the
@@ -142,6 +199,12 @@ impl LeasedKeyGuard {
         shared_validity: Arc<SharedLeaseValidity>,
     ) -> Self {
         Self { keeper, clerk, entry, shared_validity, watch: ForkGuarded::new(OnceLock::new()) }
+    }
+
+    /// Records that the key now holds a lock, so that the lease watches it.
+    pub(super) fn request_watch(&self) {
+        self.shared_validity.replace_watch(KeyWatch::Wanted);
+        self.keeper.has_new_lock.notify_one();
     }
 
     /// Returns whether the key is still guaranteed to exist.
@@ -183,9 +246,9 @@ impl LeasedKeyGuard {
             return;
         }
 
-        // Start the watch, unless an earlier call has done so.
-        let watch = || self.shared_validity.clone().watch_for_removal(self.clerk.clone(), self.entry.clone());
-        self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(boxed(watch()))));
+        if let Some(watch) = self.shared_validity.begin_watch(&self.clerk, &self.entry) {
+            self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(watch)));
+        }
         self.wait_until_expired().await;
     }
 

@@ -32,10 +32,11 @@ use std::time::Duration;
 use raftmap_process::fork::ForkGuarded;
 use raftmap_process::runtime::{Boxed, boxed};
 use tokio::runtime::Handle;
-use tokio::sync::{RwLock, oneshot};
+use tokio::sync::{Notify, RwLock, oneshot};
 
 use super::held::{LeasedKeyGuard, SharedLeaseValidity};
 use super::queue::{LeasedKey, LockWaitQueue};
+use super::removals::watch_held_keys;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::feed::AbortOnDrop;
@@ -96,9 +97,11 @@ pub(in crate::clerk) struct LeaseKeeper {
     /// The number of calls of [`Lease::release_all`] so far. A call that waits for a lock gives up when this number
     /// changes.
     releases: AtomicU64,
-    /// The task that runs [`renew_periodically`], which is aborted when the keeper is dropped. The `OnceLock` is filled
-    /// after the keeper is created, because the task refers to the keeper. `ForkGuarded` skips the abort in a forked
-    /// child, where the task does not run.
+    /// Wakes [`watch_held_keys`].
+    pub(super) has_new_lock: Arc<Notify>,
+    /// The task that runs [`renew_periodically`] and [`watch_held_keys`], which is aborted when the keeper is dropped.
+    /// The `OnceLock` is filled after the keeper is created, because the task refers to the keeper. `ForkGuarded` skips
+    /// the abort in a forked child, where the task does not run.
     renewal: ForkGuarded<OnceLock<AbortOnDrop>>,
 }
 
@@ -133,13 +136,21 @@ impl Clerk {
             kept: Mutex::default(),
             in_flight: Arc::default(),
             releases: AtomicU64::new(0),
+            has_new_lock: Arc::default(),
             renewal: ForkGuarded::new(OnceLock::new()),
         });
 
-        // The task holds only a weak reference, so that it does not keep the lease alive.
-        keeper.renewal.get_or_init(|| {
-            AbortOnDrop(tokio::spawn(boxed(renew_periodically(Arc::downgrade(&keeper), ttl))))
-        });
+        // The task holds only weak references, so that it does not keep the lease alive.
+        let renewals = renew_periodically(Arc::downgrade(&keeper), ttl);
+        let watches = watch_held_keys(Arc::downgrade(&keeper), keeper.has_new_lock.clone());
+        let task = async move {
+            // Each of the two ends only with the lease or its client.
+            tokio::select! {
+                () = renewals => {}
+                () = watches => {}
+            }
+        };
+        keeper.renewal.get_or_init(|| AbortOnDrop(tokio::spawn(boxed(task))));
         Ok(Lease { keeper })
     }
 

@@ -22,6 +22,7 @@
 
 use std::time::Duration;
 
+use super::conditions::ListedLock;
 use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
 use super::queue::{LeasedKey, LockContenderState, LockWaitQueue};
@@ -70,6 +71,8 @@ pub struct Lock {
     held: LeasedKeyGuard,
     /// Whether the key is a claim, which the caller has named, instead of a place in a wait queue.
     is_claim: bool,
+    /// Lets the client recognize the condition of [`Self::held`].
+    _listed: ListedLock,
 }
 
 impl Lease {
@@ -112,7 +115,7 @@ impl Lease {
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let queue = LockWaitQueue::for_lock(name.as_ref());
         if let Some(held) = self.keeper.join_queue(&queue, b"", Some(queue.free_permit_condition(1))).await? {
-            return Ok(Some(Lock { held, is_claim: false }));
+            return Ok(Some(Lock::new(held, false)));
         }
 
         if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
@@ -124,7 +127,7 @@ impl Lease {
         let Some(held) = self.keeper.join_queue(&queue, b"", None).await? else { return Ok(None) };
         let (_, state) = held.read_queue_state(&queue, 1).await?;
         match state {
-            LockContenderState::Holds => Ok(Some(Lock { held, is_claim: false })),
+            LockContenderState::Holds => Ok(Some(Lock::new(held, false))),
             LockContenderState::Waits(_) | LockContenderState::Gone => held.release().await.map(|()| None),
         }
     }
@@ -184,7 +187,7 @@ impl Lease {
 
         let leased_key = move |version| LeasedKey { key: key.clone(), version };
         let held = self.keeper.store_and_renew(store, leased_key).await?;
-        Ok(held.map(|held| Lock { held, is_claim: true }))
+        Ok(held.map(|held| Lock::new(held, true)))
     }
 
     /// Acquires one of the `permits` permits of the lock `name`, and publishes `value` in the contender's key. Tells
@@ -203,7 +206,7 @@ impl Lease {
         // A free lock takes one round trip, because the condition makes a read of the queue unnecessary.
         match self.try_join(&queue, value, Some(queue.free_permit_condition(permits)), progress).await {
             Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
-                return Ok(Lock { held, is_claim: false });
+                return Ok(Lock::new(held, false));
             }
             // Without the condition, a long value may still fit into a transaction.
             Ok(_) | Err(Error::TooLarge(_)) => {}
@@ -219,7 +222,7 @@ impl Lease {
 
             let is_holder = held.wait_until_holder(&queue, permits, progress).await?;
             if is_holder {
-                return Ok(Lock { held, is_claim: false });
+                return Ok(Lock::new(held, false));
             }
 
             // An outage outlasted the lease: join the queue again, at its end.
@@ -352,6 +355,12 @@ impl LeasedKeyGuard {
 }
 
 impl Lock {
+    /// Creates the lock that the key of `held` has just acquired.
+    fn new(held: LeasedKeyGuard, is_claim: bool) -> Self {
+        held.request_watch();
+        Self { _listed: ListedLock::new(&held.clerk, &held.entry), held, is_claim }
+    }
+
     /// Returns the fencing token, for resources outside the map. The token is higher than the token of every earlier
     /// holder of this lock.
     #[doc(alias("fencing_token"))]
@@ -360,6 +369,9 @@ impl Lock {
     }
 
     /// Returns a transaction condition that is met only if the lock is still held when the transaction is applied.
+    ///
+    /// Every handle of the lock's own client can commit the condition, under any [prefix](Clerk::within). Another
+    /// client must be one of the same map, and have the prefix of the lock's lease.
     pub fn held(&self) -> Condition {
         // After a restore or a new bootstrap, another client may have the same key and version. Return a condition that
         // is never met: no key has version `u64::MAX`.
@@ -383,8 +395,11 @@ impl Lock {
         self.held.valid_for()
     }
 
-    /// Returns whether [`valid_for`](Self::valid_for) is above zero. Like [`lost`](Self::lost), this is no safety
-    /// guarantee.
+    /// Returns whether [`valid_for`](Self::valid_for) is above zero. Sends no request. Like
+    /// [`lost`](Self::lost), this is no safety guarantee.
+    ///
+    /// A lease watches the keys of up to 64 locks, each from a tenth of a second after it was acquired. The removal of
+    /// a further lock's key is noticed at the next renewal, unless `lost` has been called.
     pub fn is_held(&self) -> bool {
         self.held.is_valid()
     }
@@ -421,7 +436,7 @@ impl Lock {
         };
 
         // The lease renews the key under its new version. The old guard has nothing left to renew or remove.
-        std::mem::replace(&mut self.held, held).stop_renewing();
+        std::mem::replace(self, Self::new(held, true)).held.stop_renewing();
         Ok(())
     }
 

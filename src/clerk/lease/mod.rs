@@ -10,6 +10,8 @@
 //! | `held` | one key of a lease: how long it is sure to exist, and its removal |
 //! | `queue` | a lock as a queue of such keys, without I/O |
 //! | `lock` | the public calls that wait in that queue |
+//! | `removals` | watching the keys of held locks |
+//! | `conditions` | the condition of a held lock, under any prefix |
 //! | `election` | observing a lock's holder |
 //! | `register` | a single key that renews itself, and is stored again after it has expired |
 //! | `timeout` | timeouts for calls that wait for other clients |
@@ -18,8 +20,10 @@
 pub(super) mod keeper;
 pub(super) mod lock;
 
+pub(super) mod conditions;
 pub(super) mod election;
 mod held;
 pub mod queue;
 pub(super) mod register;
+mod removals;
 mod timeout;

@@ -20,9 +20,8 @@ use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
-    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
-    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned,
-    pushed_key,
+    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, Limits, SELECT_RESPONSE_BYTES_MAX, SelectResult,
+    SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned, pushed_key,
 };
 use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 
@@ -130,8 +129,8 @@ impl Clerk {
         if !self.prefix.is_empty() {
             // Check the keys before adding the prefix, which would hide an empty key.
             transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
-            transaction.prepend_prefix(&self.prefix);
         }
+        self.prefix_transaction(&mut transaction);
 
         // Refuse what exceeds the highest limits of any map. The rare error path is boxed to keep this future small.
         if let Err(error) = transaction.check(&Limits::WIDEST) {
