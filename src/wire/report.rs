@@ -168,14 +168,7 @@ impl NodeReport {
         let members = self.members.as_ref().filter(|_| self.status.leader.is_none())?;
         let roster = self.roster();
 
-        let mut missing = Vec::new();
-        for member in members.members.iter().filter(|member| member.role == MemberRole::Voter) {
-            if roster.unreached.contains(&member.id) {
-                let address = member.address.as_ref().map(|address| format!(" at {address}"));
-                missing.push(format!("node {}{}", member.id, address.unwrap_or_default()));
-            }
-        }
-
+        let missing = name_voters(members, |id| roster.unreached.contains(&id));
         let voters = members.voters();
         let quorum = voters / 2 + 1;
         if missing.is_empty() || voters - missing.len() >= quorum {
@@ -190,6 +183,22 @@ impl NodeReport {
             missing.join(", "),
             unlisted.map(|mismatch| format!("; {mismatch}")).unwrap_or_default()
         ))
+    }
+
+    /// Describes a node that no quorum has answered, although it cannot tell yet which voters are missing. Names all others.
+    pub(crate) fn describe_silent_quorum(&self) -> String {
+        let own = self.status.id;
+        let others = self.members.as_ref().map(|members| name_voters(members, |id| id != own.0));
+        match (&self.members, others) {
+            (Some(members), Some(others)) if !others.is_empty() => format!(
+                "{} of {} voters must be up, and too few have answered node {own} so far: allow more time, or check that \
+                 these run and that UDP passes: {}",
+                members.voters() / 2 + 1,
+                members.voters(),
+                others.join(", ")
+            ),
+            _ => format!("no leader has answered node {own} so far: allow more time"),
+        }
     }
 
     /// Returns the reason why the node has no log yet, or `None` if it has a log or does not say.
@@ -216,6 +225,18 @@ impl NodeReport {
             member.id == self.status.id.0 && is_this_disk && member.role != MemberRole::Joining
         })
     }
+}
+
+/// Names each voter of `members` for whose id `is_wanted` is true, with its address.
+fn name_voters(members: &Members, is_wanted: impl Fn(u64) -> bool) -> Vec<String> {
+    let mut names = Vec::new();
+    for member in members.members.iter().filter(|member| member.role == MemberRole::Voter) {
+        if is_wanted(member.id) {
+            let address = member.address.as_ref().map(|address| format!(" at {address}"));
+            names.push(format!("node {}{}", member.id, address.unwrap_or_default()));
+        }
+    }
+    names
 }
 
 #[cfg(test)]

@@ -30,9 +30,16 @@ impl Monitor {
 
         // What the latest attempt has found, in case the deadline passes.
         let mut obstacle = Error::NoAnswer { deadline };
+        let mut has_quorum_answered = false;
         let attempts = async {
             loop {
-                match self.try_ready(deadline).await {
+                let committed = self.clerk.with_deadline(deadline).read_index().await;
+                has_quorum_answered = committed.is_ok();
+                let attempt = match committed {
+                    Ok(committed) => self.try_ready(committed, deadline).await,
+                    Err(error) => Err(error),
+                };
+                match attempt {
                     Ok(()) => return Ok(()),
                     Err(error) if self.may_become_ready_after(&error) => obstacle = error,
                     Err(error) => return Err(error),
@@ -48,14 +55,47 @@ impl Monitor {
         match timeout(deadline, until_stopped).await {
             Ok(result) => result,
             Err(_) if self.clerk.is_private() => Err(obstacle),
-            Err(_) => Err(self.why_not_serving().await.unwrap_or(obstacle)),
+            Err(_) => Err(self.explain_failed_wait(obstacle, has_quorum_answered).await),
         }
     }
 
-    /// Has a quorum confirm the commit index, waits until the node has applied it, and fails unless the node is then
-    /// ready.
-    async fn try_ready(&self, deadline: Duration) -> Result<()> {
-        let committed = self.clerk.with_deadline(deadline).read_index().await?;
+    /// Returns the error of a wait whose deadline has passed. `obstacle` is what the latest attempt has found, and
+    /// `has_quorum_answered` is whether that attempt has got a commit index.
+    ///
+    /// The error is never [`Error::NoLeader`], which advises to call the wait.
+    async fn explain_failed_wait(&self, obstacle: Error, has_quorum_answered: bool) -> Error {
+        let report = match self.report_in_time().await {
+            Ok(report) => report,
+            Err(Some(silence)) => return silence,
+            Err(None) if matches!(obstacle, Error::NoLeader) => {
+                return Error::NoQuorum { why: Readiness::NoLeader.to_string() };
+            }
+            Err(None) => return obstacle,
+        };
+
+        if let Some(error) = known_obstacle(&report) {
+            return error;
+        }
+
+        // The connection to a dead voter counts as lost only after some seconds, so the report may name nobody yet. A
+        // node that is alone, or still applies entries, may have been too slow itself.
+        let has_other_voters = report.members.as_ref().is_some_and(|members| members.voters() > 1);
+        let is_caught_up = report.status.applied >= report.status.committed;
+        let lacks_quorum = match obstacle {
+            Error::NoQuorum { .. } => return obstacle,
+            Error::NoLeader => true,
+            Error::NoAnswer { .. } => !has_quorum_answered && has_other_voters && is_caught_up,
+            _ => false,
+        };
+        if lacks_quorum || report.status.leader.is_none() {
+            return Error::NoQuorum { why: report.describe_silent_quorum() };
+        }
+        obstacle
+    }
+
+    /// Waits until the node has applied the index `committed`, which a quorum has confirmed, and fails unless the node is
+    /// then ready.
+    async fn try_ready(&self, committed: u64, deadline: Duration) -> Result<()> {
         while self.status().await?.applied.0 < committed {
             sleep(APPLIED_INDEX_POLL_INTERVAL).await;
         }
@@ -110,19 +150,35 @@ impl Monitor {
     /// `None` if neither is the case, or if the node does not report in time.
     #[doc(hidden)]
     pub async fn why_not_serving(&self) -> Option<Error> {
-        let Ok(report) = timeout(NOT_READY_REASON_TIMEOUT, self.report()).await else {
-            return match &self.access {
-                NodeAccess::SharedMember(access) => Some(access.silence_error()),
-                NodeAccess::Own(_) | NodeAccess::Host => None,
-            };
+        let report = match self.report_in_time().await {
+            Ok(report) => report,
+            Err(silence) => return silence,
         };
 
-        let report = report.ok()?;
-        match (report.readiness(None), report.describe_missing_quorum()) {
-            (verdict @ Readiness::NotAMember { .. }, _) => Some(Error::NotReady { why: verdict.to_string() }),
-            (_, Some(why)) => Some(Error::NoQuorum { why }),
-            _ if report.status.leader.is_none() => Some(Error::NoLeader),
-            _ => None,
+        match known_obstacle(&report) {
+            None if report.status.leader.is_none() => Some(Error::NoLeader),
+            known => known,
+        }
+    }
+
+    /// Returns this node's report. Otherwise fails with the reason for the node's silence, if that is known.
+    async fn report_in_time(&self) -> Result<NodeReport, Option<Error>> {
+        match timeout(NOT_READY_REASON_TIMEOUT, self.report()).await {
+            Ok(report) => report.map_err(|_| None),
+            Err(_) => match &self.access {
+                NodeAccess::SharedMember(access) => Err(Some(access.silence_error())),
+                NodeAccess::Own(_) | NodeAccess::Host => Err(None),
+            },
+        }
+    }
+}
+
+/// Returns the error for a node whose `report` shows that it is not a member, or that it reaches too few voters.
+fn known_obstacle(report: &NodeReport) -> Option<Error> {
+    match report.readiness(None) {
+        verdict @ Readiness::NotAMember { .. } => Some(Error::NotReady { why: verdict.to_string() }),
+        Readiness::Ready | Readiness::NoLeader | Readiness::CatchingUp { .. } => {
+            report.describe_missing_quorum().map(|why| Error::NoQuorum { why })
         }
     }
 }
