@@ -39,6 +39,20 @@ fn each_example_program_prints_its_expected_output() {
 }
 
 #[test]
+fn the_deployment_files_listen_on_both_address_families() {
+    let files = [
+        include_str!("../../examples/deploy/docker/Dockerfile"),
+        include_str!("../../examples/deploy/kubernetes/raftmap.yaml"),
+        include_str!("../../examples/deploy/systemd/raftmap.env"),
+    ];
+    for file in files {
+        let listen = file.lines().find(|line| line.contains("RAFTMAP_LISTEN")).unwrap();
+        assert!(listen.contains("=:7001") || listen.contains("\":7001\""), "{listen}");
+        assert!(!file.contains("0.0.0.0"), "{file}");
+    }
+}
+
+#[test]
 fn the_job_of_a_killed_worker_is_reassigned_to_another_worker() {
     let map = SingleNode::start(&[]);
     let first = start_example(&map, "queue");
