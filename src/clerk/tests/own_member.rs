@@ -74,3 +74,16 @@ fn a_redirect_to_the_own_member_uses_its_address_on_this_machine() {
     respond(&mut machine, 12, B, second.id, Err(Refusal::NotLeader { leader: behind_nat }));
     take_only_request(&mut machine, A);
 }
+
+#[test]
+fn a_call_that_times_out_after_its_server_was_stopping_is_not_told_that_its_map_is_closed() {
+    for mut machine in [client_with_session(), client_of_shared_member()] {
+        let call = machine.start_read(ms(10), ms(100), Query::Len, Reads::Newest);
+        let request = take_only_request(&mut machine, A);
+        respond(&mut machine, 11, A, request.id, Err(Refusal::Stopping));
+
+        machine.tick(ms(100));
+        let outputs = machine.take_outputs();
+        assert!(outputs.contains(&ClientAction::Finish(call, CallOutcome::NoAnswer)), "{outputs:?}");
+    }
+}
