@@ -15,6 +15,8 @@ struct RequestLog {
     requests: Mutex<Vec<&'static str>>,
     /// Every lock has a holder.
     is_taken: AtomicBool,
+    /// The node answers nothing, as a stopped host does.
+    is_stopped: AtomicBool,
 }
 
 impl RequestLog {
@@ -28,6 +30,10 @@ struct LockNode(ConnectionEventForwarder, Arc<RequestLog>);
 
 impl LocalServer for LockNode {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {
+        if self.1.is_stopped.load(Ordering::Relaxed) {
+            return SendOutcome::Sent;
+        }
+
         let index = Index(id);
         let transacted = |result| ResponseBody::Transacted { index, result: Ok(result) };
         let done = transacted(Transacted::Done { version: id, number: 0 });
@@ -95,6 +101,19 @@ async fn acquiring_a_held_lock_joins_its_wait_queue_after_one_failed_attempt() {
     seen.is_taken.store(true, Ordering::Relaxed);
     assert!(lease.lock("a").await.is_err());
     assert!(seen.take_request_names().starts_with("unmet store scan"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_for_a_lock_ends_at_its_timeout_although_the_node_is_silent_and_calls_have_no_deadline() {
+    let (clerk, seen) = client_with_request_log();
+    let lease = clerk.with_deadline(Duration::MAX).lease(DAY).await.unwrap();
+    seen.is_stopped.store(true, Ordering::Relaxed);
+
+    for (timeout, limit) in [(3_000, 3_000), (10, 1_000), (0, 5_000)] {
+        let ended = tokio::time::timeout(ms(limit + 100), lease.lock_timeout("a", ms(timeout))).await;
+        let is_right = matches!(ended, Ok(Err(crate::Error::NoAnswer { deadline })) if deadline == ms(limit));
+        assert!(is_right, "{ended:?} for {timeout} ms");
+    }
 }
 
 #[tokio::test]
