@@ -220,6 +220,8 @@ pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::start::state::{check_has_map, check_not_restoring};
 #[doc(hidden)]
 pub use crate::node::start::whole::verify_directory;
+#[doc(hidden)]
+pub use crate::node::{DirectoryUse, MemberNote, MemberUse};
 pub use crate::node::{Node, NodeOptions, OpenOptions};
 pub use crate::raft::membership::configuration::Address;
 

@@ -33,6 +33,14 @@ pub(super) fn command_line() -> Vec<OsString> {
     }
 }
 
+/// Returns the program and the first arguments by which the user has started the command.
+pub(super) fn launcher() -> Vec<OsString> {
+    match WITHIN_OTHER_PROGRAM.get() {
+        Some(invocation) => invocation.launcher.clone(),
+        None => vec![std::env::args_os().next().unwrap_or_else(|| "raftmap".into())],
+    }
+}
+
 /// Returns a builder, yet without arguments, for another run of the command.
 pub(super) fn own_command() -> io::Result<Command> {
     if let Some([program, first @ ..]) = WITHIN_OTHER_PROGRAM.get().map(|invocation| &invocation.launcher[..])

@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use raftmap_net::IdentityError;
 use raftmap_process::error::{apply, debug_with_message};
@@ -14,6 +14,7 @@ use raftmap_storage::types::ClusterId;
 use raftmap_storage::{OpenError, StoreError};
 use tokio::task::JoinError;
 
+use super::directory_use::DirectoryUse;
 use super::options::OptionsError;
 use crate::config::ConfigError;
 
@@ -42,10 +43,8 @@ pub enum StartError {
     },
     /// The log has this node's id, but belongs to another cluster than the certificate. Nothing was touched.
     #[error(
-        "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: use the secret or the certificate that this \
-         node was created with; if that is lost, any log can be opened without an identity, on loopback addresses; if the secret \
-         is lost, or a single node never had one, give every member a new one from `cluster::authority_for`, with the name {log}",
-        identity.display(), dir.display()
+        "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: {}",
+        identity.display(), dir.display(), advice_for_other_cluster(dir, *log)
     )]
     OtherCluster {
         /// The identity's directory.
@@ -123,13 +122,15 @@ pub enum StartError {
     Network(#[from] raftmap_net::TransportStartError),
     /// [`Node::open`](crate::Node::open) was given the data directory of a member that needs other members.
     #[error(
-        "{} is the data directory of a cluster member, which cannot run without a network: start it with its id and address",
-        dir.display()
+        "{} is the data directory of a cluster member, which cannot run without a network: {}",
+        dir.display(), advice.as_deref().unwrap_or("start it with its id and address")
     )]
     #[non_exhaustive]
     NotAlone {
         /// The data directory.
         dir: PathBuf,
+        /// How to reach the map instead, if the member runs.
+        advice: Option<String>,
     },
     /// The nodes started, but did not become ready.
     #[error("started, but not ready: {0}")]
@@ -164,14 +165,13 @@ pub enum StartError {
     Memory(String),
     /// No process runs the [shared](crate::OpenOptions::shared) map, this process may not run it, and none has appeared
     /// within `lock_timeout`.
-    #[error(
-        "no process hosts the map in {}, and this one may only be a guest: first open it with `OpenOptions::shared` as the owner \
-         of its files", dir.display()
-    )]
+    #[error("{}", describe_missing_host(dir, obstacle.as_deref()))]
     #[non_exhaustive]
     NoHost {
         /// The directory.
         dir: PathBuf,
+        /// What keeps any process from hosting the map, such as a member of a cluster, and what to do about it.
+        obstacle: Option<String>,
     },
     /// Another process runs the [shared](crate::OpenOptions::shared) map, but this process cannot connect to it as a
     /// guest.
@@ -185,7 +185,43 @@ pub enum StartError {
     },
 }
 
+/// Returns the advice of [`StartError::OtherCluster`]. That released variant has no field for what runs in `dir`, so
+/// the directory is examined when the error is shown.
+fn advice_for_other_cluster(dir: &Path, log: ClusterId) -> String {
+    DirectoryUse::of(dir).advice_for_rival_identity().unwrap_or_else(|| {
+        format!(
+            "use the secret or the certificate that this node was created with; if that is lost, any log can be opened without an \
+             identity, on loopback addresses; if the secret is lost, or a single node never had one, give every member a new one \
+             from `cluster::authority_for`, with the name {log}"
+        )
+    })
+}
+
+/// Returns the message of [`StartError::NoHost`].
+fn describe_missing_host(dir: &Path, obstacle: Option<&str>) -> String {
+    match obstacle {
+        Some(obstacle) => format!("cannot be a guest in {}: {obstacle}", dir.display()),
+        None => format!(
+            "no process hosts the map in {}, and this one may only be a guest: first open it with `OpenOptions::shared` as the \
+             owner of its files",
+            dir.display()
+        ),
+    }
+}
+
 impl StartError {
+    /// Returns this error as the open of a private map reports it. If a member of a larger cluster has the directory,
+    /// neither stopping it nor sharing would let the open succeed, so the directory is not merely in use.
+    pub(super) fn for_private_map(self) -> Self {
+        if let Self::Storage(OpenError::InUse { path, .. }) = &self {
+            let found = DirectoryUse::of(path);
+            if found.runs_member_of_others() {
+                return Self::NotAlone { dir: path.clone(), advice: found.advice_for_client() };
+            }
+        }
+        self
+    }
+
     /// Returns whether the cause is the disk or the data directory. The operator should then look there, and delete
     /// nothing.
     pub fn is_storage(&self) -> bool {

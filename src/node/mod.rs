@@ -23,8 +23,10 @@
 mod authority;
 mod compact;
 pub mod core;
+mod directory_use;
 mod error;
 pub mod io;
+mod member_note;
 pub mod monitor;
 mod open_options;
 mod options;
@@ -55,11 +57,13 @@ pub use self::authority::authority_for;
 pub use self::core::cluster_view::ClusterView;
 use self::core::replica::ReplicaInput;
 pub use self::core::stop::{Fault, StopReason};
+pub use self::directory_use::{DirectoryUse, MemberUse};
 pub use self::error::StartError;
 use self::io::inbox::InboxLane;
 use self::io::node_state::{SharedNodeState, lock};
 use self::io::renewal::IdentityReloader;
 use self::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
+pub use self::member_note::MemberNote;
 pub use self::monitor::{ClusterChanges, Monitor};
 pub use self::open_options::OpenOptions;
 pub use self::options::{NodeOptions, OptionsError, Repair};
@@ -182,10 +186,9 @@ impl Node {
     /// Begins the kind of open that the options ask for. See [`StartFuture`] for why the future is boxed.
     #[inline(never)]
     fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
-        if private.is_shared {
-            return sharing::open(dir, private);
-        }
-        Self::open_unshared(dir, private)
+        let open =
+            if private.is_shared { sharing::open(dir, private) } else { Self::open_unshared(dir, private) };
+        Box::pin(async move { open.await.map_err(StartError::for_private_map) })
     }
 
     /// Starts a node whose disk seems full once its directory has `bytes`.
@@ -601,7 +604,7 @@ async fn open_on_blocking_thread<F: Fs>(
     // The thread of a blocking open may block itself. `StartError::Panicked` holds a task's error, so a panic is passed
     // through a task.
     if inline::take_block_permission() {
-        return match panic::catch_unwind(AssertUnwindSafe(|| open::open_node(fs, options, cluster))) {
+        return match panic::catch_unwind(AssertUnwindSafe(|| open::open_and_note(fs, options, cluster))) {
             Ok(opened) => opened,
             Err(cause) => spawn_blocking(|| panic::resume_unwind(cause)).await.map_err(open_task_error)?,
         };
@@ -609,7 +612,7 @@ async fn open_on_blocking_thread<F: Fs>(
 
     let fs = fs.clone();
     let options = options.clone();
-    spawn_blocking(move || open::open_node(&fs, &options, cluster)).await.map_err(open_task_error)?
+    spawn_blocking(move || open::open_and_note(&fs, &options, cluster)).await.map_err(open_task_error)?
 }
 
 /// Returns the error for a task that panicked, or was cancelled by the end of its runtime, while it opened the

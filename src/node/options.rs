@@ -463,6 +463,20 @@ impl NodeOptions {
         raftmap_net::listen::from_own_machine(self.config.listen)
     }
 
+    /// Returns the servers for a client on the node's own machine: the node itself, and then all that the options name.
+    pub(super) fn servers_for_own_machine(&self) -> Vec<Address> {
+        let mut members = self.members();
+        members.remove(&NodeId(self.config.id));
+
+        let mut servers = vec![Address::from(self.address_on_own_machine())];
+        for address in members.into_values().chain(self.join.iter().cloned()) {
+            if !servers.contains(&address) {
+                servers.push(address);
+            }
+        }
+        servers
+    }
+
     /// Returns the address at which other members and clients reach this node. See [`advertise`](Self::advertise).
     pub(crate) fn advertised_address(&self) -> Address {
         let own = || self.members().remove(&NodeId(self.config.id));

@@ -13,7 +13,8 @@ use raftmap_storage::{DataDirIdentity, OpenError, PathKind};
 use super::create::advertised_address;
 use super::recovered::RecoveredState;
 use super::{Found, RestoreError, canonical_path};
-use crate::node::{NodeOptions, StartError};
+use crate::node::start::state::check_has_map;
+use crate::node::{DirectoryUse, NodeOptions, StartError};
 
 impl Found {
     /// Makes a dry run of [`restore`](Self::restore): checks the address and the data directory of `options`, and
@@ -43,7 +44,9 @@ impl Found {
     }
 }
 
-/// Refuses `dir` if it is a file, is one of the sources, or holds another program's file that the log would replace.
+/// Refuses `dir` if it is a file, is one of the sources, has a map that is open, or holds another program's file that
+/// the log would replace.
+///
 /// Returns the kind of `dir`, or `None` if it does not exist or cannot be examined.
 pub(super) fn check_target_directory<F: Fs>(
     fs: &F,
@@ -58,6 +61,11 @@ pub(super) fn check_target_directory<F: Fs>(
     }
 
     if state.sources.iter().any(|source| canonical_path(&source.path) == canonical_path(dir)) {
+        return Err(RestoreError::NotEmpty { dir: dir.into() });
+    }
+
+    // Waiting for the lock of an open map would be in vain: once closed, it is refused for its log.
+    if DirectoryUse::of(dir).is_occupied() && check_has_map(fs, dir).is_ok() {
         return Err(RestoreError::NotEmpty { dir: dir.into() });
     }
 

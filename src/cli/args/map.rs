@@ -10,7 +10,10 @@
 //! - A command that writes becomes the host, and gives way as soon as a program asks for the map.
 //! - `watch` and `lock` wait for a host until `--timeout`, and then fail.
 //!
-//! In every case the command gets a `Clerk`, the library's client, and uses it alike for a cluster and a private map.
+//! The directory of a cluster's member is [refused](super::occupied), with the command line that reaches the cluster.
+//!
+//! In every other case the command gets a `Clerk`, the library's client, and uses it alike for a cluster and a
+//! private map.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -20,9 +23,11 @@ use std::time::{Duration, Instant};
 use raftmap::cluster::Monitor;
 use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
-use raftmap::{Clerk, Node, OpenOptions};
+use raftmap::storage::os::Occupant;
+use raftmap::{Clerk, DirectoryUse, Node, OpenOptions};
 
 use super::cluster::ClusterConnectionArgs;
+use super::occupied::member_failure;
 use crate::cli::exit::{CliExitCode, CliFailure, chain};
 
 /// The pause between two attempts to open a map while another process has its directory.
@@ -126,6 +131,16 @@ async fn open_beside_program(
     map_use: MapUse,
     timeout: Duration,
 ) -> Result<OpenedNode, CliFailure> {
+    // A member of a larger cluster never turns into a private map, so it is not waited for.
+    let found = DirectoryUse::of(dir);
+    let needs_host = matches!(map_use, MapUse::Watch | MapUse::Lock);
+    let exit = if needs_host { CliExitCode::NotDone } else { CliExitCode::Storage };
+    if found.runs_member_of_others()
+        && let Some(failure) = member_failure(&found, dir, exit)
+    {
+        return Err(failure);
+    }
+
     let began = Instant::now();
     loop {
         let error = match try_open(dir, map_use, timeout).await {
@@ -181,30 +196,39 @@ async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<Open
 
 /// Turns an error from opening the map in `dir` into a message with advice, and an exit code.
 fn open_failure(error: &StartError, dir: &Path, map_use: MapUse) -> CliFailure {
+    let found = DirectoryUse::of(dir);
     let no_host = |advice: &str| {
         CliFailure::not_done(format!("no process shares the map in {}, and {advice}", dir.display()))
     };
 
     match error {
-        StartError::NoHost { .. } if map_use == MapUse::Write => no_host(
-            "only the owner of its files writes to them, since another user's would lock the program out: run this command as that \
-             user, with write access",
-        ),
-        StartError::NoHost { .. } => {
-            no_host("this command needs one: start a program that opens it with `OpenOptions::shared`")
+        StartError::NoHost { obstacle, .. } => {
+            member_failure(&found, dir, CliExitCode::NotDone).unwrap_or_else(|| match obstacle {
+                Some(obstacle) => no_host(obstacle),
+                None if map_use == MapUse::Write => no_host(
+                    "only the owner of its files writes to them, since another user's would lock the program out: run this command \
+                     as that user, with write access",
+                ),
+                None => {
+                    no_host("this command needs one: start a program that opens it with `OpenOptions::shared`")
+                }
+            })
         }
         StartError::NotReady(why) => CliFailure::not_done(format!(
             "cannot use the map in {}: {why}; try again, or with a longer --timeout",
             dir.display()
         )),
         StartError::NoMap { .. } => CliFailure::usage(chain(error)),
-        // The directory is locked by a process that does not share it.
-        StartError::Storage(OpenError::InUse { .. }) => {
-            storage_failure(error).append_message("a node of `raftmap serve` is reached with --servers")
-        }
-        // The directory belongs to a member of a cluster.
-        StartError::NotAlone { .. } => {
-            storage_failure(error).append_message("its cluster is reached with --servers")
+        StartError::Storage(OpenError::InUse { .. }) | StartError::NotAlone { .. } => {
+            member_failure(&found, dir, CliExitCode::Storage).unwrap_or_else(|| {
+                // A node of a release up to 0.7.0 may leave no sign of itself in the directory.
+                let may_be_node = matches!(error, StartError::NotAlone { .. }) || found.occupant == Occupant::UnsharedWriter;
+                if may_be_node {
+                    storage_failure(error).append_message("a node of `raftmap serve` is reached with --servers")
+                } else {
+                    storage_failure(error)
+                }
+            })
         }
         _ => storage_failure(error),
     }

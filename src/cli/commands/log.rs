@@ -15,6 +15,7 @@ use raftmap::storage::{
 };
 use serde_json::{Map, Value, json};
 
+use crate::cli::args::occupied::files_in_use_failure;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{ListPrinter, OutputStyle};
 
@@ -93,6 +94,12 @@ fn read_without_lock<T>(
 /// Gives an error its exit code. Corruption is a negative result (exit code 1). Any other error has prevented the check
 /// (exit code 5).
 fn to_failure(error: OpenError) -> CliFailure {
+    if let OpenError::InUse { path, .. } = &error
+        && let Some(failure) = files_in_use_failure(path)
+    {
+        return failure;
+    }
+
     let message = crate::cli::exit::chain(&error);
     let exit = match error {
         OpenError::Damaged(damage) => {

@@ -25,12 +25,14 @@ use std::path::{Path, PathBuf};
 
 use raftmap::errors::SourceError;
 use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Restored, Source};
+use raftmap::storage::OpenError;
 use raftmap::storage::os::ChownTargetUser;
 use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
 use crate::cli::args::address::parse_listen_address;
 use crate::cli::args::members::parse_server_address;
+use crate::cli::args::occupied::files_in_use_failure;
 use crate::cli::args::spool::{self, is_standard_stream};
 use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
@@ -324,6 +326,9 @@ pub(super) fn to_failure(error: RestoreError) -> CliFailure {
     match error {
         RestoreError::NoBeginning => {
             failure.append_message("raftmap backup --check and raftmap log verify show what each lacks")
+        }
+        RestoreError::Directory { path, source: OpenError::InUse { .. } } => {
+            files_in_use_failure(&path).unwrap_or(failure)
         }
         // `NoBeginning` says that no source has the start of the map, which is the consequence of the damage.
         RestoreError::Damaged { what, .. } => {

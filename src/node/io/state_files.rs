@@ -14,15 +14,17 @@
 //! another directory is therefore ignored there.
 //!
 //! [`membership::files`](crate::node::core::membership::files) encodes the content. The modules `clock_file` and
-//! `private_files` add two files for maps without a network. Two more files belong to storage, and are only written
-//! through this module: `NODE`, which names the directory's node and cluster, and `FORGOT`, which marks a directory
-//! that has lost data.
+//! `private_files` add two files for maps without a network, and `member_note` one for members. Two more files belong
+//! to storage, and are only written through this module: `NODE`, which names the directory's node and cluster, and
+//! `FORGOT`, which marks a directory that has lost data.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
-use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS, RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE};
+use raftmap_storage::names::{
+    CLUSTER, COMMIT, FENCED, MEMBER_NOTE_FILE, PEERS, RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE,
+};
 use raftmap_storage::os::Interruption;
 use raftmap_storage::types::{ClusterId, DiskId};
 use raftmap_storage::{DirGuard, disk_of};
@@ -33,6 +35,8 @@ use crate::node::core::membership::files::{
 use crate::node::core::membership::lineage::RestoreLineage;
 use crate::node::core::stop::chain;
 use crate::node::core::tables::damage::ScrubResumeMark;
+use crate::node::directory_use::read_member_note;
+use crate::node::member_note::MemberNote;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
@@ -185,6 +189,20 @@ impl<F: Fs> StateFiles<F> {
     /// Replaces a file that the node can do without, and only logs a failure. Does not sync the directory.
     pub(super) fn replace_or_warn(&self, name: &str, bytes: &[u8]) {
         self.warn_unless_written(name, self.replace(name, bytes));
+    }
+
+    /// Writes a member's note, unless the directory has the same already.
+    pub(in crate::node) fn store_member_note(&self, note: &MemberNote) {
+        if read_member_note(&self.fs, &self.dir).as_ref() != Some(note) {
+            self.replace_or_warn(MEMBER_NOTE_FILE, &note.encode());
+        }
+    }
+
+    /// Removes the note of a member that has run in this directory before.
+    pub(in crate::node) fn remove_member_note(&self) {
+        if read_member_note(&self.fs, &self.dir).is_some() {
+            let _only_messages_suffer = self.fs.remove(&self.dir.join(MEMBER_NOTE_FILE));
+        }
     }
 
     /// Durably writes a file of a fixed length. If the file exists, that takes one sync and no disk space.

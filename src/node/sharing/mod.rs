@@ -57,8 +57,9 @@ use tokio::sync::{oneshot, watch};
 
 use self::process::SharingProcess;
 use self::succession::Opening;
+use super::directory_use::PRIVATE_NODE_ID;
 use super::io::runtime::NodeRuntime;
-use super::start::offline::{PRIVATE_NODE_ID, private_map_node_options};
+use super::start::offline::private_map_node_options;
 use super::{ClusterView, Monitor, Node, NodeOptions, OpenOptions, StartError, StartFuture};
 use crate::clerk::{Clerk, DEFAULT_DEADLINE};
 use crate::kv::SessionOwner;

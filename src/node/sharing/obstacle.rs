@@ -1,19 +1,7 @@
 //! Explains why a process has found no *host*, the process that runs a shared map for the others.
 //!
-//! A failed connection says little, so this module inspects the directory's locks and files to find out who holds the
-//! directory instead, and what would help. The result is either the error of an open, or the message with which the
-//! calls of an open map fail.
-//!
-//! The locks show the directory's *occupant*:
-//!
-//! | `Occupant` | who has the directory open |
-//! |---|---|
-//! | `Host` | a host, and perhaps its guests |
-//! | `HostByOtherPath` | a host that reaches the files through hard links or another mount |
-//! | `UnsharedWriter` | a map that is not shared, a member of a cluster, or a restore |
-//! | `Readers` | read-only opens |
-//! | `Guests` | guests that may write, and have no host at the moment |
-//! | `Nobody` | no process, or only guests that may not write |
+//! A failed connection says little, so this module asks [`DirectoryUse`] who holds the directory instead, and what
+//! would help. The result is either the error of an open, or the message with which the calls of an open map fail.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -26,8 +14,8 @@ use raftmap_storage::os::{Occupant, SharedDir};
 
 use super::guest::JoinError;
 use super::succession::Role;
-use crate::node::StartError;
 use crate::node::start::state::{self, DirectoryState};
+use crate::node::{DirectoryUse, StartError};
 
 /// A failed search for a host, with what is needed to explain it.
 pub(super) struct Obstacle<'a> {
@@ -64,26 +52,26 @@ impl Obstacle<'_> {
         }
 
         // A host exists, but cannot be reached.
-        let occupant = self.dir.occupant();
-        if let Some(why) = self.describe_unreachable_host(occupant) {
+        let found = DirectoryUse::of_open(self.dir, self.path);
+        if let Some(why) = self.describe_unreachable_host(&found) {
             return StartError::NotShared { dir, why };
         }
 
         // A process in the role `Heir` or `StandIn` would have run the map itself, so report who has kept it from doing
         // so.
-        match (occupant, self.role) {
+        match (found.occupant, self.role) {
             (Occupant::UnsharedWriter | Occupant::Readers, Role::Heir | Role::StandIn) => {
                 let in_use = raftmap_storage::in_use(self.dir.fs(), &dir);
                 in_use.unwrap_or(OpenError::InUse { path: dir, pid: None }).into()
             }
-            _ => StartError::NoHost { dir },
+            _ => StartError::NoHost { dir, obstacle: found.obstacle_to_host() },
         }
     }
 
     /// Returns the message with which calls fail while there is no host. `failed_takeover` is why this process's own
     /// latest attempt to become the host has failed, if it has tried.
     pub(super) fn explain_failed_calls(&self, failed_takeover: Option<&str>) -> String {
-        let occupant = self.dir.occupant();
+        let found = DirectoryUse::of_open(self.dir, self.path);
 
         // Take the first cause that applies, beginning with the most specific.
         let why = if let Some(why) = self.describe_lost_directory() {
@@ -92,10 +80,10 @@ impl Obstacle<'_> {
             format!("{}; this process cannot take over: {failure}", self.error)
         } else if !self.error.is_absence() {
             self.error.to_string()
-        } else if let Some(why) = self.describe_unreachable_host(occupant) {
+        } else if let Some(why) = self.describe_unreachable_host(&found) {
             why
         } else {
-            format!("{}; {}", JoinError::NoHost, self.advice_without_host(occupant))
+            format!("{}; {}", JoinError::NoHost, self.advice_without_host(&found))
         };
 
         format!("the map in {} cannot be used: {why}", self.path.display())
@@ -115,10 +103,10 @@ impl Obstacle<'_> {
             Some(DirectoryState::Map) | None => return None,
         };
 
-        let at_path = SharedDir::new(self.path);
-        let is_hosted = has_left_path(self.dir, self.path) && at_path.occupant() == Occupant::Host;
+        let at_path = DirectoryUse::of(self.path);
+        let is_hosted = has_left_path(self.dir, self.path) && at_path.occupant == Occupant::Host;
         let host = if is_hosted {
-            format!(", and {} hosts another in its place", name_writer(&at_path))
+            format!(", and {} hosts another in its place", at_path.writer())
         } else {
             String::new()
         };
@@ -128,13 +116,13 @@ impl Obstacle<'_> {
     }
 
     /// Describes a host that exists, or may exist, but that this process cannot join. Returns `None` if there is no
-    /// sign of such a host. `occupant` is who holds the directory's locks.
-    fn describe_unreachable_host(&self, occupant: Occupant) -> Option<String> {
+    /// sign of such a host.
+    fn describe_unreachable_host(&self, found: &DirectoryUse) -> Option<String> {
         const OTHER_PATH: &str = "through another path to the same files, such as a second mount of the volume, or a copy that is \
                                   made of hard links: open it by that path on that machine, or stop that process";
-        let host = name_writer(self.dir);
+        let host = found.writer();
 
-        match (occupant, &self.error) {
+        match (found.occupant, &self.error) {
             // A host of release 0.5.0 takes fewer locks, so through another path it looks like a guest.
             (Occupant::Guests, _) if self.dir.may_have_old_host_by_other_path() => Some(format!(
                 "{host} of release 0.5.0 may host it {OTHER_PATH}; if it has ended, delete its `{SOCKET}`"
@@ -161,12 +149,14 @@ impl Obstacle<'_> {
         }
     }
 
-    /// Returns what must happen for calls to work again, when the directory is held by `occupant` and has no host.
-    fn advice_without_host(&self, occupant: Occupant) -> String {
-        match occupant {
-            Occupant::UnsharedWriter => {
-                format!("{} has it open unshared, and calls work again after it", name_writer(self.dir))
-            }
+    /// Returns what must happen for calls to work again, when the directory is used as `found` says and has no host.
+    fn advice_without_host(&self, found: &DirectoryUse) -> String {
+        if let Some(advice) = found.advice_for_client() {
+            return advice;
+        }
+
+        match found.occupant {
+            Occupant::UnsharedWriter => format!("{}, and calls work again after it", found.describe()),
             Occupant::Readers => {
                 "a takeover waits until the read-only opens of other processes are closed".into()
             }
@@ -177,11 +167,6 @@ impl Obstacle<'_> {
             _ => "only a process of the files' owner with write access can take over".into(),
         }
     }
-}
-
-/// Names the process that writes to `dir`, or that has written to it last.
-fn name_writer(dir: &SharedDir) -> String {
-    dir.latest_writer_pid().map_or("another process".into(), |pid| format!("process {pid}"))
 }
 
 /// Returns whether `path`, by which `dir` was opened, now leads to another directory or to none.

@@ -25,11 +25,9 @@ use super::open::OpenedNode;
 use crate::config::NodeConfig;
 use crate::node::core::replica::{LogGrowthPolicy, ReplicaInput};
 use crate::node::core::stop::{StopReason, chain};
+use crate::node::directory_use::PRIVATE_NODE_ID;
 use crate::node::io::inbox::InboxLane;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread};
-
-/// The node id of every private map.
-pub(in crate::node) const PRIVATE_NODE_ID: u64 = 1;
 
 impl Node {
     /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket, unless it is
@@ -65,7 +63,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// As [`start`](Self::start). [`StartError::NotAlone`]: the directory belongs to a cluster with other members.
+    /// As [`start`](Self::start). [`StartError::NotAlone`]: the directory belongs to a cluster with other members,
+    /// whether or not its member runs.
     /// [`StartError::ForeignFile`]: another program's file has a name that the map needs. A second open of a directory in one
     /// process fails at once.
     ///
@@ -212,7 +211,7 @@ pub(in crate::node) async fn recover_private_map<F: Fs>(
     match open_on_blocking_thread(fs, options, ClusterId(name)).await {
         Ok(opened) if is_only_member(&opened) => Ok(opened),
         Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
-            Err(StartError::NotAlone { dir })
+            Err(StartError::NotAlone { dir, advice: None })
         }
         Err(error) => Err(error),
     }

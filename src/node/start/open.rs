@@ -55,6 +55,7 @@ use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::node::io::format;
 use crate::node::io::process::ProcessRegistration;
 use crate::node::io::state_files::{self, StateFiles};
+use crate::node::member_note::MemberNote;
 use crate::node::options::NodeOptions;
 use crate::raft::Incarnation;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION};
@@ -153,6 +154,22 @@ pub fn open_node<F: Fs>(
             log: *found_cluster,
         }),
     }
+}
+
+/// Opens a data directory like [`open_node`], and brings its [note](crate::node::member_note) up to date.
+pub(in crate::node) fn open_and_note<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    cluster: ClusterId,
+) -> Result<OpenedNode<F>, StartError> {
+    let opened = open_node(fs, options, cluster)?;
+    if options.private.is_none() {
+        let identity = options.config.identity.clone();
+        opened.files.store_member_note(&MemberNote { servers: options.servers_for_own_machine(), identity });
+    } else if !options.is_read_only() {
+        opened.files.remove_member_note();
+    }
+    Ok(opened)
 }
 
 /// Returns the sizes that suit the node's options, its disk and its memory.

@@ -24,6 +24,10 @@ pub const HOST_LOCK_FILE: &str = "RAFTMAP-HOST";
 pub(crate) const OWNER_RECORD_DIR: &str = "RAFTMAP-OWNER";
 /// The file that lists the keys in the snapshot that belong to leases of a private map.
 pub const LEASED_KEYS_FILE: &str = "LEASES";
+/// The file in which a member notes how a client reaches it, for messages. This file alone does not make a directory
+/// count as used.
+#[doc(hidden)]
+pub const MEMBER_NOTE_FILE: &str = "RAFTMAP-MEMBER";
 /// The file that records what a restored cluster was made from.
 pub const RESTORE_LINEAGE_FILE: &str = "LINEAGE";
 /// The empty file that marks a restore which has begun, but has not yet written [`RESTORE_LINEAGE_FILE`]. This file

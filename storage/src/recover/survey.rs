@@ -114,7 +114,8 @@ pub(super) fn survey_files<F: Fs>(
 
 /// Returns whether a node may have created a file of this name in its directory.
 fn is_known_name(name: &str) -> bool {
-    names::is_reserved_name(name) || [names::RESTORE_MARKER_FILE, names::HOST_LOCK_FILE].contains(&name)
+    names::is_reserved_name(name)
+        || [names::RESTORE_MARKER_FILE, names::HOST_LOCK_FILE, names::MEMBER_NOTE_FILE].contains(&name)
 }
 
 /// Returns the last log index that a snapshot or table of this name covers, or `None` for any other name.

@@ -1,6 +1,7 @@
 //! One run of the `raftmap` command, and how it ended.
 
 use std::fmt;
+use std::path::Path;
 use std::process::{Command, Output};
 
 use serde_json::Value;
@@ -43,6 +44,13 @@ impl CommandOutput {
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self:?}");
         self
+    }
+
+    /// Gives the command line that this command's error advises to a shell in `dir`, and waits for its exit.
+    #[track_caller]
+    pub fn follow_advice(&self, dir: &Path) -> Self {
+        let Some((_, line)) = self.stderr.split_once("run: ") else { panic!("no advice in {self:?}") };
+        Self::run(with_environment_of("sh", &raftmap_command(&[])).current_dir(dir).args(["-c", line]))
     }
 
     pub fn stdout_text(&self) -> &str {
