@@ -229,6 +229,9 @@ impl Clerk {
     /// Removes the member `id` from the cluster, and returns once that is final. The removed node stops by itself, and
     /// cannot rejoin before [`allow_member`](Self::allow_member).
     ///
+    /// A removal may be repeated, so it also succeeds if `id` is no member, and keeps that id out. If the id was not
+    /// removed before either, it is probably a mistake, and a warning is logged.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let nodes = raftmap::local_cluster(3, dir.path()).await?;
@@ -241,7 +244,39 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn remove_member(&self, id: u64) -> Result<Members, MemberError> {
-        self.change_and_list_members(AdminRequest::Remove(NodeId(id))).await
+        let countdown = DeadlineCountdown::start(self.deadline);
+        let is_unknown = match self.is_unknown_id(id, countdown).await {
+            Ok(is_unknown) => is_unknown,
+            Err(error) if countdown.remaining().is_zero() => return Err(error.into()),
+            // An old server may not know the question.
+            Err(_) => false,
+        };
+
+        let clerk = self.with_deadline(countdown.remaining());
+        let members = clerk.change_and_list_members(AdminRequest::Remove(NodeId(id))).await?;
+        if is_unknown {
+            let ids = Vec::from_iter(members.members.iter().map(|member| member.id));
+            tracing::warn!("node {id} was no member, so no member was removed: the members are {ids:?}");
+        }
+        Ok(members)
+    }
+
+    /// Returns whether the server knows `id` neither as a member nor as removed. This needs no leader.
+    async fn is_unknown_id(&self, id: u64, countdown: DeadlineCountdown) -> Result<bool> {
+        let ask = async |request| self.with_deadline(countdown.remaining()).run_node_call(request).await;
+        match ask(RequestBody::Members).await? {
+            // A node without a log knows no member at all.
+            ResponseBody::Members(members) if members.members.is_empty() || members.get(id).is_some() => {
+                return Ok(false);
+            }
+            ResponseBody::Members(_) => {}
+            other => return Err(unexpected_response(&other)),
+        }
+
+        match ask(RequestBody::NodeInfo).await? {
+            ResponseBody::NodeInfo(about) => Ok(!about.removed.contains(&id)),
+            other => Err(unexpected_response(&other)),
+        }
     }
 
     /// Allows a removed node to rejoin. It joins when it is started with an empty data directory.

@@ -55,7 +55,8 @@ pub(crate) enum MemberSubcommand {
     List(MemberListArgs),
     /// Remove a member, and wait until the change is committed; its node stops by itself
     #[command(
-        after_help = "Exit codes: 0 removed, 1 refused, 3 started but not committed in time, 4 no server responded."
+        after_help = "Exit codes: 0 removed, 1 refused, 3 started but not committed in time, 4 no server responded.\n\
+                      An id that is no member gives 0 too, with a warning unless it was removed before; --json has `was_member`."
     )]
     Remove(MemberIdArgs),
     /// Allow a removed node to join again; it needs an empty data directory
@@ -110,14 +111,14 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
         MemberSubcommand::Remove(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
             let remove = remove_member(&clerk, id);
-            let (state, members) =
+            let (was_member, members) =
                 progress::show_progress_during(remove, async || member_change_waiting_text(&clerk).await)
                     .await?;
 
-            style.print(
-                || format!("node {id} {state}; {}", fault_tolerance_text(&members)),
-                || members_json(&members, clerk.cluster_id()),
-            )
+            let state = if was_member { "is out".into() } else { removed_non_member_message(id, &members) };
+            let mut object = members_json(&members, clerk.cluster_id());
+            object["was_member"] = was_member.into();
+            style.print(|| format!("node {id} {state}; {}", fault_tolerance_text(&members)), || object)
         }
         MemberSubcommand::Allow(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
@@ -135,8 +136,8 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
     exit_after_effect(printed, CliExitCode::Done)
 }
 
-/// Removes the member `id`. Returns a phrase that describes the node's new state, and the remaining members.
-async fn remove_member(clerk: &Clerk, id: u64) -> Result<(String, Members), CliFailure> {
+/// Removes the member `id`. Returns whether it was a member, and the remaining members.
+async fn remove_member(clerk: &Clerk, id: u64) -> Result<(bool, Members), CliFailure> {
     let was_member = clerk.members().await?.get(id).is_some();
     // This gauge holds the id of the member that alone keeps the cluster version from rising. It must be read while
     // that member is still there.
@@ -150,8 +151,7 @@ async fn remove_member(clerk: &Clerk, id: u64) -> Result<(String, Members), CliF
         ));
     }
 
-    let state = if was_member { "is out".into() } else { removed_non_member_message(id, &members) };
-    Ok((state, members))
+    Ok((was_member, members))
 }
 
 /// Returns the gauge `name` from the metrics of the server that answered `clerk` last. Returns `None` if that server
