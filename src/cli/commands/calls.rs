@@ -275,7 +275,7 @@ pub(crate) struct GetArgs {
     /// (same as --stale)
     #[arg(long, default_value = "newest", value_parser = parse_read_consistency, conflicts_with = "stale")]
     reads: Reads,
-    /// A version printed by an earlier command; --reads own reads nothing older
+    /// A version printed by an earlier command; --reads own reads nothing older, and exits with 2 if the map never had it
     #[arg(long, value_name = "VERSION", default_value_t = 0, hide_default_value = true)]
     seen: u64,
     #[command(flatten)]
@@ -304,9 +304,20 @@ impl GetArgs {
         let wanted = key.clone();
         let found = call_once(&self.cluster, MapUse::Read, |clerk| async move {
             clerk.saw(self.seen);
-            clerk.with_reads(reads).get(&wanted).await
+            let found = clerk.with_reads(reads).get(&wanted).await?;
+            Ok((found, clerk.seen()))
         });
-        let found = found.await?;
+        let (found, newest) = found.await?;
+
+        // The client lowers its index only once the leader has shown that the log ends before it. An index of 0 comes
+        // from a server that reports none.
+        if (1..self.seen).contains(&newest) {
+            return Err(CliFailure::usage(format!(
+                "--seen {} is beyond the end of this map's log, at {newest}: give a version that a command has printed for this \
+                 map, or leave --seen out",
+                self.seen
+            )));
+        }
 
         match (style, &found) {
             (OutputStyle::Human, Some(found)) => output::print_bytes(&found.value)?,
