@@ -252,7 +252,7 @@ pub enum ConfigError {
         ids: (u64, u64),
     },
     /// The log's size limit is below the minimum.
-    #[error("max_raft_state of {bound} bytes is below the minimum, {least}")]
+    #[error("`max_raft_state` of {bound} bytes is below the minimum, {least}")]
     LogTooSmall {
         /// The configured limit.
         bound: u64,

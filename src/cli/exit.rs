@@ -75,11 +75,16 @@ pub(crate) struct CliFailure {
 ///
 /// The library knows neither the command's flags nor whether there is a cluster. Hints are selected by text and not by
 /// type, because an error may arrive wrapped in another.
-const ERROR_MESSAGE_HINTS: [(&str, &str); 3] = [
+const ERROR_MESSAGE_HINTS: [(&str, &str); 5] = [
     ("no answer within ", "`raftmap status` shows which nodes answer, and what they wait for"),
     ("no space left for the log", "`raftmap status` shows which members have a full disk"),
+    ("set by the size of the disk", DISK_QUOTA_HINT),
+    ("too small for another copy of the map", DISK_QUOTA_HINT),
     ("certificate does not allow", "so does `raftmap cert show`"),
 ];
+
+/// A client cannot tell a small disk from a small `--disk-quota`.
+const DISK_QUOTA_HINT: &str = "a node's --disk-quota counts as its disk: if it has one, raise that";
 
 /// Appends the first matching hint from [`ERROR_MESSAGE_HINTS`] to a message, in parentheses.
 fn with_error_hint(message: String) -> String {

@@ -17,7 +17,8 @@ fn a_map_at_its_default_quota_is_overwritten_and_deleted() {
         (0..40).take_while(|batch| import(batch * 20..(batch + 1) * 20).code == Some(0)).count() as u32;
     assert!((11..=14).contains(&batches), "{batches} MB fit");
     let refused = import(900..940).expect_code(4);
-    assert!(refused.stderr.contains("the size of the disk"), "{refused:?}");
+    assert!(refused.stderr.contains("the size of the disk (40 MiB)"), "{refused:?}");
+    assert!(refused.stderr.contains("--disk-quota"), "{refused:?}");
 
     for _ in 0..5 {
         import(0..batches * 20).expect_code(0);
@@ -35,7 +36,11 @@ fn a_tiny_disk_refuses_values_before_its_quota_and_keeps_space_for_its_log() {
 
     let keys = (0..100).take_while(|key| put(*key).code == Some(0)).count();
     assert!((15..30).contains(&keys), "{keys} values fit");
-    assert!(put(keys).expect_code(4).stderr.contains("too small for another copy of the map"));
+    let refusal = put(keys).expect_code(4).stderr;
+    assert!(
+        refusal.contains("too small for another copy of the map") && refusal.contains("--disk-quota"),
+        "{refusal}"
+    );
 
     for key in keys - 3..keys {
         node.call(&["delete", &key.to_string()]).expect_code(0);

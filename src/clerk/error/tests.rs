@@ -74,6 +74,11 @@ async fn error_messages_match_their_golden_file() {
             set_by: Some(QuotaSource::Disk { id: None, space: 64 << 20 }),
         },
         Error::QuotaExceeded { used: 9, quota: 8, set_by: Some(QuotaSource::Ttls) },
+        Error::QuotaExceeded {
+            used: 9,
+            quota: 8,
+            set_by: Some(QuotaSource::Merge { id: None, space: 8, needed: 9, others: Default::default() }),
+        },
         Error::SnapshotExpired,
         Error::Unmet { condition: 0, current: 7 },
         Error::Forked,

@@ -235,6 +235,7 @@ impl Cluster {
         self.wait_exit(id).await;
         let reason = fs::read_to_string(self.node_dir(id).join("FENCED")).unwrap_or_default();
         assert!(reason.contains(expected) && self.log(id).contains(expected), "{reason}\n{}", self.logs());
+        assert!(!reason.contains("::"), "the file names an item of the library: {reason}");
         let (before, logged) = (read_data_files(&self.node_dir(id)), self.log(id).len());
         self.spawn(id);
         self.wait_exit(id).await;

@@ -15,8 +15,8 @@ use raftmap::status::{
     LoadedAuthorities, NodeStatusRow, VersionHolder, newest_members, row_of_member, version_holders,
 };
 
-/// Returns the line that says which members hold the cluster version back. Returns `None` if the version is the newest
-/// or unknown.
+/// Returns the line that says which members hold the cluster version back, and below it the remedy. Returns `None` if
+/// the version is the newest or unknown.
 pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
     let holders = version_holders(rows)?;
     if holders.is_empty() {
@@ -28,7 +28,10 @@ pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
     }
 
     let holders = holders.iter().map(|VersionHolder { id, why }| format!("node {id} {why}"));
-    Some(format!("the cluster version is held back: {}", Vec::from_iter(holders).join("; ")))
+    Some(format!(
+        "the cluster version is held back: {}\nit rises once all members run the newest release, without --max-protocol",
+        Vec::from_iter(holders).join("; ")
+    ))
 }
 
 /// Returns the lines with the release and the CAs of each node, including members that did not answer. Nodes that agree

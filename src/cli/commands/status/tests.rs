@@ -272,6 +272,7 @@ fn status_names_every_member_that_holds_the_cluster_version_back() {
     let check = |rows: &[NodeStatusRow], holders: &str| {
         let table = format_status_table(rows);
         assert!(table.contains(&format!("held back: {holders}\n")), "{table}");
+        assert!(table.contains("without --max-protocol"), "{table}");
     };
     check(&rows, "node 2 runs release 0.4.0 with protocol 4; node 3 is down");
     assert_eq!(status_json(&rows)["version_held_by"][1], json!({ "id": 3, "why": "is down" }));
