@@ -11,6 +11,7 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod advice;
 mod check;
 mod cluster_id;
 mod crash;

@@ -13,6 +13,7 @@
 mod counted;
 
 mod addresses;
+mod advice;
 mod bootstrap;
 mod bounds;
 mod certificates;
