@@ -40,7 +40,6 @@ use super::{ClusterView, Monitor, Node, NodeOptions, StartError, StartFuture};
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::raft::SoftState;
-use crate::wire::members::Address;
 
 /// How long the writes that were sent may take once the member is closed, or has stopped for good.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,7 +65,11 @@ pub(super) fn start(mut options: NodeOptions) -> StartFuture {
             let connector = Connector::for_identity(identity, options.config.identity.as_deref())
                 .map_err(raftmap_net::TransportStartError::Identity)?;
             (
-                Clerk::for_shared_member(NodeId(options.config.id), servers_of(&options), connector.clone()),
+                Clerk::for_shared_member(
+                    NodeId(options.config.id),
+                    options.servers_for_own_machine(),
+                    connector.clone(),
+                ),
                 connector,
             )
         };
@@ -118,18 +121,4 @@ pub(super) fn start(mut options: NodeOptions) -> StartFuture {
         started.await.map_err(|_| StartError::NotReady("its task has ended unexpectedly".into()))??;
         Ok(node)
     })
-}
-
-/// Returns the servers of the member's client: the member itself on this machine, and then all that the options name.
-fn servers_of(options: &NodeOptions) -> Vec<Address> {
-    let mut members = options.members();
-    members.remove(&NodeId(options.config.id));
-
-    let mut servers = vec![Address::from(options.address_on_own_machine())];
-    for address in members.into_values().chain(options.join.iter().cloned()) {
-        if !servers.contains(&address) {
-            servers.push(address);
-        }
-    }
-    servers
 }
