@@ -72,7 +72,7 @@ impl Lease {
     }
 
     /// Acquires the lock `name`, or leaves its wait queue after `timeout` and returns `None`. A free lock is acquired
-    /// however short the timeout is.
+    /// however short the timeout is, if the map answers within a second.
     ///
     /// # Errors
     /// As [`crate::Lease::lock_timeout`].

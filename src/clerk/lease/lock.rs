@@ -26,11 +26,11 @@ use super::conditions::ListedLock;
 use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
 use super::queue::{LeasedKey, LockContenderState, LockWaitQueue};
-use super::timeout::WaitProgress;
+use super::timeout::{SHORT_WAIT_GRACE, WaitProgress};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
-use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy_to_bytes, unexpected_response};
+use crate::clerk::{Clerk, Reads, copy_to_bytes, unexpected_response};
 use crate::kv::{Condition, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction, Versioned};
 use crate::wire::client::{Query, ResponseBody};
 
@@ -91,10 +91,12 @@ impl Lease {
     }
 
     /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired
-    /// however short the timeout is: it limits only the wait for other holders.
+    /// however short the timeout is, if the map answers within a second. A timeout of zero waits for that answer up to
+    /// the handle's deadline, or five seconds if there is none. Leaving the queue takes at most another second.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock). If `timeout` ends while the queue cannot be joined, the error of that outage.
+    /// As [`lock`](Self::lock). If `timeout` ends while the queue cannot be joined, the error of that outage, or
+    /// [`Error::NoAnswer`].
     pub async fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
         let progress = WaitProgress::default();
         let lock = self.acquire_or_wait(name.as_ref(), b"", 1, &progress);
@@ -103,7 +105,7 @@ impl Lease {
         // Dropping the call has started to remove its key in the background. Wait until the key has left the queue.
         if lock.is_none() {
             let _expires_otherwise =
-                tokio::time::timeout(DEFAULT_DEADLINE, self.wait_for_background_writes()).await;
+                tokio::time::timeout(SHORT_WAIT_GRACE, self.wait_for_background_writes()).await;
         }
         Ok(lock)
     }
