@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
+use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectionEventForwarder, Connector};
 use crate::kv::{Condition, Limits, Transacted};
 use crate::wire::members::NodeInfo;
@@ -111,7 +112,7 @@ async fn a_wait_for_a_lock_ends_at_its_timeout_although_the_node_is_silent_and_c
 
     for (timeout, limit) in [(3_000, 3_000), (10, 1_000), (0, 5_000)] {
         let ended = tokio::time::timeout(ms(limit + 100), lease.lock_timeout("a", ms(timeout))).await;
-        let is_right = matches!(ended, Ok(Err(crate::Error::NoAnswer { deadline })) if deadline == ms(limit));
+        let is_right = matches!(ended, Ok(Err(Error::NoAnswer { deadline })) if deadline == ms(limit));
         assert!(is_right, "{ended:?} for {timeout} ms");
     }
 }
