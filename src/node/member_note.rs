@@ -5,7 +5,7 @@
 //! writes removes it. It is text, and names the identity without holding any of it:
 //!
 //! ```text
-//! raftmap member 1
+//! raftmap note 1
 //! servers 127.0.0.1:7001,b.example:7001
 //! identity /etc/raftmap/secret
 //! ```
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use crate::raft::membership::configuration::Address;
 
 /// The first line, with the version of the format.
-const HEADING: &str = "raftmap member 1";
+const HEADING: &str = "raftmap note 1";
 
 /// The most bytes of a note that are read, which is several times what the longest list of members takes.
 pub(super) const MEMBER_NOTE_BYTES_MAX: usize = 32 << 10;
@@ -66,8 +66,7 @@ impl MemberNote {
 mod tests {
     use super::*;
 
-    const GOLDEN: &str =
-        "raftmap member 1\nservers 127.0.0.1:7001,b.example:7001\nidentity /etc/the secret\n";
+    const GOLDEN: &str = "raftmap note 1\nservers 127.0.0.1:7001,b.example:7001\nidentity /etc/the secret\n";
 
     #[test]
     fn a_note_has_its_golden_bytes() {
@@ -85,7 +84,7 @@ mod tests {
         for text in [
             String::new(),
             GOLDEN.trim_end().into(),
-            GOLDEN.replace("member 1", "member 2"),
+            GOLDEN.replace("note 1", "note 2"),
             GOLDEN.replace(":7001,", ","),
             GOLDEN.replace("the secret", "the\nsecret"),
             GOLDEN.replace("the secret", "the\x1bsecret"),
