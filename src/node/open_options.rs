@@ -48,6 +48,9 @@ pub struct OpenOptions {
     pub(crate) is_shared: bool,
     /// Whether this process may only be a guest of a shared map.
     pub(super) never_hosts: bool,
+    /// Whether a read-only open without `shared` has found a host, and reads as its guest for as long as there is one.
+    /// The open sets this itself.
+    pub(super) visits_host: bool,
     /// Whether the sessions and leases in the map must be kept, because other running processes may hold them. The open
     /// sets this itself.
     pub(super) keeps_clients: bool,
@@ -169,7 +172,10 @@ impl OpenOptions {
     ///
     /// Read-only opens share the directory with each other, and exclude a writer. Keys expire as usual, but only for this open.
     /// The locks and registrations of a shared map's running processes stay.
-    /// With [`shared`](Self::shared), the process is instead a guest that reads beside the writers.
+    ///
+    /// If a process hosts the map as a [shared](Self::shared) one, the open reads through that host instead, and sees its
+    /// writes. Once the map has had no host for half a second, the open takes the directory, and excludes a writer from then on.
+    /// A reader that must never exclude one adds `shared`: it is then always a guest, and needs a host.
     ///
     /// With too little `memory` for a map that has no tables, the open fails with `StartError::Memory`.
     ///
@@ -287,6 +293,7 @@ impl OpenOptions {
         match (is_command, self.access()) {
             // A program that writes becomes the host.
             (false, Access::Write) => Role::Heir,
+            (false, Access::Read) if self.visits_host => Role::Reader,
             (false, Access::Read) => Role::Guest,
             // The command runs the map only for itself, and only until a program wants it.
             (true, Access::Write) => Role::StandIn,

@@ -129,3 +129,43 @@ fn read_only_opens_share_a_directory_and_exclude_a_writer() {
     }
     assert!(!is_in_use(OpenOptions::new()));
 }
+
+#[test]
+fn a_read_only_open_reads_beside_a_host_across_a_takeover_and_after_the_last_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let [host, heir] = [(); 2].map(|()| crate::shared_maps::open(dir.path()));
+    let reader = Map::open_with(dir.path(), read_only_options()).unwrap();
+    let assert_reads = |reader: &Map, color: &str| {
+        assert_eq!(reader.get("color").unwrap().unwrap().value, color);
+        assert!(matches!(reader.put("color", "black"), Err(Error::ReadOnly)));
+    };
+
+    host.put("color", "green").unwrap();
+    assert_reads(&reader, "green");
+    host.crash();
+    heir.put("color", "red").unwrap();
+    assert_reads(&reader, "red");
+    heir.close().unwrap();
+    assert_reads(&reader, "red");
+    assert_reads(&Map::open_with(dir.path(), read_only_options()).unwrap(), "red");
+
+    // The reader has the directory now, so that it cannot miss a write.
+    let open_to_write = || Map::open_with(dir.path(), OpenOptions::new().lock_timeout(Duration::ZERO));
+    assert!(matches!(open_to_write(), Err(StartError::Storage(OpenError::InUse { .. }))));
+    reader.close().unwrap();
+    open_to_write().unwrap();
+}
+
+#[test]
+fn a_read_only_open_succeeds_while_the_host_leaves() {
+    let dir = tempfile::tempdir().unwrap();
+    for round in 0..2 {
+        let host = crate::shared_maps::open(dir.path());
+        host.put("round", [round]).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| host.close().unwrap());
+            let reader = Map::open_with(dir.path(), read_only_options().lock_timeout(HOUR)).unwrap();
+            assert_eq!(reader.get("round").unwrap().unwrap().value[..], [round]);
+        });
+    }
+}

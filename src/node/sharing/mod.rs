@@ -50,7 +50,8 @@ use std::time::Duration;
 
 use raftmap_process::runtime::boxed;
 use raftmap_process::socket::run_on_socket_thread;
-use raftmap_storage::os::absolute_path_if_accessible;
+use raftmap_storage::OpenError;
+use raftmap_storage::os::{Occupant, SharedDir, absolute_path_if_accessible};
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -218,6 +219,29 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
             node.with_deadline(timeout).members().await.map(|members| members.members).unwrap_or_default();
         views.send_replace(ClusterView { leader: Some(PRIVATE_NODE_ID), members });
         Ok(node)
+    })
+}
+
+/// Opens the map in `dir` read-only, for a program that does not know whether a process hosts it: as a guest if one does,
+/// and otherwise from its files.
+pub(super) fn open_to_read(dir: PathBuf, options: OpenOptions) -> StartFuture {
+    let dir = absolute_path_if_accessible(&dir);
+    Box::pin(async move {
+        let is_hosted = || SharedDir::new(&dir).occupant() == Occupant::Host;
+        let as_guest = OpenOptions { is_shared: true, visits_host: true, ..options.clone() };
+        if is_hosted() {
+            match open(dir.clone(), as_guest.clone()).await {
+                // The host has hung up, as the command's stand-in does. That one gives way to the open below.
+                Err(StartError::Storage(OpenError::InUse { .. })) => {}
+                opened => return opened,
+            }
+        }
+
+        match Node::open_unshared(dir.clone(), options).await {
+            // A host has started meanwhile.
+            Err(StartError::Storage(OpenError::InUse { .. })) if is_hosted() => open(dir, as_guest).await,
+            opened => opened,
+        }
     })
 }
 

@@ -22,7 +22,7 @@
 //! | `Heir`    | a program that writes                | hosts the map for all processes                      |
 //! | `Guest`   | an opener that never runs the map    | skipped                                              |
 //! | `StandIn` | the command, when it writes          | hosts for itself, until a program wants the map      |
-//! | `Reader`  | the command, when it only reads      | after losing its host, reads the files without locks |
+//! | `Reader`  | the command, or a read-only open     | after losing its host, reads the files by itself     |
 //!
 //! A stand-in *gives way* to a program: it stops its node and releases the directory.
 //!
@@ -211,7 +211,8 @@ impl SharingProcess {
 
             // Step 1: try to become the host. A failure ends the initial open, but a former guest carries on, because
             // another process may succeed in taking over.
-            if self.succession.tries_lock() {
+            let may_have_missed_host = self.options.visits_host && !self.succession.has_joined();
+            if self.succession.tries_lock() || may_have_missed_host {
                 let began = Instant::now();
                 match self.try_running_map().await {
                     Ok(AfterAttempt::End(fault)) => return Ok(fault),
@@ -256,6 +257,11 @@ impl SharingProcess {
             // The command must be able to tell a host that is late from a directory that is in use.
             JoinError::Silent(why) if self.options.command_timeout.is_some() => {
                 return Err(StartError::NotReady(why.clone()));
+            }
+            // A stand-in serves no guest, and gives way only to a read-only open that asks for the directory itself.
+            JoinError::HostLeft if self.options.visits_host && !self.succession.has_joined() => {
+                let path = self.path.to_path_buf();
+                return Err(OpenError::InUse { path, pid: self.dir.latest_writer_pid() }.into());
             }
             JoinError::Io(error) => error.kind() == io::ErrorKind::PermissionDenied,
             JoinError::Silent(_) => true,
@@ -330,12 +336,18 @@ impl SharingProcess {
         Ok(AfterAttempt::End(self.run_as_host(Hosting { node: *node, seat }).await))
     }
 
-    /// Opens the files read-only and without a lock, and serves this process from their current state until the map is
-    /// closed. A command that only reads does this after it has lost its host.
-    async fn read_alone(&self) -> Result<AfterAttempt, StartError> {
-        let options = OpenOptions { is_shared: false, ..self.options.clone() };
+    /// Opens the files read-only, and serves this process from their current state until the map is closed. A reader
+    /// does this after it has lost its host.
+    async fn read_alone(&mut self) -> Result<AfterAttempt, StartError> {
+        if self.options.visits_host && self.dir.occupant() == Occupant::Host {
+            return Ok(AfterAttempt::Search);
+        }
+
+        // Do not wait for the directory, whose holder may be the next host.
+        let options =
+            OpenOptions { is_shared: false, lock_timeout: Some(Duration::ZERO), ..self.options.clone() };
         let opened = tokio::select! {
-            opened = Node::open_with(&*self.path, options) => opened,
+            opened = Node::open_unshared(self.path.to_path_buf(), options) => opened,
             _ = self.wait_for_ending() => return Ok(AfterAttempt::End(None)),
         };
         let node = match opened {
@@ -343,7 +355,9 @@ impl SharingProcess {
             opened => opened?,
         };
 
+        self.clerk.refuse_writes();
         self.send_calls_to(&node);
+        self.finish_open(Ok(()));
         tokio::select! {
             _ = self.wait_for_ending() => node.stop_abruptly(),
             _ = node.stop_reason() => {}

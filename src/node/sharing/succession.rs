@@ -61,8 +61,8 @@ pub enum Role {
     /// The `raftmap` command when it writes. It runs the map only for itself, and only until a program wants the map:
     /// see `stand_in`.
     StandIn,
-    /// The `raftmap` command when it only reads. It needs a host for its open. If that host exits and no other follows,
-    /// it reads the files by itself, without a lock.
+    /// A process that only reads, and has found a host. If that host exits and no other follows, the process reads the
+    /// files by itself. The `raftmap` command does so without a lock, and a program as any read-only open.
     Reader,
     /// A process that never runs the map, and waits for a host.
     Guest,
