@@ -95,7 +95,8 @@ type StartFuture = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>
 /// A member of a cluster, running in this process. It is also a client ([`Clerk`]): calls go to its own replica if that is the
 /// leader, and to the leader otherwise.
 ///
-/// Dropping it stops it abruptly and returns at once, so its data directory may stay locked for a moment. Use
+/// **Keep it for as long as the member is to run:** a [clerk](Self::clerk) does not keep it alive. Dropping it logs a warning,
+/// stops the member abruptly and returns at once, so its data directory may stay locked for a moment. Use
 /// [`shutdown`](Self::shutdown) for a graceful stop. A [private map](Self::open) first finishes the writes in its log, in the
 /// background.
 #[derive(Debug)]
@@ -544,6 +545,21 @@ impl Node {
         self.shared.is_stopping.store(true, Ordering::Release);
     }
 
+    /// Logs a warning unless the member was told to stop, or has stopped by itself. Its clerks keep working through the
+    /// other members, so nothing else would show that the cluster has lost one.
+    fn warn_if_dropped_while_running(&self) {
+        let is_ending = self.shared.is_stopping.load(Ordering::Acquire) || self.shared.inbox.is_closed();
+        if is_ending || *self.has_stopped.borrow() || std::thread::panicking() {
+            return;
+        }
+
+        tracing::warn!(
+            node = self.options.config.id,
+            "a running member was dropped, and stops abruptly, while its clients go on without it: keep the node for as \
+             long as it is to run, and then shut it down"
+        );
+    }
+
     /// Makes the node stop without flushing anything or notifying anybody. Returns without waiting for its threads.
     pub(crate) fn stop_abruptly(&self) {
         // A forked child must not stop its parent's node, and after a graceful shutdown there is nothing left to stop.
@@ -588,6 +604,8 @@ impl Drop for Node {
         }
 
         if !self.is_private {
+            self.warn_if_dropped_while_running();
+
             // The client outlives the node, which has renewed its certificate so far.
             self.clerk.follow_identity_files(self.options.config.identity.as_deref());
             return self.stop_abruptly();

@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raftmap::blocking::Map;
@@ -182,4 +184,47 @@ fn the_closure_of_a_transaction_runs_in_the_callers_runtime() {
     let own = Runtime::new().unwrap();
     let id = Some(own.handle().id());
     assert_eq!(own.block_on(async { seen() }), (id, id));
+}
+
+/// Counts the warnings about a dropped node.
+struct DropWarnings(Arc<AtomicUsize>);
+
+impl tracing::Subscriber for DropWarnings {
+    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() == tracing::Level::WARN
+    }
+
+    fn event(&self, event: &tracing::Event<'_>) {
+        if format!("{event:?}").contains("was dropped") {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::Id {
+        tracing::Id::from_u64(1)
+    }
+    fn record(&self, _: &tracing::Id, _: &tracing::span::Record<'_>) {}
+    fn record_follows_from(&self, _: &tracing::Id, _: &tracing::Id) {}
+    fn enter(&self, _: &tracing::Id) {}
+    fn exit(&self, _: &tracing::Id) {}
+}
+
+#[test]
+fn only_the_drop_of_a_running_member_logs_a_warning() {
+    run_in_own_process(|dir| {
+        let warnings = Arc::<AtomicUsize>::default();
+        tracing::subscriber::set_global_default(DropWarnings(warnings.clone())).unwrap();
+        let start = async |name: &str| raftmap::local_cluster(1, dir.join(name)).await.unwrap().remove(0);
+
+        drop(MapKind::Start.open_map(&dir.join("blocking")));
+        Runtime::new().unwrap().block_on(async {
+            start("shut down").await.shutdown().await.unwrap();
+            start("crashed").await.crash();
+            drop(Node::temporary().await.unwrap());
+            assert_eq!(warnings.load(Ordering::Relaxed), 0);
+
+            let _clerk = start("dropped").await.clerk();
+            assert_eq!(warnings.load(Ordering::Relaxed), 1);
+        });
+    });
 }
