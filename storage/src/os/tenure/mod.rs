@@ -18,7 +18,8 @@
 //! A writer on a local file system takes part if the folder exists, since a sandbox may use the same volume. Otherwise
 //! it has no token and no thread. So a newcomer that finds a log without a token first leaves a *challenge* in its place,
 //! and treats that as a held token. The local writer looks for the folder before each write and in step 4, and answers by
-//! removing the challenge. If it finds a real token, it has been replaced.
+//! removing the challenge. If it finds a real token, it has been replaced. Beside a log, a first token therefore only
+//! ever replaces a challenge that has stood for five seconds. An empty record is no vacancy: it is what an answer leaves.
 
 mod handover;
 mod record;
@@ -31,7 +32,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftmap_process::fork::Origin;
 use rustix::time::{ClockId, clock_gettime};
@@ -74,6 +75,8 @@ struct FoundWithoutToken {
     tokens: Vec<String>,
     /// The [`handover::log_digest`].
     log: blake3::Hash,
+    /// If there were no tokens: the name of the challenge that the process has left since, and when.
+    challenge: OnceLock<(String, Instant)>,
 }
 
 impl FoundWithoutToken {
@@ -199,25 +202,43 @@ impl Tenure {
         };
         match current {
             Standing::LocksOnly if record.exists() && !record.answer_challenge()? => Ok(Standing::Lost),
-            Standing::AwaitsSpace(token) => self.take_late(record, |names| exchange(names, token)),
+            Standing::AwaitsSpace(token) => self.take_late(record, current, |names| exchange(names, token)),
             Standing::Holds(token) => exchange(&[token.name()], token),
             Standing::LocksOnly | Standing::Lost | Standing::Ended => Ok(current),
         }
     }
 
     /// Tries again to `take` the token, for which the disk had no space. The tenure is lost if another process has
-    /// written meanwhile, because this process would continue the log from where it has read it.
+    /// written meanwhile, because this process would continue the log from where it has read it. Returns `waiting` until
+    /// a challenge is old enough.
     fn take_late(
         &self,
         record: &OwnerRecord,
+        waiting: Standing,
         take: impl FnOnce(&[String]) -> io::Result<Standing>,
     ) -> io::Result<Standing> {
         let Some(found) = self.0.found.get() else { return Ok(Standing::Lost) };
-        if record.tokens()? != found.tokens {
+        let challenge = found.challenge.get();
+        let names = challenge.map_or(&found.tokens[..], |(name, _)| std::slice::from_ref(name));
+        if record.tokens()? != names {
             return Ok(Standing::Lost);
         }
 
-        match take(&found.tokens)? {
+        // The disk had no space for a challenge either, so a writer without a token is yet to be asked.
+        if names.is_empty() && record.may_have_log() {
+            match record.challenge() {
+                Ok(Some(name)) => _ = found.challenge.set((name, Instant::now())),
+                Ok(None) => return Ok(Standing::Lost),
+                Err(error) if is_no_space(&error) => {}
+                Err(error) => return Err(error),
+            }
+            return Ok(waiting);
+        }
+        if challenge.is_some_and(|(_, left_at)| left_at.elapsed() < STALE_AFTER) {
+            return Ok(waiting);
+        }
+
+        match take(names)? {
             Standing::Holds(_) if !found.has_same_log(record) => Ok(Standing::Lost),
             standing => Ok(standing),
         }
@@ -281,6 +302,11 @@ impl TenureGuard {
         if is_trusted && !record.exists() {
             return Ok(Self::new(record, Standing::LocksOnly));
         }
+
+        // The last writer may have ended before it could answer a challenge. Its successor answers in its place.
+        if is_trusted && record.is_challenged() && record.answer_challenge().map_err(LockError::Io)? {
+            return Ok(Self::new(record, Standing::LocksOnly));
+        }
         Self::take_token(record, mounts::lock_domain(base, dir), request)
     }
 
@@ -305,9 +331,13 @@ impl TenureGuard {
 
         let mut not_taken = None;
         let take = |names: &[String]| {
-            // The record is empty again whenever a local writer has answered the challenge.
-            let is_answered = names.is_empty() && record.challenge()?;
-            match if is_answered { Ok(false) } else { record.exchange(names, &token) } {
+            // The record is empty again whenever a local writer has answered a challenge, whoever has left it.
+            let taken = if names.is_empty() && record.may_have_log() {
+                record.challenge().map(|_| false)
+            } else {
+                record.exchange(names, &token)
+            };
+            match taken {
                 Err(error) if is_no_space(&error) => {
                     not_taken = Some(names.to_vec());
                     Ok(true)
@@ -315,7 +345,11 @@ impl TenureGuard {
                 taken => taken,
             }
         };
-        record.challenge().map_err(LockError::Io)?;
+
+        // Ask before the wait begins, in which an empty record counts as an answer.
+        if record.may_have_log() && record.tokens().map_err(LockError::Io)?.is_empty() {
+            let _repeated_by_take = record.challenge();
+        }
         let predecessor = record.await_vacancy(domain, request, take)?;
 
         let mut guard = match not_taken {
@@ -332,7 +366,7 @@ impl TenureGuard {
     fn awaiting_space(record: OwnerRecord, token: Token, tokens: Vec<String>) -> io::Result<Self> {
         let log = handover::log_digest(&record.base, &record.dir)?;
         let guard = Self::new(record, Standing::AwaitsSpace(token));
-        guard.tenure.0.found.get_or_init(|| FoundWithoutToken { tokens, log });
+        guard.tenure.0.found.get_or_init(|| FoundWithoutToken { tokens, log, challenge: OnceLock::new() });
         Ok(guard)
     }
 

@@ -11,7 +11,6 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, mkdirat, renameat, statat};
 use rustix::io::Errno;
 
 use super::token::{self, LockDomain, Predecessor, STALE_AFTER, Token};
-use crate::error::is_no_space;
 use crate::fs::{Fs, LOCK, LockError};
 use crate::names::OWNER_RECORD_DIR;
 use crate::node_file::NODE_FILE_NAME;
@@ -98,19 +97,23 @@ impl OwnerRecord {
         }
     }
 
-    /// Leaves a challenge to a writer that relies on its locks alone, if the directory has a log and no token. Returns
-    /// whether there is now a name to wait for. A full disk takes no challenge.
-    pub(super) fn challenge(&self) -> io::Result<bool> {
-        let has_log = statat(self.base.fd(), self.dir.join(NODE_FILE_NAME), AtFlags::empty()).is_ok();
-        if !has_log || !self.tokens()?.is_empty() {
-            return Ok(false);
-        }
+    /// Returns whether the directory may have a log, and so perhaps a writer that relies on its locks alone.
+    pub(super) fn may_have_log(&self) -> bool {
+        let found = statat(self.base.fd(), self.dir.join(NODE_FILE_NAME), AtFlags::empty());
+        !matches!(found, Err(Errno::NOENT))
+    }
 
+    /// Leaves a challenge to a writer that relies on its locks alone, and returns its name. Returns `None` if the record
+    /// already has a challenge or a token.
+    pub(super) fn challenge(&self) -> io::Result<Option<String>> {
         let number = u128::from_le_bytes(OsFs.entropy()?) as u64;
-        match self.create(number, &token::challenge_name(number)) {
-            Err(error) if is_no_space(&error) => Ok(false),
-            created => created.map(|_| true),
-        }
+        let name = token::challenge_name(number);
+        Ok(self.create(number, &name)?.then_some(name))
+    }
+
+    /// Returns whether the record holds a challenge, and nothing else.
+    pub(super) fn is_challenged(&self) -> bool {
+        matches!(self.tokens().as_deref(), Ok([name]) if token::is_challenge(name))
     }
 
     /// Removes a challenge, which shows its author that this writer runs. Returns `false` if the record has a real token.

@@ -1,6 +1,7 @@
 //! Writers that do not see each other's locks, on a real directory.
 
 use std::fs;
+use std::sync::atomic::AtomicBool;
 
 use super::*;
 use crate::fs::{DirectoryLockMode, File};
@@ -14,6 +15,12 @@ fn request() -> LockRequest {
 
 fn take(dir: &Path, domain: u64) -> Result<TenureGuard, LockError> {
     TenureGuard::take_token(OwnerRecord::of(&BaseDir::CURRENT, dir), LockDomain::new(domain), &request())
+}
+
+fn directory_with_log() -> tempfile::TempDir {
+    let temp = tempfile::tempdir().unwrap();
+    fs::write(temp.path().join(crate::node_file::NODE_FILE_NAME), "").unwrap();
+    temp
 }
 
 fn tokens(dir: &Path) -> Vec<String> {
@@ -134,9 +141,8 @@ fn a_process_without_space_for_its_token_stops_once_another_writes() {
 
 #[test]
 fn a_writer_without_a_token_keeps_a_newcomer_out_by_answering_its_challenge() {
-    let temp = tempfile::tempdir().unwrap();
+    let temp = directory_with_log();
     let dir = temp.path();
-    fs::write(dir.join(crate::node_file::NODE_FILE_NAME), "").unwrap();
     let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
 
     std::thread::scope(|scope| {
@@ -149,6 +155,56 @@ fn a_writer_without_a_token_keeps_a_newcomer_out_by_answering_its_challenge() {
     });
     first.tenure.check_write().unwrap();
     assert!(!is_recorded(&BaseDir::CURRENT, dir));
+}
+
+#[test]
+fn a_writer_that_answers_keeps_any_number_of_newcomers_out() {
+    let temp = directory_with_log();
+    let dir = temp.path();
+    let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
+    let is_over = AtomicBool::new(false);
+
+    let is_displaced = std::thread::scope(|scope| {
+        // Further newcomers, whose challenges come and go between two looks of the others.
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                OwnerRecord::of(&BaseDir::CURRENT, dir).challenge().unwrap();
+                std::thread::sleep(Duration::from_micros(100));
+            }
+        });
+        let newcomers = [(); 32].map(|()| scope.spawn(|| (0..10).any(|_| take(dir, 2).is_ok())));
+        while !newcomers.iter().all(|newcomer| newcomer.is_finished()) && first.tenure.confirm().is_ok() {
+            std::thread::yield_now();
+        }
+        is_over.store(true, Ordering::Relaxed);
+        newcomers.into_iter().any(|newcomer| newcomer.join().unwrap())
+    });
+    assert!(!is_displaced);
+    first.tenure.check_write().unwrap();
+}
+
+#[test]
+fn a_process_that_found_no_space_for_a_challenge_leaves_one_before_it_writes() {
+    let temp = directory_with_log();
+    let dir = temp.path();
+    let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
+    let token = Token { holder: 1, domain: None, renewals: Some(0) };
+    let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
+    let late = TenureGuard::awaiting_space(record, token, Vec::new()).unwrap();
+
+    for _before_and_after_the_challenge in 0..2 {
+        assert_eq!(late.tenure.check_write().unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
+    first.tenure.check_write().unwrap();
+    assert_eq!(late.tenure.check_write().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+}
+
+#[test]
+fn a_local_writer_answers_the_challenge_to_its_predecessor() {
+    let temp = directory_with_log();
+    OwnerRecord::of(&BaseDir::CURRENT, temp.path()).challenge().unwrap();
+    let _next = TenureGuard::begin(&BaseDir::CURRENT, temp.path(), true, &request()).unwrap();
+    assert!(!is_recorded(&BaseDir::CURRENT, temp.path()));
 }
 
 /// On a full disk, its successor cannot copy the files away.
