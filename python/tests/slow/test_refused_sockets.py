@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 from support import PATIENCE, Programs
-from test_mounts import mounted
+from test_mounts import ask, mounted, obey, run
 
 import raftmap
 
@@ -61,6 +61,23 @@ def test_workers_share_a_map_in_a_folder_that_keeps_a_dead_hosts_socket(tmp_path
         raftmap.open(path) as guest,
     ):
         assert guest.incr("n") == 2
+
+
+def test_a_map_on_exfat_fuse_is_shared_and_opens_again(tmp_path):
+    image = tmp_path / "image"
+    run("truncate", "--size", "200M", image)
+    run("mkfs.exfat", image)
+
+    with mounted(tmp_path / "stick", "mount", "-t", "exfat-fuse", "-o", "loop", image) as stick:
+        path = stick / "map"
+        for count in (1, 2):
+            with raftmap.open(path) as host, Programs(tmp_path) as programs:
+                assert host.incr("n") == count
+                assert ask(programs.call(obey, str(path)), "get") == str(count)
+                assert not (path / "SOCKET").exists()
+
+            # A kill just after the `bind` leaves this file, and so did 0.7.0.
+            (path / "SOCKET").touch()
 
 
 def test_a_lone_process_needs_no_socket_and_a_second_is_told_what_to_do(tmp_path):

@@ -60,7 +60,12 @@ impl SharedDir {
         // gives the file the mode of the descriptor, and other systems only change it by the path.
         let mode = Mode::RUSR | Mode::WUSR;
         let has_mode = rustix::fs::fchmod(&socket, mode).is_ok();
-        with_socket_address(base, self.0.path(), |address| rustix::net::bind(&socket, address))?;
+        let bound = with_socket_address(base, self.0.path(), |address| rustix::net::bind(&socket, address));
+        if bound.is_err() && has_failed_socket(base) {
+            self.remove_socket();
+            return Err(Errno::NOTSUP.into());
+        }
+        bound?;
 
         let set_mode_by_path = || chmodat(base.fd(), SOCKET, mode, AtFlags::empty());
         if !has_mode {
@@ -87,11 +92,13 @@ impl SharedDir {
         socket.convert(|socket| Ok(socket.into()))
     }
 
-    /// Unlinks the socket, unless another kind of file has its name. The caller must hold the directory's lock.
+    /// Unlinks the socket, or what a failed attempt to make one has left. Leaves any other file of that name. The caller
+    /// must hold the directory's lock.
     pub fn remove_socket(&self) {
         let Ok(base) = self.0.base() else { return };
         let found = statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW);
-        if found.is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Socket) {
+        let is_socket = found.is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Socket);
+        if is_socket || has_failed_socket(base) {
             let _left_to_the_next_host = base.remove(Path::new(SOCKET));
         }
     }
@@ -118,6 +125,14 @@ impl SharedDir {
         }
         Ok(stream)
     }
+}
+
+/// Returns whether the socket's name is that of an empty regular file on a FUSE or network file system. Some of these,
+/// such as exfat-fuse, make such a file when they are asked for a socket, and `bind` then fails.
+fn has_failed_socket(base: &BaseDir) -> bool {
+    let Ok(found) = statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW) else { return false };
+    let is_empty_file = FileType::from_raw_mode(found.st_mode) == FileType::RegularFile && found.st_size == 0;
+    is_empty_file && mounts::may_be_mounted_twice(base.fd())
 }
 
 /// Fails with `ENOTSUP` if the file system keeps the socket of a dead host, as the shared folders of a virtual machine may.
