@@ -191,7 +191,14 @@ impl<E: ReplicaEnvironment> ReplicaDriverState<E> {
                 &mut self.replica,
                 &mut self.effects,
             );
-            self.replica.advance(self.started.elapsed(), &mut self.effects)
+            let outcome = self.replica.advance(self.started.elapsed(), &mut self.effects)?;
+
+            if let Some(tenure) = shared.shelf.tenure.get()
+                && !self.replica.has_leases_to_spare()
+            {
+                tenure.settle();
+            }
+            Ok(outcome)
         }));
         self.next = match advanced {
             Err(_) => ReplicaDriverAction::End(Err(StopReason::Thread("the replica".into()))),

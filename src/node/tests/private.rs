@@ -118,6 +118,32 @@ fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() 
 }
 
 #[test]
+fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
+    for is_shared in [false, true] {
+        let mut cluster = sole_voter(Limits { sessions: 1, ..Limits::default() });
+        let session = cluster.open_session(0);
+        cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
+        let lock = |cluster: &TestCluster| cluster.map().get(b"lock").unwrap();
+        let (before, end) = (lock(&cluster), cluster.map().next_key_expiry());
+
+        let replica = &mut cluster.nodes[0].0;
+        replica.start_as_private_map(None);
+        if is_shared {
+            replica.share_private_map(true);
+        }
+        replica.spare_earlier_leases();
+        assert!(replica.has_leases_to_spare());
+        cluster.run_ticks(1);
+        assert!(!cluster.nodes[0].0.has_leases_to_spare());
+
+        cluster.begin_next_run(None);
+        assert_eq!((lock(&cluster), cluster.map().next_key_expiry()), (before, end));
+        cluster.sleep(HOUR + TICK);
+        assert_eq!(lock(&cluster), None);
+    }
+}
+
+#[test]
 fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
     let mut cluster = sole_voter(Limits::default());
     let before = cluster.map().applied();

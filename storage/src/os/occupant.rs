@@ -12,6 +12,7 @@ use std::path::Path;
 use super::base::BaseDir;
 use super::file_lock::{LockMode, is_blocked};
 use super::lock::read_holder_pid;
+use super::tenure;
 use crate::fs::LOCK;
 use crate::names::HOST_LOCK_FILE;
 
@@ -75,12 +76,21 @@ pub(super) fn is_host_file_locked(base: &BaseDir, dir: &Path) -> bool {
     is_blocked(base, &dir.join(HOST_LOCK_FILE), LockMode::Shared)
 }
 
+/// Returns the process id in `LOCK`, unless a writer on another mount has recorded it. The locks of this mount may then
+/// still be held by the process that was replaced, whose id is lost.
+pub(super) fn latest_writer_pid(base: &BaseDir, dir: &Path) -> Option<u32> {
+    if tenure::was_written_elsewhere(base, dir) {
+        return None;
+    }
+    read_holder_pid(base, &dir.join(LOCK))
+}
+
 /// Returns the id of the process that writes to `dir`, or `None` if the id recorded in `LOCK` would mislead.
 ///
 /// Readers and guests do not record their ids, so the id is stale unless a writer is present. And the caller asks about
 /// another process, so an id equal to its own must come from another PID namespace.
 pub(super) fn writer_pid(base: &BaseDir, dir: &Path) -> Option<u32> {
-    let pid = read_holder_pid(base, &dir.join(LOCK))?;
+    let pid = latest_writer_pid(base, dir)?;
     if pid == std::process::id() || !Occupant::of(base, dir).writes() {
         return None;
     }

@@ -49,7 +49,7 @@ use rustix::process::{Uid, geteuid};
 use super::file_lock::{FileLock, LockMode};
 use super::holders::LockHolderRegistration;
 use super::interruption::Interruption;
-use super::lock::{LockRequest, PidFile, read_holder_pid};
+use super::lock::{LockRequest, PidFile};
 use super::occupant::{self, Occupant};
 use super::socket::SOCKET;
 use super::tenure::{self, TenureGuard};
@@ -102,7 +102,8 @@ pub struct HostLock {
     _listed: LockHolderRegistration,
     /// Whether no other process held `LOCK` at the host's start, so that none can have a session or a lease. This is
     /// `false` if `LOCK` was missing, because other processes may still hold the deleted file, and after a writer
-    /// on another mount that may only be paused.
+    /// on another mount that may only be paused. It tells nothing of leases that are held on other mounts: see
+    /// [`Tenure::is_settled`](super::Tenure::is_settled).
     pub is_alone: bool,
     /// Whether the other holders of `LOCK` can take over. A host that serves only its own process clears this.
     pub serves_guests: bool,
@@ -345,9 +346,15 @@ impl SharedDir {
     }
 
     /// Returns the id of the process that last locked the directory for writing. That process may have ended, or have
-    /// another id in this PID namespace.
+    /// another id in this PID namespace. Returns `None` for a process that came through another mount.
     pub fn latest_writer_pid(&self) -> Option<u32> {
-        read_holder_pid(self.0.base().ok()?, Path::new(LOCK))
+        occupant::latest_writer_pid(self.0.base().ok()?, Path::new(HERE))
+    }
+
+    /// Returns whether a process on another mount has the owner's token, so that [`Self::try_host`] must wait.
+    #[doc(hidden)]
+    pub fn is_held_elsewhere(&self) -> bool {
+        self.0.base().is_ok_and(|base| tenure::is_held_elsewhere(base, Path::new(HERE)))
     }
 
     /// Returns whether the client sessions and leases in the map may belong to processes that are still running.
@@ -360,9 +367,15 @@ impl SharedDir {
             Occupant::Readers => {
                 let Ok(base) = self.0.base() else { return false };
                 occupant::has_latest_writer_taken_host_file(base, Path::new(HERE))
+                    || self.may_have_clients_elsewhere()
             }
-            Occupant::UnsharedWriter | Occupant::Nobody => false,
+            Occupant::UnsharedWriter | Occupant::Nobody => self.may_have_clients_elsewhere(),
         }
+    }
+
+    /// Returns whether the leases in the map may belong to processes on another mount, of which the locks tell nothing.
+    fn may_have_clients_elsewhere(&self) -> bool {
+        self.0.base().is_ok_and(|base| tenure::may_have_clients_elsewhere(base, Path::new(HERE)))
     }
 
     /// Opens `NODE` as proof of the `wanted` access. Falls back to read access if this process may not write the file.

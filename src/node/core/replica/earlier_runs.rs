@@ -12,6 +12,10 @@
 //! - The map has [missed the end of a TTL](super::private_time) in the middle of a run, for example because its process
 //!   was suspended.
 //!
+//! After a writer on another mount, nothing shows whether its clients are alive. The cleanup then *spares* the leased
+//! keys: it sets each one's TTL again, to the same end but without the mark of a lease. Such a key lasts until its TTL
+//! ends, whatever opens follow, and of whatever release.
+//!
 //! The cleanup works in rounds. Each round proposes ordinary log entries for what the applied map still holds. So a
 //! crash at any point leaves the rest to the next run, and a map without leftovers writes nothing. None of these
 //! entries counts against the quota.
@@ -27,7 +31,8 @@ use raftmap_storage::types::Position;
 use super::private_time::PrivateMapClocks;
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{
-    Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
+    Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Transact,
+    Transaction, Write,
 };
 use crate::node::core::wall_clock::WallClockMapping;
 use crate::raft::Version;
@@ -51,6 +56,8 @@ pub(super) struct StartupCleanup {
     is_stalled: bool,
     /// Whether sessions and leased keys are kept, so that only expired keys are removed.
     keeps_clients: bool,
+    /// Whether the leased keys become ordinary keys with a TTL, because their holders may run on another mount.
+    spares_leases: bool,
     /// Whether the map has already served requests in this run, and is only catching up after a pause.
     is_mid_run: bool,
 }
@@ -86,6 +93,19 @@ impl Replica {
         self.cleanup = Some(StartupCleanup { keeps_clients, ..StartupCleanup::default() });
     }
 
+    /// Makes the cleanup leave every leased key to its TTL, for this run and all later ones. Must be called before the
+    /// first input, and after the two methods above.
+    pub(in crate::node) fn spare_earlier_leases(&mut self) {
+        if let Some(cleanup) = &mut self.cleanup {
+            cleanup.spares_leases = true;
+        }
+    }
+
+    /// Returns whether the log may still have leases that [`Self::spare_earlier_leases`] is to spare.
+    pub(in crate::node) fn has_leases_to_spare(&self) -> bool {
+        self.cleanup.is_some_and(|cleanup| cleanup.spares_leases)
+    }
+
     /// Returns whether no client can outlive this node: the map is private, and not shared. Only such a map's sessions
     /// need not expire.
     pub(super) fn clients_end_with_node(&self) -> bool {
@@ -95,11 +115,10 @@ impl Replica {
     /// Begins to remove the keys that have expired by now, before any further request is served. A cleanup that is
     /// under way starts over with the new log time.
     pub(super) fn begin_cleanup_of_expired_keys(&mut self) {
-        let (keeps_clients, is_mid_run) = match self.cleanup {
-            Some(running) => (running.keeps_clients, running.is_mid_run),
-            None => (true, true),
-        };
-        self.cleanup = Some(StartupCleanup { keeps_clients, is_mid_run, ..StartupCleanup::default() });
+        self.cleanup = Some(match self.cleanup {
+            Some(running) => StartupCleanup { started_at: None, is_stalled: false, ..running },
+            None => StartupCleanup { keeps_clients: true, is_mid_run: true, ..StartupCleanup::default() },
+        });
     }
 
     /// Returns whether reads must wait for the cleanup. They do not wait if the cleanup is stalled or the disk is full.
@@ -145,7 +164,7 @@ impl Replica {
         };
 
         // A round that finds nothing to remove ends the cleanup.
-        let result = self.propose_cleanup_round(now, log_time, cleanup.keeps_clients);
+        let result = self.propose_cleanup_round(now, log_time, cleanup);
         let has_proposed = self.raft.last_index() > last_before;
         if result.is_ok() && !has_proposed {
             self.cleanup = None;
@@ -168,7 +187,7 @@ impl Replica {
         &mut self,
         now: Duration,
         at: LogTime,
-        keeps_clients: bool,
+        cleanup: StartupCleanup,
     ) -> Result<(), Refusal> {
         // Keep the sessions of living clients from expiring at the log time of these entries.
         if !self.raft.is_disk_full() {
@@ -177,17 +196,23 @@ impl Replica {
 
         // Iterate over a clone, because proposing borrows the whole replica.
         let map = self.map.clone();
-        if !keeps_clients {
-            for (session, owner) in map.session_owners().take(STARTUP_REMOVALS_PER_ROUND_MAX) {
-                self.propose_cleanup_entry(at, Request::Close { owner, session })?;
-            }
+        let has_leased_keys = map.leased_keys().next().is_some();
+        let writes_leased_keys = has_leased_keys && (cleanup.spares_leases || !cleanup.keeps_clients);
 
-            // Deletes need a session. Open one only when all old sessions are being closed, so that it fits within the
-            // limit on sessions.
-            let closes_all_sessions = map.sessions_len() <= STARTUP_REMOVALS_PER_ROUND_MAX;
-            if closes_all_sessions && map.leased_keys().next().is_some() {
-                self.propose_deletes_of_leased_keys(at, &map)?;
-            }
+        // The writes to leased keys need a session, which must fit within the limit on sessions.
+        let is_at_limit = map.sessions_len() >= map.limits().sessions as usize;
+        let closed_max = if cleanup.keeps_clients {
+            usize::from(writes_leased_keys && is_at_limit)
+        } else {
+            STARTUP_REMOVALS_PER_ROUND_MAX
+        };
+        for (session, owner) in map.session_owners().take(closed_max) {
+            self.propose_cleanup_entry(at, Request::Close { owner, session })?;
+        }
+
+        let has_closed_enough = cleanup.keeps_clients || map.sessions_len() <= closed_max;
+        if writes_leased_keys && has_closed_enough {
+            self.propose_writes_to_leased_keys(at, &map, cleanup)?;
         }
 
         // Each `Tick` entry removes a batch of expired keys.
@@ -197,17 +222,29 @@ impl Replica {
         Ok(())
     }
 
-    /// Deletes one round's worth of the leased keys in `map`, in a session that is opened and closed for the purpose.
-    fn propose_deletes_of_leased_keys(&mut self, at: LogTime, map: &StateMachine) -> Result<(), Refusal> {
+    /// Deletes or spares one round's worth of the leased keys in `map`, in a session that is opened and closed for the
+    /// purpose.
+    fn propose_writes_to_leased_keys(
+        &mut self,
+        at: LogTime,
+        map: &StateMachine,
+        cleanup: StartupCleanup,
+    ) -> Result<(), Refusal> {
         // A session's id is the index of the entry that opens it.
         let owner = SessionOwner::default();
         let opened = self.propose_cleanup_entry(at, Request::Open { owner })?;
         let session = SessionId(opened.index.0);
 
-        for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {
+        for (sequence, (key, end)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {
             let id = RequestId { session, sequence, acked_below: sequence };
-            let write = Write { id, command: Command::Delete { key } };
-            self.propose_cleanup_entry(at, Request::Write { owner, write })?;
+            let request = if cleanup.spares_leases {
+                let left = Duration::from_millis(end.0.saturating_sub(at.0));
+                let transaction = Transaction::new().touch(key, left);
+                Request::Transact { owner, transact: Transact { id, transaction } }
+            } else {
+                Request::Write { owner, write: Write { id, command: Command::Delete { key } } }
+            };
+            self.propose_cleanup_entry(at, request)?;
         }
 
         self.propose_cleanup_entry(at, Request::Close { owner, session })?;

@@ -134,6 +134,9 @@ impl<F: Fs> NodeOpener<'_, F> {
         if let Some(private) = &options.private {
             configure_private_map(&mut replica, private, &files).map_err(|error| self.io_error(error))?;
         }
+        if self.fs.tenure().is_some_and(|tenure| !tenure.is_settled()) {
+            replica.spare_earlier_leases();
+        }
 
         Ok(OpenedNode {
             wal,

@@ -20,6 +20,13 @@
 //! and treats that as a held token. The local writer looks for the folder before each write and in step 4, and answers by
 //! removing the challenge. If it finds a real token, it has been replaced. Beside a log, a first token therefore only
 //! ever replaces a challenge that has stood for five seconds. An empty record is no vacancy: it is what an answer leaves.
+//!
+//! # Leases
+//!
+//! An open ends the *leases* of earlier runs, such as locks in the map, if the file locks show that their holders are
+//! gone. Those locks only speak for one domain. So a token names its domain only while every lease that an open may end
+//! is held in that domain. A writer that follows any other token first makes the leases in the map last until their TTLs
+//! end, and then [settles](Tenure::settle). If it ends before that, the token leaves the same duty to the next writer.
 
 mod handover;
 mod record;
@@ -29,7 +36,7 @@ mod token;
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -60,6 +67,10 @@ struct TenureState {
     /// Belongs to the [`TenureGuard`], so that a handle that outlives the tenure keeps no descriptor open.
     record: Weak<OwnerRecord>,
     origin: Origin,
+    /// The domain that the token names once the tenure is settled.
+    domain: Option<LockDomain>,
+    /// Whether the files are safe to use, and the map has no lease of another domain that an open would end.
+    is_settled: AtomicBool,
     /// Set if the tenure has begun as [`Standing::AwaitsSpace`].
     found: OnceLock<FoundWithoutToken>,
     standing: Mutex<Standing>,
@@ -98,10 +109,12 @@ enum Standing {
 }
 
 impl Tenure {
-    fn new(record: Weak<OwnerRecord>, standing: Standing) -> Self {
+    fn new(record: Weak<OwnerRecord>, standing: Standing, domain: Option<LockDomain>) -> Self {
         Self(Arc::new(TenureState {
             record,
             origin: Origin::current(),
+            domain,
+            is_settled: AtomicBool::new(standing == Standing::LocksOnly),
             found: OnceLock::new(),
             standing: Mutex::new(standing),
             ended: Condvar::new(),
@@ -117,6 +130,22 @@ impl Tenure {
     /// Returns whether the last renewal is so recent that no other process can have taken over. Never waits.
     pub fn is_certain(&self) -> bool {
         !self.can_lapse() || uptime_millis() < self.0.certain_until.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the directory's locks reach every process whose leases an open would end. If not, such a process
+    /// may run on another mount.
+    #[doc(hidden)]
+    pub fn is_settled(&self) -> bool {
+        self.0.is_settled.load(Ordering::Acquire)
+    }
+
+    /// Records that no open can end the leases from before this tenure early. Only the first call renews the token.
+    #[doc(hidden)]
+    pub fn settle(&self) {
+        let was_settled = self.0.is_settled.swap(true, Ordering::AcqRel);
+        if !was_settled {
+            let _repeated_by_the_next_renewal = self.renew();
+        }
     }
 
     /// Checks that this process has the newest data. Asks the file system only if a renewal is overdue.
@@ -153,19 +182,15 @@ impl Tenure {
         self.0.standing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Renews the token, and returns the new standing.
     fn renew(&self) -> io::Result<Standing> {
-        self.renew_in(None)
-    }
-
-    /// Renews the token, and returns the new standing. If a `domain` is given, the token names it from now on.
-    fn renew_in(&self, domain: Option<LockDomain>) -> io::Result<Standing> {
         self.0.origin.check_is_current()?;
         let mut standing = self.standing();
         let began = uptime_millis();
 
         let current = *standing;
         if let Some(record) = self.0.record.upgrade() {
-            *standing = self.next_standing(&record, current, domain)?;
+            *standing = self.next_standing(&record, current)?;
         }
 
         if *standing == Standing::Lost {
@@ -183,15 +208,11 @@ impl Tenure {
     }
 
     /// Makes the renewal in `record`, and returns the standing that follows `current`.
-    fn next_standing(
-        &self,
-        record: &OwnerRecord,
-        current: Standing,
-        domain: Option<LockDomain>,
-    ) -> io::Result<Standing> {
+    fn next_standing(&self, record: &OwnerRecord, current: Standing) -> io::Result<Standing> {
+        let domain = if self.is_settled() { self.0.domain } else { None };
         let exchange = |names: &[String], token: Token| {
             let renewals = token.renewals.map(|count| count + 1);
-            let next = Token { renewals, domain: domain.or(token.domain), ..token };
+            let next = Token { renewals, domain, ..token };
             match record.exchange(names, &next) {
                 Ok(true) => Ok(Standing::Holds(next)),
                 Ok(false) => Ok(Standing::Lost),
@@ -300,20 +321,20 @@ impl TenureGuard {
     ) -> Result<Self, LockError> {
         let record = OwnerRecord::of(base, dir);
         if is_trusted && !record.exists() {
-            return Ok(Self::new(record, Standing::LocksOnly));
+            return Ok(Self::new(record, Standing::LocksOnly, None));
         }
 
         // The last writer may have ended before it could answer a challenge. Its successor answers in its place.
         if is_trusted && record.is_challenged() && record.answer_challenge().map_err(LockError::Io)? {
-            return Ok(Self::new(record, Standing::LocksOnly));
+            return Ok(Self::new(record, Standing::LocksOnly, None));
         }
         Self::take_token(record, mounts::lock_domain(base, dir), request)
     }
 
-    fn new(record: OwnerRecord, standing: Standing) -> Self {
+    fn new(record: OwnerRecord, standing: Standing, domain: Option<LockDomain>) -> Self {
         let record = Arc::new(record);
         Self {
-            tenure: Tenure::new(Arc::downgrade(&record), standing),
+            tenure: Tenure::new(Arc::downgrade(&record), standing, domain),
             record,
             renewer: None,
             releases: false,
@@ -353,26 +374,29 @@ impl TenureGuard {
         let predecessor = record.await_vacancy(domain, request, take)?;
 
         let mut guard = match not_taken {
-            Some(tokens) => {
-                Self::awaiting_space(record, Token { domain, ..token }, tokens).map_err(LockError::Io)?
-            }
-            None => Self::new(record, Standing::Holds(token)),
+            Some(tokens) => Self::awaiting_space(record, token, domain, tokens).map_err(LockError::Io)?,
+            None => Self::new(record, Standing::Holds(token), domain),
         };
-        guard.take_over_from(predecessor, domain).map_err(LockError::Io)?;
+        guard.take_over_from(predecessor).map_err(LockError::Io)?;
         Ok(guard)
     }
 
     /// Begins a tenure that only reads until `token` can replace `tokens`.
-    fn awaiting_space(record: OwnerRecord, token: Token, tokens: Vec<String>) -> io::Result<Self> {
+    fn awaiting_space(
+        record: OwnerRecord,
+        token: Token,
+        domain: Option<LockDomain>,
+        tokens: Vec<String>,
+    ) -> io::Result<Self> {
         let log = handover::log_digest(&record.base, &record.dir)?;
-        let guard = Self::new(record, Standing::AwaitsSpace(token));
+        let guard = Self::new(record, Standing::AwaitsSpace(token), domain);
         guard.tenure.0.found.get_or_init(|| FoundWithoutToken { tokens, log, challenge: OnceLock::new() });
         Ok(guard)
     }
 
-    /// Starts the renewals, and makes the files safe to use. Only then does the token get its `domain` and a release,
+    /// Starts the renewals, and makes the files safe to use. Only then does the token get its domain and a release,
     /// which spare the next writer the wait and this work.
-    fn take_over_from(&mut self, predecessor: Predecessor, domain: Option<LockDomain>) -> io::Result<()> {
+    fn take_over_from(&mut self, predecessor: Predecessor) -> io::Result<()> {
         let has_token = matches!(*self.tenure.standing(), Standing::Holds(_));
         let renewed = self.tenure.clone();
         self.renewer = Some(raftmap_process::threads::spawn("raftmap-owner", move || renewed.keep_fresh())?);
@@ -385,7 +409,14 @@ impl TenureGuard {
             handover::cut_off_predecessor(base, dir, &self.tenure)?;
         }
 
-        self.tenure.renew_in(domain)?;
+        let is_settled = match predecessor {
+            Predecessor::EndedHere | Predecessor::GoneHere => true,
+            Predecessor::EndedElsewhere | Predecessor::Silent => false,
+            Predecessor::Unrecorded => !self.record.may_have_log(),
+        };
+        self.tenure.0.is_settled.store(is_settled, Ordering::Release);
+        self.tenure.renew()?;
+
         self.releases = true;
         self.follows_silent_writer = predecessor == Predecessor::Silent;
         Ok(())
@@ -443,6 +474,35 @@ impl Drop for TenureGuard {
 /// Returns whether `dir` has an owner's record.
 pub(super) fn is_recorded(base: &BaseDir, dir: &Path) -> bool {
     OwnerRecord::of(base, dir).exists()
+}
+
+/// Returns whether leases in the map in `dir` may be held by processes whom this mount's locks do not reach. A writer
+/// would then begin a tenure that is not [settled](Tenure::is_settled). Changes nothing.
+pub(super) fn may_have_clients_elsewhere(base: &BaseDir, dir: &Path) -> bool {
+    let Ok(names) = OwnerRecord::of(base, dir).tokens() else { return true };
+    if names.iter().all(|name| token::is_challenge(name)) {
+        return !base.open_dir(dir).is_ok_and(|opened| mounts::are_locks_trusted(&opened));
+    }
+
+    let predecessor = Predecessor::of(&names, Duration::ZERO, mounts::lock_domain(base, dir));
+    !matches!(predecessor, Some(Predecessor::EndedHere | Predecessor::GoneHere))
+}
+
+/// Returns the token of `dir` if it names another domain than this mount's.
+fn token_of_other_domain(base: &BaseDir, dir: &Path) -> Option<Token> {
+    let names = OwnerRecord::of(base, dir).tokens().ok()?;
+    let token = Token::parse(names.first()?)?;
+    (token.domain.is_some() && token.domain != mounts::lock_domain(base, dir)).then_some(token)
+}
+
+/// Returns whether the latest writer of `dir` is known to have been on another mount.
+pub(super) fn was_written_elsewhere(base: &BaseDir, dir: &Path) -> bool {
+    token_of_other_domain(base, dir).is_some()
+}
+
+/// Returns whether a process on another mount has the token of `dir`. That process may have been killed.
+pub(super) fn is_held_elsewhere(base: &BaseDir, dir: &Path) -> bool {
+    token_of_other_domain(base, dir).is_some_and(|token| token.renewals.is_some())
 }
 
 /// Waits until no process beyond the reach of the locks writes to `dir`. The caller only reads, and has found the locks

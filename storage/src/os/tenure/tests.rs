@@ -1,7 +1,6 @@
 //! Writers that do not see each other's locks, on a real directory.
 
 use std::fs;
-use std::sync::atomic::AtomicBool;
 
 use super::*;
 use crate::fs::{DirectoryLockMode, File};
@@ -50,6 +49,18 @@ fn a_token_is_released_unless_it_has_heirs() {
         drop(guard);
         assert_eq!(tokens(temp.path())[0].ends_with("free"), !has_heirs);
     }
+}
+
+#[test]
+fn a_tenure_after_another_domain_is_unsettled_until_some_writer_settles() {
+    let temp = tempfile::tempdir().unwrap();
+    let is_settled_in = |domain| take(temp.path(), domain).unwrap().tenure.is_settled();
+    assert!(is_settled_in(1), "a new directory has no leases");
+    assert!(is_settled_in(1));
+
+    assert_eq!([2, 2, 1].map(is_settled_in), [false; 3]);
+    take(temp.path(), 2).unwrap().tenure.settle();
+    assert!(is_settled_in(2));
 }
 
 /// The first writer's clock has not advanced, as in a virtual machine that was paused.
@@ -115,7 +126,7 @@ fn a_process_that_found_no_space_for_its_token_writes_only_if_no_other_has_writt
         let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
         let found = record.tokens().unwrap();
         let token = Token { holder: 1, domain: None, renewals: Some(0) };
-        let late = TenureGuard::awaiting_space(record, token, found).unwrap();
+        let late = TenureGuard::awaiting_space(record, token, None, found).unwrap();
 
         if was_written {
             fs::write(dir.join(SEGMENT), "new").unwrap();
@@ -130,7 +141,7 @@ fn a_process_without_space_for_its_token_stops_once_another_writes() {
     fs::write(temp.path().join(SEGMENT), "old").unwrap();
     let record = OwnerRecord::of(&BaseDir::CURRENT, temp.path());
     let token = Token { holder: 1, domain: None, renewals: Some(0) };
-    let late = TenureGuard::awaiting_space(record, token, Vec::new()).unwrap();
+    let late = TenureGuard::awaiting_space(record, token, None, Vec::new()).unwrap();
 
     late.tenure.notice_other_writer();
     assert_eq!(*late.tenure.standing(), Standing::AwaitsSpace(token));
@@ -190,7 +201,7 @@ fn a_process_that_found_no_space_for_a_challenge_leaves_one_before_it_writes() {
     let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
     let token = Token { holder: 1, domain: None, renewals: Some(0) };
     let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
-    let late = TenureGuard::awaiting_space(record, token, Vec::new()).unwrap();
+    let late = TenureGuard::awaiting_space(record, token, None, Vec::new()).unwrap();
 
     for _before_and_after_the_challenge in 0..2 {
         assert_eq!(late.tenure.check_write().unwrap_err().kind(), io::ErrorKind::StorageFull);

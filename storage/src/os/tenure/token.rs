@@ -15,7 +15,7 @@ pub(super) type LockDomain = std::num::NonZeroU64;
 pub(super) struct Token {
     /// A random number for each tenure, so that no name comes twice.
     pub(super) holder: u64,
-    /// The holder's domain. `None` if that is unknown, or while the holder has yet to cut off its predecessor.
+    /// The holder's domain. `None` if that is unknown, or until the holder's tenure is settled.
     pub(super) domain: Option<LockDomain>,
     /// How often the token was renewed, or `None` once it is released.
     pub(super) renewals: Option<u64>,
@@ -29,7 +29,7 @@ impl Token {
     }
 
     /// Returns `None` for a name of another format version.
-    fn parse(name: &str) -> Option<Self> {
+    pub(super) fn parse(name: &str) -> Option<Self> {
         let fields = name.strip_prefix(PREFIX)?.strip_prefix("1-")?.split('-');
         let mut numbers = fields.map(|field| u64::from_str_radix(field, 16).ok());
         let token = Self {
@@ -58,7 +58,7 @@ pub(super) enum Predecessor {
     /// It was of the newcomer's domain, whose locks are free. It has ended, unless it runs on a clone of this machine, or
     /// the mount only pretends to lock.
     GoneHere,
-    /// It was of another domain, and has released the token.
+    /// It has released the token, which names another domain or none. Its guests may still run.
     EndedElsewhere,
     /// It has stopped renewing the token: it is dead, or paused.
     Silent,
