@@ -351,20 +351,12 @@ impl TenureGuard {
         let token = Token { holder, domain: None, renewals: Some(0) };
 
         let mut not_taken = None;
-        let take = |names: &[String]| {
-            // The record is empty again whenever a local writer has answered a challenge, whoever has left it.
-            let taken = if names.is_empty() && record.may_have_log() {
-                record.challenge().map(|_| false)
-            } else {
-                record.exchange(names, &token)
-            };
-            match taken {
-                Err(error) if is_no_space(&error) => {
-                    not_taken = Some(names.to_vec());
-                    Ok(true)
-                }
-                taken => taken,
+        let take = |names: &[String]| match record.try_take(names, &token) {
+            Err(error) if is_no_space(&error) => {
+                not_taken = Some(names.to_vec());
+                Ok(true)
             }
+            taken => taken,
         };
 
         // Ask before the wait begins, in which an empty record counts as an answer.

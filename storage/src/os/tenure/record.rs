@@ -128,6 +128,16 @@ impl OwnerRecord {
         Ok(true)
     }
 
+    /// Replaces the tokens `names` by a newcomer's `token`. Returns `false` if a writer has shown itself.
+    pub(super) fn try_take(&self, names: &[String], token: &Token) -> io::Result<bool> {
+        // The record is empty again whenever a local writer has answered a challenge, whoever has left it.
+        if names.is_empty() && self.may_have_log() {
+            self.challenge()?;
+            return Ok(false);
+        }
+        self.exchange(names, token)
+    }
+
     /// Replaces the tokens `names` by `token`. Returns `false` if they are no longer what the record holds.
     pub(super) fn exchange(&self, names: &[String], token: &Token) -> io::Result<bool> {
         let Some((first, others)) = names.split_first() else {

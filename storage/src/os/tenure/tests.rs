@@ -173,24 +173,20 @@ fn a_writer_that_answers_keeps_any_number_of_newcomers_out() {
     let temp = directory_with_log();
     let dir = temp.path();
     let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
-    let is_over = AtomicBool::new(false);
 
-    let is_displaced = std::thread::scope(|scope| {
-        // Further newcomers, whose challenges come and go between two looks of the others.
-        scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
-                OwnerRecord::of(&BaseDir::CURRENT, dir).challenge().unwrap();
-                std::thread::sleep(Duration::from_micros(100));
-            }
-        });
-        let newcomers = [(); 32].map(|()| scope.spawn(|| (0..10).any(|_| take(dir, 2).is_ok())));
-        while !newcomers.iter().all(|newcomer| newcomer.is_finished()) && first.tenure.confirm().is_ok() {
-            std::thread::yield_now();
+    // Each newcomer has seen an empty record, into which the others' challenges come and go.
+    let is_taken_by = |holder| {
+        let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
+        let token = Token { holder, domain: None, renewals: Some(0) };
+        (0..200).any(|_| record.try_take(&[], &token).unwrap())
+    };
+    std::thread::scope(|scope| {
+        let newcomers = [1, 2, 3, 4].map(|holder| scope.spawn(move || is_taken_by(holder)));
+        while !newcomers.iter().all(|newcomer| newcomer.is_finished()) {
+            first.tenure.confirm().unwrap();
         }
-        is_over.store(true, Ordering::Relaxed);
-        newcomers.into_iter().any(|newcomer| newcomer.join().unwrap())
+        assert_eq!(newcomers.map(|newcomer| newcomer.join().unwrap()), [false; 4]);
     });
-    assert!(!is_displaced);
     first.tenure.check_write().unwrap();
 }
 
