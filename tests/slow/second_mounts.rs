@@ -99,7 +99,8 @@ fn gets_lock(dir: &Path, options: OpenOptions) -> bool {
 
 #[test]
 fn no_later_open_ends_the_lock_of_a_process_that_was_replaced_while_it_was_idle() {
-    let kinds = [OpenOptions::new(), OpenOptions::new().shared()];
+    // Any other map with a TTL keeps writing the time into its log, and so is not idle.
+    let kinds = [OpenOptions::new(), OpenOptions::new().shared()].map(OpenOptions::wall_clock_ttls);
     for first in &kinds {
         let volume = Volume::mount_twice(&[]);
         let idle = Map::open_with(&volume.folder, first.clone()).unwrap();
