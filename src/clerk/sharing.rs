@@ -108,6 +108,11 @@ impl Clerk {
         self.shared.apply_input(|state, now| state.machine.on_host_overdue(now, why));
     }
 
+    /// Makes `why` the message of the calls that time out before the next host is attached.
+    pub(crate) fn explain_wait_for_host(&self, why: String) {
+        self.shared.apply_input(|state, _| state.machine.on_host_barred(why));
+    }
+
     /// Sends a request about the node to the current host.
     pub(crate) async fn ask_host(&self, body: RequestBody) -> Result<ResponseBody> {
         self.run_node_call(body).await

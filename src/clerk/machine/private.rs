@@ -27,6 +27,7 @@
 //! |----------------------------------------|-------------------|---------------------------|
 //! | the shared map is opened               | `make_guest`      | `Guest`                   |
 //! | a connection to a host comes up        | `on_host_found`   | `Guest`                   |
+//! | a process on another mount has the map | `on_host_barred`  | `Barred`                  |
 //! | no process has taken over for too long | `on_host_overdue` | `Hostless`                |
 //! | this process has taken over            | `make_host`       | `NoGuest`                 |
 //!
@@ -52,6 +53,8 @@ pub(super) enum GuestState {
     NoGuest,
     /// The client is a guest. While there is no host, its calls wait.
     Guest,
+    /// The client is a guest for which no host can start at present. Its calls wait, and time out with this message.
+    Barred(String),
     /// The client is a guest that has been without a host for too long. Its calls fail with this message.
     Hostless(String),
 }
@@ -157,6 +160,12 @@ impl ClientMachine {
                     CallOutcome::NoAnswer
                 }
             }
+            CallOutcome::NoAnswer => match &self.guest {
+                GuestState::Barred(why) => {
+                    CallOutcome::NotDone(Refusal::NotServing { leader: None, why: why.clone() })
+                }
+                GuestState::NoGuest | GuestState::Guest | GuestState::Hostless(_) => CallOutcome::NoAnswer,
+            },
             outcome => outcome,
         }
     }
@@ -179,6 +188,13 @@ impl ClientMachine {
         self.begin_input(now);
         self.guest = GuestState::NoGuest;
         self.send_ready_calls();
+    }
+
+    /// Makes `why` the message of the calls that time out before a host is found.
+    pub fn on_host_barred(&mut self, why: String) {
+        if matches!(self.guest, GuestState::Guest) {
+            self.guest = GuestState::Barred(why);
+        }
     }
 
     /// Fails all calls with the message `why` until a host is found. Writes that may have been executed end as unknown.
@@ -259,7 +275,7 @@ impl ClientMachine {
     pub(super) fn refusal_without_server(&self) -> Option<Refusal> {
         match &self.guest {
             GuestState::NoGuest => Some(Refusal::Stopping),
-            GuestState::Guest => None,
+            GuestState::Guest | GuestState::Barred(_) => None,
             GuestState::Hostless(why) => Some(Refusal::NotServing { leader: None, why: why.clone() }),
         }
     }
