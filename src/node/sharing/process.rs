@@ -311,6 +311,13 @@ impl SharingProcess {
         if !self.files_allow_hosting() {
             return Ok(AfterAttempt::Search);
         }
+        if self.succession.has_joined() && self.dir.is_held_elsewhere() {
+            self.clerk.explain_wait_for_host(format!(
+                "the map in {} cannot be used: a process in another container or on another mount of the volume has taken \
+                 it over; calls work again once that process has closed it, or five seconds after it is killed",
+                self.path.display()
+            ));
+        }
         let seat = tokio::select! {
             seat = Seat::try_take(&self.dir, &self.path, &self.options, &self.succession, self.known_host) => seat?,
             _ = self.wait_for_ending() => return Ok(AfterAttempt::End(None)),
