@@ -110,12 +110,9 @@ impl<F: Fs> Found<F> {
 
         // Step 3: write the map as a snapshot. The pairs of a large backup were never loaded, and are streamed from its
         // file.
-        let target = save::SnapshotWriteDestination {
-            fs: &fs,
-            dir,
-            cluster: identity.cluster,
-            guard: Some(&wal.guard()),
-        };
+        let guard = wal.guard();
+        let target =
+            save::SnapshotWriteDestination { fs: &fs, dir, cluster: identity.cluster, guard: Some(&guard) };
         let position = map.applied();
         let writing = |bytes| progress.byte_counter(Step::Writing, bytes);
         let written = match &in_file {
