@@ -1,5 +1,6 @@
 //! No function and no option panics at the longest or the shortest duration, or takes the longest for a short one.
 
+use std::any::Any;
 use std::io::{Read, Write};
 use std::time::Duration;
 
@@ -22,17 +23,29 @@ const EXTREME_DURATIONS: [Duration; 5] = [
     Duration::ZERO,
 ];
 
+/// How often a call may lose its connection. Some calls have only one, which a machine that stands still loses.
+const LOST_CONNECTIONS_MAX: usize = 2;
+
 /// Runs calls that must succeed if they have a long time, and must end if they have none.
 macro_rules! check {
     ($time:expr; $($call:expr,)*) => {$(
-        let attempt = async || match within_deadline(Box::pin($call)).await.map_err(|error| raftmap::chain(&error)) {
-            // Some calls end with their one connection, which a machine that stands still loses.
-            Err(error) if error.contains("connection") && !$time.is_zero() => Err(error),
-            ended => Ok(ended.map(drop)),
-        };
-        let result = eventually(stringify!($call), attempt).await;
-        assert!(result.is_ok() || $time.is_zero(), "{} in {:?}: {result:?}", stringify!($call), $time);
+        for losses in 0.. {
+            let Err(error) = within_deadline(Box::pin($call)).await.map(drop) else { break };
+            if $time.is_zero() {
+                break;
+            }
+            let may_repeat = has_lost_connection(&error) && losses < LOST_CONNECTIONS_MAX;
+            assert!(may_repeat, "{} in {:?}: {}", stringify!($call), $time, raftmap::chain(&error));
+        }
     )*};
+}
+
+fn has_lost_connection(error: &dyn Any) -> bool {
+    let cause = match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(backup::BackupError::Cluster(cause)), _) | (_, Some(cause)) => cause,
+        _ => return false,
+    };
+    matches!(cause, Error::Unreachable { .. })
 }
 
 async fn check_deadlines(map: &Clerk, time: Duration) {

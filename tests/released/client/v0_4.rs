@@ -4,7 +4,7 @@
 
 use raftmap::{Clerk, Error, Keys};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::writes::{self, CALL_DEADLINE, PAUSE, WRITE_TIMEOUT};
 
@@ -12,6 +12,10 @@ use super::writes::{self, CALL_DEADLINE, PAUSE, WRITE_TIMEOUT};
 const BATCH: i64 = 8;
 /// All clients contend for this key.
 const HOT_KEY: &str = "hot";
+
+/// How often a client's transaction on that key may fail as contended in a whole run. A call gives up long before its
+/// deadline if one of its commits was slow, as in a failover. More failures mean that the client starves.
+const CONTENDED_MAX: u32 = 3;
 
 /// Runs rounds until `end` resolves, and returns how many. A round appends its number and makes all the other calls, so the
 /// appends stand still if one of those does.
@@ -23,12 +27,13 @@ pub(crate) async fn run(clerk: Clerk, key: String, end: impl Future) -> Result<u
     let mut end = std::pin::pin!(end);
     let mut rounds = 0;
     let mut hot_count = 0;
+    let mut contended = 0;
     while timeout(PAUSE, &mut end).await.is_err() {
         writes::append(&eager, &key, rounds).await?;
         // A transaction of a span that is lost or applied twice changes the sums.
         let before = rounds as i64 * BATCH;
         assert_eq!(add_concurrently(&own).await?, Vec::from_iter(before + 1..=before + BATCH), "{key}");
-        let count = increment_hot_key(&shared).await?;
+        let count = increment_hot_key(&shared, &mut contended).await?;
         assert!(count > hot_count, "{key}: {count} after {hot_count}");
         hot_count = count;
         load_and_remove_rows(&own, rounds).await?;
@@ -46,19 +51,17 @@ async fn add_concurrently(clerk: &Clerk) -> Result<Vec<i64>, Error> {
     Ok(sums)
 }
 
-/// Returns the new count.
-async fn increment_hot_key(clerk: &Clerk) -> Result<u64, Error> {
+/// Returns the new count. Adds the calls that it had to repeat to `contended`.
+async fn increment_hot_key(clerk: &Clerk, contended: &mut u32) -> Result<u64, Error> {
     let increment = |attempt: raftmap::Attempt| async move {
         let found = attempt.get(HOT_KEY).await?;
         let count = found.map_or(0, |found| u64::from_le_bytes(found.value[..].try_into().unwrap())) + 1;
         attempt.put(HOT_KEY, count.to_le_bytes());
         Ok::<_, Error>(count)
     };
-    let begun = Instant::now();
     loop {
         match clerk.transact(increment).await {
-            // A call gives up before its deadline if one of its commits was slow.
-            Err(Error::Contended) if begun.elapsed() < WRITE_TIMEOUT => {}
+            Err(Error::Contended) if *contended < CONTENDED_MAX => *contended += 1,
             ended => return ended,
         }
     }
