@@ -375,7 +375,11 @@ impl RaftLog {
     pub(super) fn set_trailing_max_floor(&mut self, limits: TrailingLogLimits) {
         if self.trailing_max_floor != limits {
             self.trailing_max_floor = limits;
+            let base = self.base;
             self.trim_memory();
+            if self.base != base {
+                sometimes!("a trailing log was trimmed because its limit fell");
+            }
         }
     }
 

@@ -359,6 +359,30 @@ impl<F: Fs> TableDir<F> {
         self.unlink_all_but(&needed, names, recorded)
     }
 
+    /// Unlinks the snapshot files below `recorded`, the index of the recorded snapshot. The log deletes those that exist
+    /// when it records a snapshot. One that was still arriving or being written would stay until the next snapshot, for
+    /// which it may leave no space.
+    ///
+    /// # Errors
+    /// A file system call has failed.
+    #[doc(hidden)]
+    pub fn unlink_replaced_snapshots(&self, recorded: u64) -> std::io::Result<()> {
+        let mut names = self.fs.list(&self.path)?;
+        names.retain(|name| crate::snapshot::parse_file_name(name).is_some_and(|at| at.index.0 < recorded));
+
+        for name in names {
+            if let Some(guard) = &self.guard {
+                guard.check_same_directory().map_err(|failed| failed.source)?;
+            }
+            sometimes!("a sweep unlinked a replaced snapshot");
+            match self.fs.remove(&self.path.join(name)) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Unlinks the tables in `names` that end at or below `recorded` and are not `needed`. Returns whether all of them
     /// are gone.
     pub(super) fn unlink_all_but(

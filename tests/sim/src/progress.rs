@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raftmap::node::core::log::evicted::SegmentJob;
 use raftmap::node::core::replica::{BackgroundJob, Replica, ReplicaInput};
+use raftmap::node::core::tables::budget::{LOG_CLAIM_RATIO, LOG_PEAK_RATIO};
 use raftmap::node::core::tables::jobs::{TableEvent, TableJob};
 use raftmap::storage::table::Table;
 use raftmap::storage::types::{Index, NodeId};
@@ -54,9 +55,20 @@ pub struct JobStreaks {
     pub heavy_jobs: u64,
     /// Where the latest read of evicted entries began. A leader reads range after range before a follower has answered.
     last_read_from: Option<Index>,
+    /// The state of the members at the latest such read, and the number of reads that have begun in that state.
+    reads_beside: (String, u32),
 }
 
 impl JobStreaks {
+    /// Counts a read of evicted entries. Returns whether the reads would count as repeats if only `members` were compared.
+    fn on_evicted_read(&mut self, members: &str) -> bool {
+        if self.reads_beside.0 != members {
+            self.reads_beside = (members.to_owned(), 0);
+        }
+        self.reads_beside.1 += 1;
+        self.reads_beside.1 > REPEATS_WITHOUT_PAUSE_MAX
+    }
+
     /// Notes that a job begins in `state`. If the job repeats there, it must leave `pause` between its beginnings, on average.
     fn on_begun(
         &mut self,
@@ -129,6 +141,10 @@ impl World {
                 (JobKind::Transfer(peer.id), self.describe_receiver(peer.id))
             }
             BackgroundJob::Tables(TableJob::Merge { inputs, .. }) => {
+                let view = process.replica.view();
+                if view.log_file_bytes > view.log_file_bytes_max / LOG_CLAIM_RATIO * LOG_PEAK_RATIO {
+                    self.trace.sometimes("a merge began beside a log whose files exceeded its peak");
+                }
                 (JobKind::Merge, describe_tables(inputs))
             }
             BackgroundJob::Tables(TableJob::Sweep { retired, .. }) => {
@@ -141,10 +157,12 @@ impl World {
             BackgroundJob::ReadEvicted(SegmentJob::Read(_)) => {
                 let members = self.nodes.iter().map(|node| self.describe_receiver(node.id()));
                 let members: String = members.collect();
-                (
-                    JobKind::ReadEvicted,
-                    format!("{members} after a read from {:?}", process.job_streaks.last_read_from),
-                )
+                let state = format!("{members} after a read from {:?}", process.job_streaks.last_read_from);
+                let process = self.nodes[node_index].process.as_mut();
+                if process.is_some_and(|process| process.job_streaks.on_evicted_read(&members)) {
+                    self.trace.sometimes("many ranges of the log were read before any member had moved");
+                }
+                (JobKind::ReadEvicted, state)
             }
             BackgroundJob::Tables(
                 TableJob::Read { .. } | TableJob::MeasureGrowth { .. } | TableJob::DropTree(_),

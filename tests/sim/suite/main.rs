@@ -59,3 +59,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn nth_world_with(feature: Feature, first: u64, nth: u64) -> Setup {
     Setup::draw(nth_seed(first, nth, |features| features.has(feature)))
 }
+
+/// Runs the world of `setup`, which must pass, and must reach `mark`: the event for whose sake a test keeps that world.
+#[track_caller]
+fn assert_reaches(setup: Setup, mark: &str) {
+    let seed = setup.seed;
+    let report = World::new(setup).run_to_end();
+    assert!(
+        report.marks.contains_key(mark),
+        "seed {seed} makes another world by now: find one in which {mark}"
+    );
+}

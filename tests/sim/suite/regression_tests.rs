@@ -1,95 +1,124 @@
-//! The seeds that once found a bug.
+//! The seeds that once found a bug, or others that reach the same event. Each names that event by its mark.
 
 use super::*;
 
-/// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open; a member
-/// crashes after it has dropped its tables; a slow leader's merge fills its disk for a moment; a log keeps the bound of a
-/// disk that was full at its start; each stream ends after the log that follows it is gone; a joiner
-/// moves to tables while its log shows another node alone.
+/// The log was trimmed only with the next entry, and so stayed above its limit.
 #[test]
-fn seeds_that_once_found_faults_of_tight_disks_still_pass() {
-    for seed in [3_000_067, 4_000_795, 4_001_003, 5_000_603, 6_005_827, 6_007_067, 6_005_163] {
-        World::new(Setup::draw(seed)).run_to_end();
-    }
+fn a_leader_trims_its_trailing_log_when_the_limit_falls() {
+    assert_reaches(Setup::draw(3_000_067), "a trailing log was trimmed because its limit fell");
+}
+
+/// The waiting snapshot kept the merge's inputs open, and with them the space that it waited for.
+#[test]
+fn a_flush_that_waits_for_space_releases_the_merged_tables() {
+    assert_reaches(Setup::draw(4_000_795), "a merge replaced the tables of a snapshot that was waiting");
+}
+
+/// It counted as damaged, and lost its vote.
+#[test]
+fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
+    assert_reaches(Setup::draw(4_001_003), "a member started without the tables that it had dropped");
+}
+
+/// A slow leader's merge filled its disk for a moment, and writes were refused.
+#[test]
+fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
+    assert_reaches(Setup::draw(4_001_003), "a write waited for the space that a job was returning");
+}
+
+/// The log kept the bound of a disk that was full at its start.
+#[test]
+fn the_log_bound_rises_when_a_disk_gets_its_space_back() {
+    assert_reaches(Setup::draw(4_001_003), "a measurement of the disk more than doubled the log bound");
+}
+
+/// Each stream ended after the log that follows it was gone.
+#[test]
+fn a_leader_keeps_the_log_that_follows_a_stream() {
+    assert_reaches(Setup::draw(6_007_067), "more log was kept for the receiver of a stream");
+}
+
+/// The joiner took itself for that only member, which may move to tables at any cluster version.
+#[test]
+fn a_joiner_keeps_its_map_in_memory_while_its_log_shows_another_node_alone() {
+    assert_reaches(
+        Setup::draw(6_005_163),
+        "a joiner outgrew its memory while its log showed another node alone",
+    );
 }
 
 /// The disk seemed cramped and yet not low, so the deletes were neither flushed nor merged.
 #[test]
 fn an_emptied_map_frees_a_cramped_disk() {
-    World::new(Setup::draw(72_749_033_051)).run_to_end();
+    assert_reaches(Setup::draw(72_749_033_051), "a merging flush was due on a cramped disk that was not low");
 }
 
 /// The map was just below half its quota, and the follower's jobs were slow. Its log was full before it had measured.
 #[test]
 fn a_follower_notices_that_its_disk_was_taken_before_writes_fill_the_rest() {
-    let report = World::new(Setup::draw(72_749_033_851)).run_to_end();
-    assert!(
-        report.marks.contains_key("deletes committed beside a follower without room"),
-        "{:?}",
-        report.marks
-    );
+    assert_reaches(Setup::draw(72_749_033_851), "deletes committed beside a follower without room");
 }
 
 /// The log of a member with slow jobs grew beyond what the budget had set aside for it, so its merge failed or did not fit.
 /// Its flushes then went on until no merge could fit.
 #[test]
 fn the_log_of_a_slow_member_does_not_take_the_space_of_its_merge() {
-    for seed in [300_507, 305_563] {
-        let setup = Setup::draw(seed);
-        assert!(setup.tight_disks.as_ref().is_some_and(|plan| plan.slow_member.is_some()));
-        World::new(setup).run_to_end();
-    }
+    assert_reaches(Setup::draw(300_507), "a merge began beside a log whose files exceeded its peak");
+    assert_reaches(Setup::draw(305_563), "a merge began beside a log whose files exceeded its peak");
 }
 
 /// The log grew while a slow sweep measured the disk, and the budget counted that space as free.
 #[test]
 fn the_budget_counts_what_the_log_takes_during_a_measurement() {
-    World::new(Setup::draw(315_579)).run_to_end();
+    assert_reaches(Setup::draw(315_579), "the log grew during a measurement of the disk");
 }
 
 /// The log took the last space of a full merge. Flushes went on during the pause after that failure, until no merge fit.
 #[test]
 fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
-    World::new(Setup::draw(308_443)).run_to_end();
+    assert_reaches(Setup::draw(308_443), "a flush waited for the retry of a failed merge");
 }
 
 /// Beside a full member, a second one recovered. Its two notes arrived apart, and between them no quorum seemed to be left.
 #[test]
 fn a_write_waits_for_the_second_note_of_a_member_that_has_room_again() {
-    let report = World::new(Setup::draw(420_003_010_235)).run_to_end();
-    assert!(report.marks.contains_key("a write waited while only other members were full"));
+    assert_reaches(Setup::draw(420_003_010_235), "a write waited while only other members were full");
+}
+
+/// An older snapshot arrived after a newer one was installed. Its file stayed, and left no space for any further snapshot.
+#[test]
+fn a_snapshot_that_arrives_late_does_not_keep_its_space() {
+    assert_reaches(Setup::draw(420_000_012_859), "a sweep unlinked a replaced snapshot");
 }
 
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.
 #[test]
 fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {
-    World::new(Setup::draw(72_749_045_211)).run_to_end();
+    assert_reaches(Setup::draw(4_001_003), "a retry that a bound would refuse was answered from its session");
 }
 
 /// The voters that stayed did not report their memory.
 #[test]
 fn a_leader_that_is_leaving_keeps_to_the_quota() {
-    World::new(Setup::draw(72_749_032_193)).run_to_end();
+    assert_reaches(Setup::draw(72_749_032_193), "a leader that was leaving knew no other voter's memory");
 }
 
 /// The leader kept the stream, and with it the tables that merges had replaced since.
 #[test]
 fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
-    World::new(Setup::draw(20_000_315)).run_to_end();
+    assert_reaches(Setup::draw(315_579), "an interrupted stream was dropped because its member had gone on");
 }
 
 /// The scrub's period is short, and its reads keep failing.
 #[test]
 fn a_scrub_pauses_during_a_lasting_error() {
-    for seed in [313_176_615_635, 313_176_615_848] {
-        World::new(Setup::draw(seed)).run_to_end();
-    }
+    assert_reaches(Setup { seed: 10, ..Setup::draw(313_176_615_848) }, "a scrub paused for a lasting error");
 }
 
 /// Three followers lag, and the leader reads many ranges of its log for them within a few milliseconds.
 #[test]
 fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
-    World::new(Setup::draw(20_001_065)).run_to_end();
+    assert_reaches(Setup::draw(20_001_065), "many ranges of the log were read before any member had moved");
 }
 
 /// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version
@@ -108,8 +137,7 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
         (52_881_246_096, "a joiner was upgraded to its cluster's version"),
     ];
     for (seed, met) in found {
-        let report = World::new(Setup::draw(seed)).run_to_end();
-        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+        assert_reaches(Setup::draw(seed), met);
     }
 }
 
@@ -121,8 +149,7 @@ fn seeds_that_once_found_faults_of_repairs_and_copies_still_pass() {
         (6_009_208, "a voter connected to the original refused its copy"),
     ];
     for (seed, met) in found {
-        let report = World::new(Setup::draw(seed)).run_to_end();
-        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+        assert_reaches(Setup::draw(seed), met);
     }
 }
 
@@ -140,8 +167,7 @@ fn setups_that_once_found_rare_faults_still_pass() {
         ),
     ];
     for (setup_seed, seed, met) in found {
-        let report = World::new(Setup { seed, ..Setup::draw(setup_seed) }).run_to_end();
-        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+        assert_reaches(Setup { seed, ..Setup::draw(setup_seed) }, met);
     }
 }
 
@@ -166,17 +192,11 @@ fn seeds_that_once_found_bugs_still_pass() {
         (9_543_808, None, "a rejected append made a leader suspect data loss"),
         (10_001_906, Some(2_000), "a rejected append made a leader suspect data loss"),
     ];
-    let others = REGRESSION_SEEDS.iter().filter(|(seed, until, met)| {
+    for (seed, until_ms, met) in REGRESSION_SEEDS {
         // At that time links and bounds were uniform, connections did not break at random, inboxes had room, and there were no
         // graceful stops.
         let without = ["uneven", "broken", "inbox", "bounds", "leaving"].map(str::to_owned).into();
-        let reduction = Reduction { until_ms: *until, disabled_kinds: without, ..Reduction::default() };
-        let report = World::new(reduction.apply_to(Setup::draw_with_static_members(*seed))).run_to_end();
-        !report.marks.contains_key(met)
-    });
-    let others: Vec<_> = others.collect();
-    assert!(
-        others.is_empty(),
-        "these are other worlds by now: others are to be found that meet it: {others:?}"
-    );
+        let reduction = Reduction { until_ms, disabled_kinds: without, ..Reduction::default() };
+        assert_reaches(reduction.apply_to(Setup::draw_with_static_members(seed)), met);
+    }
 }

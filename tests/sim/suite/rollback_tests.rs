@@ -245,11 +245,14 @@ fn a_member_that_was_merely_away_is_sent_only_the_changes() {
 /// A copy's branch has used a term again, and sends its changes to a member of the other branch.
 #[test]
 fn the_worlds_that_once_mixed_two_histories_pass_with_and_without_version_6() {
-    for seed in [7_211_156, 7_211_247] {
-        let setup = || Setup { seed, ..Setup::draw(7_211_072) };
-        World::new(setup()).run_to_end();
-        World::new(setup().at_version_6()).run_to_end();
-    }
+    let setup = |seed| Setup { seed, ..Setup::draw(7_211_072) };
+    assert_reaches(setup(7_211_156), FENCED);
+    assert_reaches(setup(7_211_156).at_version_6(), FENCED);
+    assert_reaches(
+        setup(7_211_247),
+        "a node that had applied its commit mark followed a leader of another history",
+    );
+    assert_reaches(setup(7_211_249).at_version_6(), FOUND);
 }
 
 #[test]

@@ -142,6 +142,7 @@ impl Replica {
         }
         self.judge_disks(now);
         if is_full && self.is_returning_space() && !self.shortage.is_quorum_full() {
+            sometimes!("a write waited for the space that a job was returning");
             return Refusal::Busy;
         }
         if is_full && self.is_sole_member() {

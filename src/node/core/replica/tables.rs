@@ -191,7 +191,11 @@ impl Replica {
                 }
             }
             TableEvent::Swept { usage, is_complete } => {
+                let log_bound = self.log_bound();
                 self.tables.on_swept(now, self.view(), usage, is_complete);
+                if self.log_bound() > log_bound.map(|bound| bound.saturating_mul(2)) {
+                    sometimes!("a measurement of the disk more than doubled the log bound");
+                }
                 self.judge_disks(now);
                 self.purge_log_if_low(effects);
                 self.on_disk_measured(effects);

@@ -288,6 +288,7 @@ impl Replica {
             }
             // If an earlier attempt was applied, its client is in doubt until it gets that reply.
             Err(_) if self.reply_from_session_cache(origin.requester, &write.into(), effects) => {
+                sometimes!("a retry that a bound would refuse was answered from its session");
                 self.end_turn_of_commit(origin, effects);
                 return Ok(());
             }

@@ -124,8 +124,16 @@ impl Tables {
         let live = map.bytes_after_full_merge();
         let deleted = self.snapshots.recorded().live_bytes.saturating_sub(live);
         let gains_enough = self.contents(map).superseded + deleted > live / LOW_DISK_SUPERSEDED_DIVISOR;
+        if !gains_enough || has_better_way {
+            return false;
+        }
+
         // A cramped disk need not be low: the budget counts on a flush of the deletes, which are being held back.
-        (budget.is_low() || self.is_cramped(map, view)) && gains_enough && !has_better_way
+        if !budget.is_low() && self.is_cramped(map, view) {
+            sometimes!("a merging flush was due on a cramped disk that was not low");
+            return true;
+        }
+        budget.is_low()
     }
 
     /// Freezes all changes in memory for a merging flush, which the next snapshot's job does.

@@ -207,7 +207,11 @@ impl Tables {
             // has live bytes, as far as the disk allows, and at least the usual amount.
             let budget = self.budget_or_unlimited(map, view);
             let fitting = budget.trailing_log_bytes(self.sizes().log_bytes, view.log_file_bytes);
-            map.bytes_after_full_merge().min(fitting).max(trailing_bytes)
+            let bytes = map.bytes_after_full_merge().min(fitting);
+            if view.is_streaming && bytes > trailing_bytes {
+                sometimes!("more log was kept for the receiver of a stream");
+            }
+            bytes.max(trailing_bytes)
         } else {
             trailing_bytes
         };

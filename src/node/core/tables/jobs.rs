@@ -60,6 +60,8 @@ pub enum TableJob {
         needs_tables: bool,
         /// Whether the member has given up even the needed tables, to make space for the leader's map.
         are_dropped: bool,
+        /// Whether the disk is low, so that the job also looks for snapshot files that the log has left behind.
+        is_low: bool,
         /// Replaced tables that no reader holds. The job closes them, which can take long.
         retired: Vec<Table>,
         /// The size in bytes to which the job sets the block cache.
@@ -150,7 +152,19 @@ impl TableJob {
                     Err(error) => return Some(input_for_failed_merge(inputs, &error)),
                 }
             }
-            Self::Sweep { recorded_index, needs_tables, are_dropped, retired, cache_bytes, patience } => {
+            Self::Sweep {
+                recorded_index,
+                needs_tables,
+                are_dropped,
+                is_low,
+                retired,
+                cache_bytes,
+                patience,
+            } => {
+                if is_low && let Err(error) = dir.unlink_replaced_snapshots(recorded_index) {
+                    tracing::debug!(error = chain(&error), "a replaced snapshot could not be unlinked");
+                }
+
                 let unlinked = if are_dropped {
                     dir.drop_tables(recorded_index)
                 } else {

@@ -229,7 +229,12 @@ impl Tables {
     /// its space for a moment, and the flushes during its pause would take that space for good.
     pub(super) fn is_full_merge_worth_a_wait(&self, map: &StateMachine, view: ReplicaView) -> bool {
         let merge = self.plan_full_merge(map, view, Urgency::LowDisk);
-        merge.is_due && merge.fits && merge.dropped_bytes > 0 && !self.merges.failures.has_retried()
+        let is_worth_it =
+            merge.is_due && merge.fits && merge.dropped_bytes > 0 && !self.merges.failures.has_retried();
+        if is_worth_it && self.merges.failures.has_attempts() {
+            sometimes!("a flush waited for the retry of a failed merge");
+        }
+        is_worth_it
     }
 
     /// Estimates the disk space that the [reclaimable](Self::reclaimable_bytes) records take.

@@ -216,6 +216,7 @@ impl Tables {
         } else if let Some(bytes) = advanced_bytes {
             share_of_period(period, bytes, file_bytes(map.tables()))
         } else if self.scrub.failed_steps >= LASTING_ERROR_STEPS {
+            sometimes!("a scrub paused for a lasting error");
             LASTING_ERROR_PAUSE_MIN.max(period / DEFAULT_PAUSE_DIVISOR)
         } else {
             period / DEFAULT_PAUSE_DIVISOR

@@ -41,6 +41,7 @@ use raftmap_storage::types::Index;
 use super::jobs::TableJob;
 use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
+use crate::node::core::disk::DiskState;
 
 /// The ticks (of 10 ms each) until a scheduled sweep runs: three seconds. Such a sweep polls for changes that no input
 /// reports, such as a reader that has released a table, or space that was freed for an idle node's merge.
@@ -294,6 +295,7 @@ impl Tables {
             recorded_index: recorded.index.0,
             needs_tables: recorded.has_tables,
             are_dropped: recorded.has_tables && self.intake.has_dropped_tables_of(recorded.index),
+            is_low: self.disk.state() != DiskState::Sufficient,
             retired,
             cache_bytes: self.sizes().cache_bytes,
             patience,
@@ -325,6 +327,9 @@ impl Tables {
             && !self.sweeps.has_unlisted_tables()
         {
             // The log may have grown since the sweep read the free space.
+            if view.log_file_bytes > self.sweeps.log_file_bytes {
+                sometimes!("the log grew during a measurement of the disk");
+            }
             let log_file_bytes = view.log_file_bytes.min(self.sweeps.log_file_bytes);
             self.adopt_usage(usage, ReplicaView { log_file_bytes, ..view });
         }

@@ -143,6 +143,9 @@ impl MemberRecord {
             let may_resume =
                 stream.stalled_ticks < RESUME_TIMEOUT_TICKS && stream.matches_base(self.connection.report);
             if !stream.is_being_sent && !may_resume {
+                if stream.stalled_ticks < RESUME_TIMEOUT_TICKS {
+                    sometimes!("an interrupted stream was dropped because its member had gone on");
+                }
                 self.stream = None;
             }
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
+use crate::types::{Index, Position, Term};
 
 fn pair<'a>(key: &'a [u8], value: &'a [u8]) -> TableRecord<'a> {
     TableRecord { part: TablePart::Pairs, key, value, version: 1 }
@@ -90,6 +91,21 @@ fn a_snapshot_keeps_its_cover_only_if_it_needs_tables_and_always_the_later_table
         assert!(dir.unlink_obsolete(8, needs_tables).unwrap());
         assert_eq!(sorted_names(&dir), left);
     }
+}
+
+#[test]
+fn only_the_snapshot_files_below_the_recorded_one_are_unlinked_as_replaced() {
+    let dir = directory(64);
+    let name = |index| crate::snapshot::file_name(Position { index: Index(index), term: Term(1) });
+    for index in [7, 8, 9] {
+        let temp = dir.fs.temp(&dir.path).unwrap();
+        dir.fs.persist(temp, &dir.path.join(name(index))).unwrap();
+    }
+
+    dir.unlink_replaced_snapshots(8).unwrap();
+    let mut left = dir.fs.list(&dir.path).unwrap();
+    left.sort();
+    assert_eq!(left, [name(8), name(9)]);
 }
 
 #[test]

@@ -75,6 +75,12 @@ impl World {
         self.checker.has_quota_by_disk |=
             is_alone || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
         node.check_replica_left_tables_alone(was_alone || is_alone);
+
+        let replica = &process.replica;
+        let has_outgrown_memory = replica.map().footprint() > replica.tables().sizes().map_bytes;
+        if is_alone && has_outgrown_memory && !replica.view().is_sole_member {
+            self.trace.sometimes("a joiner outgrew its memory while its log showed another node alone");
+        }
     }
 
     /// Checks what the replica has committed, reported and applied since the last check.

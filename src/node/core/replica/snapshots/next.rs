@@ -127,6 +127,7 @@ impl NextSnapshot {
     /// old files open.
     pub(super) fn replace_tables(&mut self, merged: &Table) {
         for image in self.images_mut() {
+            sometimes!("a merge replaced the tables of a snapshot that was waiting");
             image.replace_tables(merged);
         }
     }

@@ -77,6 +77,9 @@ impl Replica {
         // A voter that is leaving can still lead. If it knows no other voter's memory, its own must bound the map.
         if voters.is_empty() && (view.is_leader || configuration.outgoing().any(|voter| voter.id == own_id)) {
             voters.extend(self.membership.own_memory_limit().map(|memory| self.voter(own_id, memory)));
+            if view.is_leader && !voters.is_empty() {
+                sometimes!("a leader that was leaving knew no other voter's memory");
+            }
         }
 
         let mut memories = configuration.voters().map(|voter| self.membership.memory_limit_of(voter.id));
