@@ -12,6 +12,7 @@ mod figures;
 mod guest;
 mod messages;
 mod pages;
+mod platforms;
 #[allow(unreachable_pub, reason = "the crate `support` exports it")]
 #[path = "../support/src/prerequisites.rs"]
 mod prerequisites;
@@ -159,6 +160,35 @@ fn no_code_reads_the_calendar_date_outside_the_allowed_files() {
 #[test]
 fn only_the_timed_suite_reads_a_clock() {
     assert_rule_holds(clocks::find_clocks_in_suites);
+}
+
+#[test]
+fn tests_that_only_linux_has_are_reported_as_skipped_elsewhere() {
+    let found: Vec<String> = sources().iter().flat_map(platforms::find_linux_only_tests).collect();
+    assert!(found.iter().any(|tests| tests == "tests/offline.rs"), "{found:?}");
+    if !cfg!(target_os = "linux") {
+        for tests in found {
+            prerequisites::report_skipped(&tests, "Linux");
+        }
+    }
+}
+
+/// `.ci/full oldest` builds with the version of the manifest.
+#[test]
+fn the_manual_names_the_oldest_rust_of_the_manifest() {
+    let named = format!("Rust {} ", env!("CARGO_PKG_RUST_VERSION"));
+    for page in ["README.md", "docs/python.md"] {
+        let text = fs::read_to_string(repository_root().join(page)).expect(page);
+        assert!(text.contains(&named), "{page} does not say `{named}`");
+    }
+}
+
+/// A change to the product changes the world of a seed. Only a mark shows that the seed still meets its fault.
+#[test]
+fn no_regression_seed_runs_without_its_mark() {
+    let path = "tests/sim/suite/regression_tests.rs";
+    let seeds = sources().iter().find(|source| source.path == path).expect("it is there");
+    assert_eq!(seeds.line_of_tokens(&["World"]), None, "{path}: use `assert_reaches` on this line");
 }
 
 /// The lock file lists a package's dev-dependencies with the others.

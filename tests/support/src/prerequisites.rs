@@ -12,9 +12,13 @@ pub fn skips_without(program: &str) -> bool {
         return false;
     }
 
-    // The test harness would capture `eprintln!`, and hide it for a test that passes.
-    let thread = std::thread::current();
-    let line = format!("SKIPPED: {} needs `{program}`\n", thread.name().unwrap_or("a test"));
-    std::io::stderr().write_all(line.as_bytes()).expect("standard error");
+    report_skipped(std::thread::current().name().unwrap_or("a test"), &format!("`{program}`"));
     true
+}
+
+/// Prints the line by which the scripts know that `test` has not run, because it lacks `need`.
+pub(crate) fn report_skipped(test: &str, need: &str) {
+    // The test harness would capture `eprintln!`, and hide it for a test that passes.
+    let line = format!("SKIPPED: {test} needs {need}\n");
+    std::io::stderr().write_all(line.as_bytes()).expect("standard error");
 }
