@@ -124,6 +124,7 @@ impl Clerk {
                 | Error::NoAnswer { .. }
                 | Error::NotConnected { .. }
                 | Error::NoLeader
+                | Error::NoQuorum { .. }
                 | Error::NotReady { .. }
                 | Error::LeaderUnreached { .. }
                 | Error::Stopped

@@ -64,7 +64,8 @@ pub enum Error {
         /// Why the latest connection attempt failed.
         why: String,
     },
-    /// Servers responded, but this client found no leader in time. Retry later.
+    /// Servers responded, but this client found no leader in time. Retry later. If a server can tell why, the error
+    /// is [`NoQuorum`](Self::NoQuorum) instead.
     #[error(
         "no leader was found in time: too few voters are up and reach each other, or the cluster is new or restored and does \
          not serve yet; `Node::wait_ready` on a member says which"
@@ -278,12 +279,13 @@ pub enum Error {
     /// A typed map was used in a transaction, an attempt or a snapshot of another map. Nothing has changed.
     #[error("the typed map belongs to another map: use a transaction or a snapshot of its own map")]
     OtherMap,
-    /// [`Node::wait_ready`](crate::Node::wait_ready) has found no leader, because the node reaches too few voters. The
-    /// message names the others.
+    /// As [`NoLeader`](Self::NoLeader), with a node's own reason: it has restarted and reaches too few voters, for
+    /// example, or is not let into its cluster. [`Node::wait_ready`](crate::Node::wait_ready) returns this error in place of
+    /// `NoLeader`. Wait, or do what the message says.
     #[error("no leader was found in time: {why}")]
     #[non_exhaustive]
     NoQuorum {
-        /// The voters that are missing, with their addresses.
+        /// The reason, such as the voters that are missing.
         why: String,
     },
 }
@@ -495,6 +497,7 @@ impl From<Refusal> for Error {
         match refusal {
             Refusal::NotLeader { .. } | Refusal::Lost => Self::NoLeader,
             Refusal::NotServing { why, .. } => Self::NotReady { why },
+            Refusal::Leaderless { why } => Self::NoQuorum { why },
             Refusal::Busy => Self::busy(Limit::Leader),
             Refusal::SessionTableFull => Self::busy(Limit::Sessions),
             Refusal::NoDescriptors => Self::busy(Limit::Descriptors),

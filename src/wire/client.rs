@@ -647,6 +647,13 @@ pub enum Refusal {
         /// Whether deletes are refused too.
         is_full: bool,
     },
+    /// Like [`NotLeader`](Self::NotLeader) without a leader, from a node that can tell why it has none. Clients of release
+    /// 0.7.0 and earlier get `NotLeader` instead.
+    Leaderless {
+        /// What the node waits for.
+        #[serde(with = "text")]
+        why: String,
+    },
 }
 
 /// Converts the outcome of applying a log entry into the response for the client.

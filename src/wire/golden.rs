@@ -388,6 +388,13 @@ fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients()
             assert_eq!(refusal, expected);
         }
     }
+    let leaderless = Refusal::Leaderless { why: "w".into() };
+    check_response(Err(leaderless.clone()), "0501110177");
+    for (protocol_max, expected) in [(5, Refusal::NotLeader { leader: None }), (6, leaderless.clone())] {
+        let mut refusal = leaderless.clone();
+        ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
+        assert_eq!(refusal, expected);
+    }
     let short = |is_full| Refusal::ShortOfSpace { members: [2, 3, 0], space: 8, needed: 7, is_full };
     check_response(Err(short(true)), "050110020300080701");
     for (protocol_max, is_full, expected) in [

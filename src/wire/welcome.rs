@@ -45,8 +45,8 @@ const PROTOCOL_WITH_BATCHED_TRANSACTIONS: u32 = 4;
 /// Transactions may have more than 1,024 conditions and steps, and a conditional read may ask for a page backwards or
 /// for keys only.
 const PROTOCOL_WITH_NAMED_BOUNDS: u32 = 5;
-/// The version that adds a refusal with the members that lack disk space. Only a client states it, because a node's
-/// welcome and all requests are those of version 5.
+/// The version that adds two refusals: one with the members that lack disk space, and one with the reason for a missing
+/// leader. Only a client states it, because a node's welcome and all requests are those of version 5.
 const PROTOCOL_WITH_SHORT_MEMBERS: u32 = 6;
 /// The first bytes of a notice. No response starts with them, because a response's id is followed by 0 for `Ok` or 1
 /// for `Err`.
@@ -150,6 +150,10 @@ impl ClientHello {
             let set_by = QuotaSource::merge(Some(first), space, needed);
             let at_quota = Refusal::AtQuota { used: needed, quota: space, set_by };
             *refusal = if is_full { Refusal::NoSpace } else { at_quota };
+        }
+
+        if matches!(refusal, Refusal::Leaderless { .. }) && self.protocol_max < PROTOCOL_WITH_SHORT_MEMBERS {
+            *refusal = Refusal::NotLeader { leader: None };
         }
 
         // Two refusals are new in version 5.

@@ -108,3 +108,68 @@ fn a_member_that_is_alone_names_the_addresses_that_do_not_answer() {
     let error = refusal_with(&first, &["2 of 2 voters must be up", &format!("node 2 at {other}")]);
     assert!(matches!(error, Error::NoQuorum { .. }), "{error:?}");
 }
+
+#[test]
+fn a_wait_just_after_the_loss_of_the_quorum_names_the_other_voters() {
+    let deployment = Deployment::with_secret(3);
+    let [first, second, third] = begin_three(&deployment);
+    first.wait_ready(DEADLINE).unwrap();
+    second.crash();
+    third.crash();
+
+    // The node still counts both as connected at first, and may still lead.
+    for milliseconds in [10, 500] {
+        let error = first.wait_ready(Duration::from_millis(milliseconds)).unwrap_err();
+        let message = error.to_string();
+        let names_both = message.contains("node 2 at") && message.contains("node 3 at");
+        let names_dead_leader = matches!(error, Error::LeaderUnreached { leader: 2 | 3, .. });
+        assert!(names_dead_leader || (matches!(error, Error::NoQuorum { .. }) && names_both), "{error:?}");
+        assert!(!message.contains("wait_ready"), "{error:?}");
+    }
+}
+
+/// Waits until a short read and a short write both find no leader, for a reason that has `words`.
+fn assert_calls_hear(map: &Map, words: &str) {
+    let hasty = map.with_deadline(Duration::from_millis(100));
+    let calls: [&dyn Fn() -> Option<Error>; 2] =
+        [&|| hasty.get("color").err(), &|| hasty.put("color", "red").err()];
+    for call in calls {
+        eventually_blocking(words, || match call() {
+            Some(Error::NoQuorum { why, .. }) if why.contains(words) => Ok(()),
+            other => Err(other),
+        });
+    }
+}
+
+#[test]
+fn a_client_of_a_restarted_sole_survivor_hears_whom_to_start() {
+    let deployment = Deployment::with_secret(2);
+    let maps = [1, 2].map(|id| start(&deployment, id));
+    maps[0].init_cluster(DEADLINE).unwrap();
+    for map in maps {
+        map.crash();
+    }
+
+    let first = deployment.start(1).unwrap();
+    assert_calls_hear(
+        &first,
+        "node 1 has restarted, and needs a majority of the voters before it serves, but gets no answer from node 2",
+    );
+    let _second = start(&deployment, 2);
+    first.put("color", "green").unwrap();
+}
+
+#[test]
+fn a_client_of_a_joiner_that_is_not_let_in_hears_why() {
+    let deployment = Deployment::with_secret(2);
+    let maps = [1, 2].map(|id| start(&deployment, id));
+    maps[0].init_cluster(DEADLINE).unwrap();
+
+    // A second machine claims the id of a member that runs.
+    let address = free_address().to_string();
+    let members = [deployment.members[0].clone(), (2, address.clone())];
+    let _joiner = Map::start_member(deployment.data(3), 2, members, deployment.secret()).unwrap();
+    let options = raftmap::ConnectOptions { identity: Some(deployment.secret()) };
+    let client = Map::connect(&[address.parse().unwrap()], &options).unwrap();
+    assert_calls_hear(&client, "node 2 is not let in yet");
+}

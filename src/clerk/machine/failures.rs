@@ -42,6 +42,8 @@ pub(super) struct Obstacle {
     /// The time at which the explanation arrived.
     heard_at: Duration,
     why: String,
+    /// Whether the node only lacks a leader, and has nothing wrong with itself.
+    is_leaderless: bool,
 }
 
 impl ClientMachine {
@@ -51,12 +53,23 @@ impl ClientMachine {
         self.obstacle.take_if(|obstacle| self.now >= obstacle.heard_at + OBSTACLE_LIFETIME);
     }
 
-    /// Remembers the explanation in a `NotServing` refusal, for the calls that find no other node, and turns the
-    /// refusal into a plain redirect. Other refusals are returned unchanged.
+    /// Remembers the explanation in a `NotServing` or `Leaderless` refusal, for the calls that find no other node, and
+    /// turns the refusal into a plain redirect. Other refusals are returned unchanged.
     pub(super) fn note_obstacle(&mut self, refusal: Refusal) -> Refusal {
-        let Refusal::NotServing { leader, why } = refusal else { return refusal };
-        self.obstacle = Some(Obstacle { heard_at: self.now, why });
-        Refusal::NotLeader { leader }
+        match refusal {
+            Refusal::NotServing { leader, why } => {
+                self.obstacle = Some(Obstacle { heard_at: self.now, why, is_leaderless: false });
+                Refusal::NotLeader { leader }
+            }
+            Refusal::Leaderless { why } => {
+                // Another node's damage or full disk may be the reason why this one has no leader.
+                if self.obstacle.as_ref().is_none_or(|known| known.is_leaderless) {
+                    self.obstacle = Some(Obstacle { heard_at: self.now, why, is_leaderless: true });
+                }
+                Refusal::NotLeader { leader: None }
+            }
+            other => other,
+        }
     }
 
     /// Ends a call that has no result: as unknown if it may have been executed, and otherwise with the reason why it
@@ -110,7 +123,13 @@ impl ClientMachine {
         if let Some(obstacle) = &self.obstacle
             && !is_connect_failing
         {
-            return CallOutcome::NotDone(Refusal::NotServing { leader, why: obstacle.why.clone() });
+            let why = obstacle.why.clone();
+            if !obstacle.is_leaderless {
+                return CallOutcome::NotDone(Refusal::NotServing { leader, why });
+            }
+            if leader.is_none() {
+                return CallOutcome::NotDone(Refusal::Leaderless { why });
+            }
         }
 
         // Either no server knows a leader, or the leader that was named has not served the call.

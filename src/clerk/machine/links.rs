@@ -83,6 +83,7 @@ impl ClientMachine {
             | Refusal::SessionExpired
             | Refusal::SessionTableFull
             | Refusal::BadRequest { .. }
+            | Refusal::Leaderless { .. }
             | Refusal::Lost
             | Refusal::Stopping
             | Refusal::AdminRequest(_)

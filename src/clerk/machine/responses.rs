@@ -296,12 +296,14 @@ impl ClientMachine {
 
             // Try the leader that the refusal names, or else the next server.
             // Another server may be able to help.
-            Refusal::NotLeader { .. } | Refusal::NotServing { .. } | Refusal::Lost | Refusal::Stopping => {
-                match self.follow_redirect(server, &refusal) {
-                    Some(pause) => self.pause_call(id, pause),
-                    None => self.calls.set_state(id, CallState::Ready),
-                }
-            }
+            Refusal::NotLeader { .. }
+            | Refusal::NotServing { .. }
+            | Refusal::Leaderless { .. }
+            | Refusal::Lost
+            | Refusal::Stopping => match self.follow_redirect(server, &refusal) {
+                Some(pause) => self.pause_call(id, pause),
+                None => self.calls.set_state(id, CallState::Ready),
+            },
 
             // The server is at a temporary limit. While the write waits, its sequence number must not hold up later
             // writes.

@@ -5,7 +5,7 @@
 //! through is counted for the node's metrics.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::node::core::replica::ClientId;
@@ -37,12 +37,18 @@ pub struct ConnectedClients {
     connected: Mutex<HashMap<ClientId, Arc<dyn ResponseSink>>>,
     /// The refusals so far, by the name of their counter.
     refusal_counts: Mutex<BTreeMap<&'static str, u64>>,
+    /// Why the node has no leader, if it can tell. Each refusal that names no leader gets this reason.
+    why_leaderless: Mutex<Option<String>>,
+    /// Whether `why_leaderless` has a reason. This saves a node with a leader that lock.
+    is_leaderless: AtomicBool,
 }
 
 /// Returns the name of the metric that counts this kind of refusal.
 fn refusal_counter_name(refusal: &Refusal) -> &'static str {
     match refusal {
-        Refusal::NotLeader { .. } | Refusal::NotServing { .. } => "node_refused_not_leader",
+        Refusal::NotLeader { .. } | Refusal::NotServing { .. } | Refusal::Leaderless { .. } => {
+            "node_refused_not_leader"
+        }
         Refusal::Busy | Refusal::NoDescriptors => "node_refused_busy",
         Refusal::NoSpace
         | Refusal::ShortOfSpace { .. }
@@ -83,9 +89,18 @@ impl ConnectedClients {
         lock(&self.connected).contains_key(&id)
     }
 
+    /// Records why the node has no leader, or `None` if it has one or cannot tell.
+    #[inline]
+    pub fn set_why_leaderless(&self, why: Option<String>) {
+        if why.is_some() || self.is_leaderless.load(Ordering::Relaxed) {
+            self.is_leaderless.store(why.is_some(), Ordering::Relaxed);
+            *lock(&self.why_leaderless) = why;
+        }
+    }
+
     /// Responds to a client, if it is still connected.
-    pub fn reply(&self, id: ClientId, response: Response) {
-        self.count_refusal(&response);
+    pub fn reply(&self, id: ClientId, mut response: Response) {
+        self.count_and_explain_refusal(&mut response);
         let found = lock(&self.connected).get(&id).cloned();
         if let Some(sink) = found {
             sink.reply(response);
@@ -99,9 +114,12 @@ impl ConnectedClients {
 
     /// Sends each response as [`reply`](Self::reply) does. Consecutive responses to the same client go to its sink in
     /// one call.
-    pub fn reply_all(&self, responses: Vec<(ClientId, Response)>) {
-        let mut responses =
-            responses.into_iter().inspect(|(_, response)| self.count_refusal(response)).peekable();
+    pub fn reply_all(&self, mut responses: Vec<(ClientId, Response)>) {
+        for (_, response) in &mut responses {
+            self.count_and_explain_refusal(response);
+        }
+
+        let mut responses = responses.into_iter().peekable();
         while let Some(&(id, _)) = responses.peek() {
             let mut run =
                 std::iter::from_fn(|| responses.next_if(|(to, _)| *to == id)).map(|(_, response)| response);
@@ -116,9 +134,15 @@ impl ConnectedClients {
         }
     }
 
-    fn count_refusal(&self, response: &Response) {
-        if let Err(refusal) = &response.body {
-            *lock(&self.refusal_counts).entry(refusal_counter_name(refusal)).or_default() += 1;
+    /// Counts `response` if it is a refusal, and adds the reason if it names no leader.
+    fn count_and_explain_refusal(&self, response: &mut Response) {
+        let Err(refusal) = &mut response.body else { return };
+        *lock(&self.refusal_counts).entry(refusal_counter_name(refusal)).or_default() += 1;
+
+        if matches!(refusal, Refusal::NotLeader { leader: None })
+            && let Some(why) = lock(&self.why_leaderless).clone()
+        {
+            *refusal = Refusal::Leaderless { why };
         }
     }
 

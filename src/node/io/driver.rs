@@ -192,6 +192,7 @@ impl<E: ReplicaEnvironment> ReplicaDriverState<E> {
                 &mut self.effects,
             );
             let outcome = self.replica.advance(self.started.elapsed(), &mut self.effects)?;
+            shared.clients.set_why_leaderless(self.replica.why_leaderless(&self.effects));
 
             if let Some(tenure) = shared.shelf.tenure.get()
                 && !self.replica.has_leases_to_spare()

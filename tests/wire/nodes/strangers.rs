@@ -202,8 +202,12 @@ fn requests_with_extreme_values_get_a_response() {
             let leader = arena.nodes.leader().await;
             let answers = arena.exchange("absurd requests", ("eve", CLIENT_ALPN, leader), ask).await;
             assert_eq!(arena.stats(leader).malformed, 0);
-            let is_deposed =
-                |answer: &Response| matches!(answer.body, Err(Refusal::NotLeader { .. } | Refusal::Lost));
+            let is_deposed = |answer: &Response| {
+                matches!(
+                    answer.body,
+                    Err(Refusal::NotLeader { .. } | Refusal::Leaderless { .. } | Refusal::Lost)
+                )
+            };
             if answers.iter().any(is_deposed) { Err(answers) } else { Ok(answers) }
         };
         for Response { id, body } in eventually("a leader's answers", from_a_leader).await {

@@ -121,7 +121,7 @@ pub(super) struct JoinState {
     /// The number of consecutive checks without a leader.
     leaderless_checks: u32,
     /// Whether a join is under way: the leader has sent this node the member list, and the node has no vote yet.
-    is_joining: bool,
+    pub(super) is_joining: bool,
     /// Whether this node has had the role that it asked for.
     pub(super) has_reached_role: bool,
     /// Each topic's latest log line, since a join last began or ended.

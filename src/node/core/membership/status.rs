@@ -81,6 +81,25 @@ impl Membership {
         Some(format!("no further voter may fail: {gone}"))
     }
 
+    /// Returns whether this node has found a leader to ask for admission, and does not vote yet.
+    pub fn is_joining(&self) -> bool {
+        self.join.is_joining
+    }
+
+    /// Describes a node that has a log from an earlier run, and reaches too few voters to elect a leader.
+    pub fn describe_start_without_quorum(&self, raft: &Raft) -> String {
+        let own = self.node_id();
+        let voters = raft.configuration().voters().map(|voter| voter.id);
+        let unreached = voters.filter(|id| *id != own && !self.is_connected_peer(*id));
+        let unreached: Vec<String> = unreached.map(|id| format!("node {id}")).collect();
+        format!(
+            "node {own} has restarted, and needs a majority of the voters before it serves, but gets no answer from {}: \
+             start them, or check that UDP passes; if a majority of the data directories is permanently lost, see \
+             `raftmap::restore`",
+            unreached.join(", ")
+        )
+    }
+
     /// Reports whom this node reaches, and where its list of members differs from the cluster.
     pub fn roster_report(&self, raft: &Raft) -> RosterReport {
         let configuration = raft.configuration();

@@ -170,6 +170,28 @@ impl Replica {
         self.membership.reason_not_dependable(&self.raft)
     }
 
+    /// Describes for this node's clients why it has no leader. Returns `None` if it has one, and for the causes that
+    /// `Error::NoLeader` lists anyway: an election, a loss of voters while the node ran, or a cluster that has not begun.
+    #[inline]
+    pub fn why_leaderless(&self, effects: &impl ReplicaEnvironment) -> Option<String> {
+        if self.soft_state.leader.is_some() || self.is_sole_member() {
+            return None;
+        }
+
+        if effects.failed_handshakes().is_none() {
+            if !self.raft.is_bootstrapped() && !self.membership.is_joining() {
+                return None;
+            }
+
+            // The startup check ends by itself, but that brings no quorum back.
+            let has_restarted = self.raft.is_in_startup_check() || !self.has_replayed_log();
+            if has_restarted && self.is_cut_off() && !self.membership.is_joining() {
+                return Some(self.membership.describe_start_without_quorum(&self.raft));
+            }
+        }
+        self.describe_wait(effects)
+    }
+
     /// Returns whether this node has no leader, and reaches too few voters to elect one.
     fn is_cut_off(&self) -> bool {
         let configuration = self.raft.configuration();
