@@ -214,7 +214,9 @@ fn only_the_drop_of_a_running_member_logs_a_warning() {
     run_in_own_process(|dir| {
         let warnings = Arc::<AtomicUsize>::default();
         tracing::subscriber::set_global_default(DropWarnings(warnings.clone())).unwrap();
-        let start = async |name: &str| raftmap::local_cluster(1, dir.join(name)).await.unwrap().remove(0);
+        let start = async |name: &str| {
+            Node::start(support::node_config(1, dir.join(name), support::free_address())).await.unwrap()
+        };
 
         drop(MapKind::Start.open_map(&dir.join("blocking")));
         Runtime::new().unwrap().block_on(async {
