@@ -260,6 +260,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a stamped read took a round",
     "a start found a damaged table",
     "a stream from tables was resumed",
+    "a stream paused because its member had no space",
     "a sweep unlinked a replaced snapshot",
     "a table was unlinked",
     "a trailing log was trimmed because its limit fell",

@@ -19,6 +19,7 @@ use raftmap::QuotaSource;
 use raftmap::node::core::replica::Replica;
 use raftmap::node::core::tables::sizes::TableSizeLimits;
 use raftmap::node::start::sizes::NodeSizeLimits;
+use raftmap::storage::table::Table;
 
 pub use self::crowding::Crowding;
 use crate::features::Feature;
@@ -64,6 +65,8 @@ pub struct TightDisks {
     pub episodes: Vec<Episode>,
     /// `Some` if the script sweeps the free space of all disks instead.
     pub crowding: Option<Crowding>,
+    /// Whether the first member that drops its tables then crashes. Only tests set this.
+    pub crashes_without_tables: bool,
 }
 
 /// How well the values compress.
@@ -179,6 +182,7 @@ impl TightDisks {
             link_bytes_per_second: rng.pick(&[100_000, 400_000]),
             episodes: (0..3).map(|_| rng.pick(&kinds)).collect(),
             crowding: None,
+            crashes_without_tables: false,
         }
     }
 
@@ -522,6 +526,23 @@ impl World {
         while let Err(why) = check(self) {
             assert!(self.now < timeout, "no progress: {what}, but {why}{}", self.describe_members());
             self.run_for(Duration::from_millis(100));
+            self.maybe_crash_member_without_tables();
+        }
+    }
+
+    fn maybe_crash_member_without_tables(&mut self) {
+        let Some(plan) = self.setup.tight_disks.as_mut().filter(|plan| plan.crashes_without_tables) else {
+            return;
+        };
+        let has_dropped_tables = |node: &SimNode| {
+            let tables = node.process.as_ref().map_or(&[][..], |process| process.replica.map().tables());
+            tables.iter().any(Table::lacks_file) && node.table_bytes() == 0
+        };
+        if let Some(member) = self.nodes.iter().position(has_dropped_tables) {
+            plan.crashes_without_tables = false;
+            let crash = self.draw_crash();
+            self.crash(member, crash);
+            self.start_node(member);
         }
     }
 

@@ -17,7 +17,9 @@ fn a_flush_that_waits_for_space_releases_the_merged_tables() {
 /// It counted as damaged, and lost its vote.
 #[test]
 fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
-    assert_reaches(Setup::draw(4_001_003), "a member started without the tables that it had dropped");
+    let mut setup = Setup::draw(300_507);
+    setup.tight_disks.as_mut().expect("its disks are tight").crashes_without_tables = true;
+    assert_reaches(setup, "a member started without the tables that it had dropped");
 }
 
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
@@ -89,6 +91,12 @@ fn a_write_waits_for_the_second_note_of_a_member_that_has_room_again() {
 #[test]
 fn a_snapshot_that_arrives_late_does_not_keep_its_space() {
     assert_reaches(Setup::draw(420_000_012_859), "a sweep unlinked a replaced snapshot");
+}
+
+/// The leader offered its stream to a full follower for as long as that stayed full, and held its tables for it.
+#[test]
+fn a_leader_pauses_a_stream_that_a_full_member_keeps_refusing() {
+    assert_reaches(Setup::draw(420_005_000_091), "a stream paused because its member had no space");
 }
 
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.

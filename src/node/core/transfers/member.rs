@@ -11,7 +11,7 @@
 //! - A *delivered* stream holds up the next transfer until the member reports its new base, for up to five seconds.
 //! - After any successful transfer the member *catches up*. For up to ten minutes, the leader keeps what the member
 //!   needs next.
-//! - After a failed file, the next attempt waits for a pause.
+//! - After a failed file, or a stream that a full member keeps refusing, the next attempt waits for a pause.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +29,10 @@ use crate::wire::table_report::MemberTableReport;
 /// The ticks for which an interrupted stream is kept while it makes no progress: one minute. A stream keeps its tables
 /// open, so their disk space cannot be freed even after a merge has replaced them.
 const RESUME_TIMEOUT_TICKS: u32 = 6_000;
+
+/// The ticks without progress after which a member that is low on space counts as refusing its stream: five seconds.
+/// Until then it may be merging or dropping its tables to make space.
+const REFUSAL_TICKS: u32 = 500;
 
 /// The most ticks for which a transfer waits for a member's report, after a connection has begun or a stream has
 /// arrived: five seconds.
@@ -65,8 +69,8 @@ pub(super) struct ConnectionState {
     delivery: Option<Delivery>,
     /// Set while the member has received a snapshot, but is still behind the leader's latest snapshot.
     pub(super) catch_up: Option<CatchUp>,
-    /// The pause after a failed attempt to send the member a file.
-    pub(super) file_backoff: Backoff,
+    /// The pause after a file that has failed, or a stream that the member has no space for.
+    pub(super) backoff: Backoff,
 }
 
 /// A stream that has arrived completely.
@@ -200,7 +204,8 @@ impl MemberRecord {
         transfer
     }
 
-    /// Keeps `stream` after a failed attempt, so that the next attempt can resume it.
+    /// Keeps `stream` after a failed attempt, so that the next attempt can resume it. A stream that the member keeps
+    /// refusing is dropped with its tables, and a pause begins.
     pub(super) fn on_stream_interrupted(&mut self, mut stream: Stream) {
         // A stream that the job could not even open has nothing to resume.
         if stream.outgoing.length().is_none() {
@@ -211,6 +216,12 @@ impl MemberRecord {
         if offset > stream.furthest_offset {
             stream.furthest_offset = offset;
             stream.stalled_ticks = 0;
+        }
+
+        let is_low = self.connection.report.is_some_and(|report| report.is_low_on_space);
+        if is_low && (stream.stalled_ticks >= REFUSAL_TICKS || self.connection.backoff.has_attempts()) {
+            sometimes!("a stream paused because its member had no space");
+            return self.connection.backoff.begin_pause();
         }
 
         stream.is_being_sent = false;
@@ -242,7 +253,7 @@ impl ConnectionState {
             }
         }
 
-        self.file_backoff.tick();
+        self.backoff.tick();
     }
 
     fn is_empty(&self) -> bool {
@@ -250,12 +261,19 @@ impl ConnectionState {
             && self.report.is_none()
             && self.delivery.is_none()
             && self.catch_up.is_none()
-            && !self.file_backoff.has_attempts()
+            && !self.backoff.has_attempts()
     }
 
     /// Records the member's report. A base that reaches the delivered stream confirms that stream.
     pub(super) fn on_report(&mut self, report: MemberTableReport) {
         self.delivery.take_if(|delivery| report.base >= delivery.index.0);
+        // The member has got space, or asks for another snapshot.
+        if self
+            .report
+            .is_some_and(|old| old.base != report.base || (old.is_low_on_space && !report.is_low_on_space))
+        {
+            self.backoff = Backoff::default();
+        }
         self.report = Some(report);
         self.first_report_ticks_left = 0;
     }
@@ -264,12 +282,13 @@ impl ConnectionState {
     pub(super) fn on_stream_delivered(&mut self, index: Index) {
         self.delivery = Some(Delivery { index, elapsed_ticks: 0 });
         self.catch_up = Some(CatchUp { form: TransferForm::Stream, elapsed_ticks: 0 });
+        self.backoff = Backoff::default();
     }
 
     /// Records that the member has received a file with all pairs.
     pub(super) fn on_file_delivered(&mut self) {
         self.catch_up = Some(CatchUp { form: TransferForm::File, elapsed_ticks: 0 });
-        self.file_backoff = Backoff::default();
+        self.backoff = Backoff::default();
     }
 
     /// Returns the applied index at which the member awaits repair, or `None` if it has reported no damage.

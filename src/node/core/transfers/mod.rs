@@ -227,6 +227,12 @@ impl Transfers {
         }
 
         let TableSource { tables, live_bytes } = source.unwrap_or_default();
+
+        // An attempt holds the tables, and may copy the whole map to a file, even if the member has no space for it.
+        if live_bytes.is_some() && member.connection.backoff.is_pausing() {
+            return None;
+        }
+
         let is_streamed = configuration.cluster_version.allows_tables()
             && live_bytes.is_some_and(|live_bytes| member.connection.needs_stream(live_bytes));
 
@@ -246,12 +252,6 @@ impl Transfers {
                 furthest_offset: 0,
                 stalled_ticks: 0,
             }));
-        }
-
-        // Each attempt copies the whole map from the tables to a file, even if the member has no space for that file.
-        // So pause after a failure.
-        if live_bytes.is_some() && member.connection.file_backoff.is_pausing() {
-            return None;
         }
 
         member.mark_sending(to.peer);
@@ -278,7 +278,7 @@ impl Transfers {
                 self.whole_maps_sent += 1;
             }
             (Err(()), Some(stream)) => member.on_stream_interrupted(stream),
-            (Err(()), None) => member.connection.file_backoff.begin_pause(),
+            (Err(()), None) => member.connection.backoff.begin_pause(),
         }
     }
 
