@@ -9,6 +9,8 @@
 - `values`: "json", "bytes", "str", "pickle", or an object with `dumps` and `loads`.
 - `memory`: the bytes that the map may use in this process. A larger map goes on in files.
 - `timeout`: the seconds after which a call raises `Timeout`, or a write perhaps `UnknownOutcome`.
+- `resolve_timeout`: the seconds beyond `timeout` for which a write tries to learn its outcome. The default is 30
+  in a cluster, and 0 on a path.
 - `read_only`: writes raise `ReadOnly`, and no map is created.
 - `reads`: in a cluster, "newest" sees every acknowledged write, "own" at least this process's, a number all
   that are older than so many seconds, and "any" works without a majority.
@@ -25,6 +27,7 @@ from ._errors import (
     BadValue,
     ChangesMissed,
     Error,
+    Full,
     LockLost,
     NotDone,
     ReadOnly,
@@ -36,7 +39,7 @@ from ._lock import AsyncLocking, Lock, Locking
 from ._map import Map
 from ._member import MemberStatus, Readiness, Status
 from ._places import Directory, Member, Servers
-from ._scope import Backup
+from ._scope import Backup, Quota
 from ._transaction import AsyncTransaction, Transaction
 from ._values import Codec, Seconds, V, ValuesName
 from ._wait import block
@@ -45,9 +48,9 @@ from ._watch import AsyncWatch, Change, Watch
 # `open` is left out, so that `from raftmap import *` does not hide the builtin.
 __all__ = [
     "AsyncLocking", "AsyncMap", "AsyncTransaction", "AsyncWatch", "Backup", "BadValue", "Change",
-    "ChangesMissed", "Codec", "Error", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone", "ReadOnly",
-    "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch", "connect",
-    "init", "new_secret", "start",
+    "ChangesMissed", "Codec", "Error", "Full", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone",
+    "Quota", "ReadOnly", "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch",
+    "connect", "init", "new_secret", "start",
 ]  # fmt: skip
 __version__: str = _native.VERSION
 
@@ -58,7 +61,18 @@ _Reads = Literal["newest", "own", "any"] | Seconds
 _MEMORY = 256 << 20
 
 # A traceback names each exception as a program imports it.
-for _error in BadValue, ChangesMissed, Error, LockLost, NotDone, ReadOnly, Timeout, TooLarge, UnknownOutcome:
+for _error in (
+    BadValue,
+    ChangesMissed,
+    Error,
+    Full,
+    LockLost,
+    NotDone,
+    ReadOnly,
+    Timeout,
+    TooLarge,
+    UnknownOutcome,
+):
     _error.__module__ = __name__
 
 
@@ -68,12 +82,13 @@ def open(
     values: ValuesName | Codec[V] = "json",
     memory: int = _MEMORY,
     timeout: Seconds | None = None,
+    resolve_timeout: Seconds | None = None,
     read_only: bool = False,
     reads: _Reads = "newest",
 ) -> Map[V]:
     """Opens or creates the map in the directory `path`, which any number of processes may have open."""
     place = Directory(_absolute(path), memory, may_create=not read_only, timeout=timeout)
-    return _connected(Map(Client(place, timeout, reads, read_only), values))
+    return _connected(Map(Client(place, timeout, reads, read_only, resolve_timeout), values))
 
 
 def start(
@@ -86,6 +101,7 @@ def start(
     values: ValuesName | Codec[V] = "json",
     memory: int = _MEMORY,
     timeout: Seconds | None = 5,
+    resolve_timeout: Seconds | None = None,
     read_only: bool = False,
     reads: _Reads = "newest",
 ) -> Map[V]:
@@ -98,7 +114,7 @@ def start(
     `listen` is the machine's own "IP:PORT", or ":PORT" for every interface.
     """
     place = Member(_absolute(path), id, dict(members), _absolute(identity), memory, listen)
-    return _connected(Map(Client(place, timeout, reads, read_only), values))
+    return _connected(Map(Client(place, timeout, reads, read_only, resolve_timeout), values))
 
 
 def connect(
@@ -107,6 +123,7 @@ def connect(
     identity: _Path | None = None,
     values: ValuesName | Codec[V] = "json",
     timeout: Seconds | None = 5,
+    resolve_timeout: Seconds | None = None,
     read_only: bool = False,
     reads: _Reads = "newest",
 ) -> Map[V]:
@@ -118,7 +135,7 @@ def connect(
         servers = [servers]
     addresses = tuple(servers.values() if isinstance(servers, Mapping) else servers)
     place = Servers(addresses, None if identity is None else _absolute(identity))
-    return _connected(Map(Client(place, timeout, reads, read_only), values))
+    return _connected(Map(Client(place, timeout, reads, read_only, resolve_timeout), values))
 
 
 def new_secret(path: _Path) -> None:

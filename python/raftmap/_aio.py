@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from ._lock import AsyncLocking, Holding
 from ._member import Readiness, Status, to_reason, to_status
 from ._memoize import F, KeyFunction, forget, forget_all, memoize
-from ._scope import MISSING, Backup, Scope, list_of_keys, remaining_ttl
+from ._scope import MISSING, Backup, Quota, Scope, list_of_keys, remaining_ttl, sum_of
 from ._transaction import AsyncTransaction, Transaction, transact_async
 from ._values import Seconds, V
 from ._wait import finish
@@ -48,6 +48,13 @@ class AsyncMap(Scope[V]):
     async def ttl(self, key: str) -> float | None:
         return remaining_ttl(key, await finish(self._reader().ttl(key)))
 
+    async def get_with_ttl(self, keys: Iterable[str]) -> dict[str, tuple[V, float | None]]:
+        keys = list_of_keys(keys)
+        return self._decode_with_ttl(keys, await finish(self._reader().get_with_ttl(keys)))
+
+    async def quota(self) -> Quota:
+        return Quota(*await finish(self._reader().quota()))
+
     async def count(self, prefix: str = "") -> int:
         return await finish(self._reader().count(prefix))
 
@@ -75,8 +82,8 @@ class AsyncMap(Scope[V]):
     async def add(self, key: str, value: V, *, ttl: Seconds | None = None) -> bool:
         return await finish(self._writer().add(key, self._encoding.dumps(value), ttl))
 
-    async def incr(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> int:
-        return await finish(self._counter().incr(key, by, ttl))
+    async def incr(self, key: str, by: int = 1, *, ttl: Seconds | None = None, create: bool = True) -> int:
+        return sum_of(key, await finish(self._counter().incr(key, by, ttl, create)))
 
     async def touch(self, key: str, ttl: Seconds | None) -> bool:
         return await finish(self._writer().touch(key, ttl))

@@ -130,12 +130,20 @@ class Connection:
 class Client:
     """The options of one `open`, `start` or `connect`, and its share of a connection."""
 
-    def __init__(self, place: Place, timeout: Seconds | None, reads: str | Seconds, read_only: bool) -> None:
+    def __init__(
+        self,
+        place: Place,
+        timeout: Seconds | None,
+        reads: str | Seconds,
+        read_only: bool,
+        resolve_timeout: Seconds | None = None,
+    ) -> None:
         self.disconnect()
         _notice_fork()
-        self._options = _native.Options(timeout, reads)
+        self._options = _native.Options(timeout, resolve_timeout, reads)
         self.place = place
         self.timeout = timeout
+        self.resolve_timeout = resolve_timeout
         self.reads = reads
         self.read_only = read_only
         self.is_closed = False
@@ -148,7 +156,9 @@ class Client:
         self._connecting = threading.RLock()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Client, (for_pickle(self.place), self.timeout, self.reads, self.read_only)
+        arguments = for_pickle(self.place), self.timeout, self.reads, self.read_only
+        # A worker of release 0.7.0 can load the pickle unless it has the later option.
+        return Client, arguments if self.resolve_timeout is None else (*arguments, self.resolve_timeout)
 
     def connection(self) -> Connection:
         """Returns the connection, which the first call in each process finds or makes."""

@@ -28,6 +28,10 @@ class TooLarge(NotDone, ValueError):
     """A key is empty, or a key, a value or a transaction is over its limit."""
 
 
+class Full(NotDone):
+    """The map has reached its quota, or the disks lack the space for the write."""
+
+
 class Timeout(NotDone, TimeoutError):
     """No answer came in time, or a lock was not free in time."""
 

@@ -9,7 +9,7 @@ from ._lock import Holding, Locking
 from ._member import Readiness, Status, to_reason, to_status
 from ._memoize import F, KeyFunction, forget, forget_all, memoize
 from ._native import Getter
-from ._scope import MISSING, Backup, Scope, list_of_keys, remaining_ttl
+from ._scope import MISSING, Backup, Quota, Scope, list_of_keys, remaining_ttl, sum_of
 from ._transaction import Transaction, transact
 from ._values import Seconds, V
 from ._wait import block
@@ -50,6 +50,15 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         """Returns the time until `key` expires, or `None` if it never does. Raises `KeyError` if it is absent."""
         return remaining_ttl(key, block(self._reader().ttl(key)))
 
+    def get_with_ttl(self, keys: Iterable[str]) -> dict[str, tuple[V, float | None]]:
+        """Returns those of `keys` that exist, each with its value and its `ttl`. Many keys take several reads."""
+        keys = list_of_keys(keys)
+        return self._decode_with_ttl(keys, block(self._reader().get_with_ttl(keys)))
+
+    def quota(self) -> Quota:
+        """Returns the size of the whole map, and its quota. `raftmap quota` changes that."""
+        return Quota(*block(self._reader().quota()))
+
     def __len__(self) -> int:
         return block(self._reader().count(""))
 
@@ -81,9 +90,12 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def __setitem__(self, key: str, value: V) -> None:
         self.set(key, value)
 
-    def incr(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> int:
-        """Adds to an integer exactly once, and returns the sum. `ttl` counts only if the key is new."""
-        return block(self._counter().incr(key, by, ttl))
+    def incr(self, key: str, by: int = 1, *, ttl: Seconds | None = None, create: bool = True) -> int:
+        """Adds to an integer exactly once, and returns the sum. `ttl` counts only if the key is new.
+
+        An absent key counts as 0, or with `create=False` raises `KeyError`.
+        """
+        return sum_of(key, block(self._counter().incr(key, by, ttl, create)))
 
     def touch(self, key: str, ttl: Seconds | None) -> bool:
         """Lets `key` expire `ttl` from now, or with `None` never. Returns whether the key exists."""

@@ -37,6 +37,15 @@ class Backup(NamedTuple):
     bytes: int
 
 
+class Quota(NamedTuple):
+    """The result of `quota`, in bytes."""
+
+    used: int
+    """The size of the whole map: its keys and values, and an overhead for each pair and each TTL."""
+    limit: int | None
+    """The size at which a write that grows the map raises `Full`, or `None` if there is none."""
+
+
 class _ModuleByName:
     """Comes out of a pickle as a module, which cannot go into one itself."""
 
@@ -136,6 +145,12 @@ class Scope(Generic[V]):
             key: self._decode(key, data) for key, data in zip(keys, found, strict=True) if data is not None
         }
 
+    def _decode_with_ttl(
+        self, keys: list[str], found: list[tuple[bytes, float | None] | None]
+    ) -> dict[str, tuple[V, float | None]]:
+        entries = zip(keys, found, strict=True)
+        return {key: (self._decode(key, entry[0]), entry[1]) for key, entry in entries if entry}
+
     def _batches(
         self, rows: "Rows[V]", named: dict[str, V], ttl: Seconds | None
     ) -> Iterator[list[tuple[str, bytes]]]:
@@ -177,6 +192,12 @@ def remaining_ttl(key: str, found: tuple[bool, float | None]) -> float | None:
     if not exists:
         raise KeyError(key)
     return seconds
+
+
+def sum_of(key: str, added: int | None) -> int:
+    if added is None:
+        raise KeyError(key)
+    return added
 
 
 def check_one_ttl(ttl: Seconds | None, keep_ttl: bool) -> None:

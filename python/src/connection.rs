@@ -134,13 +134,19 @@ fn parse_listen_address(text: &str) -> PyResult<ListenAddress> {
 #[pyclass(frozen, module = "raftmap._native")]
 pub(crate) struct Options {
     deadline: Duration,
+    /// `None` leaves the time for an unknown outcome to the connection.
+    resolve_time: Option<Duration>,
     reads: Reads,
 }
 
 #[pymethods]
 impl Options {
     #[new]
-    fn new(timeout: Option<Seconds>, reads: &Bound<'_, PyAny>) -> PyResult<Self> {
+    fn new(
+        timeout: Option<Seconds>,
+        resolve_timeout: Option<Seconds>,
+        reads: &Bound<'_, PyAny>,
+    ) -> PyResult<Self> {
         let reads = match reads.extract::<&str>() {
             Ok("newest") => Reads::Newest,
             Ok("own") => Reads::Own,
@@ -152,7 +158,8 @@ impl Options {
             }
             Err(_) => Reads::Within(reads.extract::<Seconds>()?.0),
         };
-        Ok(Self { deadline: timeout.map_or(Duration::MAX, |timeout| timeout.0), reads })
+        let deadline = timeout.map_or(Duration::MAX, |timeout| timeout.0);
+        Ok(Self { deadline, resolve_time: resolve_timeout.map(|timeout| timeout.0), reads })
     }
 }
 
@@ -161,14 +168,15 @@ impl Options {
 pub(crate) struct Connection {
     map: Map,
     runtime: Arc<Runtime>,
-    /// How long a write goes on after its deadline, to learn whether it was applied.
+    /// How long a write goes on after its deadline by default, to learn whether it was applied.
     resolve_time: Duration,
 }
 
 #[pymethods]
 impl Connection {
     fn handle(&self, options: &Options) -> Handle {
-        let clerk = self.map.clerk().with_deadline(options.deadline).resolving(self.resolve_time);
+        let resolve_time = options.resolve_time.unwrap_or(self.resolve_time);
+        let clerk = self.map.clerk().with_deadline(options.deadline).resolving(resolve_time);
         let monitor = self.map.node().map(|node| node.monitor());
         Handle::new(clerk.with_reads(options.reads), options.reads, monitor, self.runtime.clone())
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use raftmap::cluster::Monitor;
-use raftmap::results::Bytes;
+use raftmap::results::{Bytes, WithTtl};
 use raftmap::settings::Reads;
 use raftmap::{Clerk, Condition, Error, Keys, Pair, Transacted, Transaction, Versioned};
 use tokio::sync::Semaphore;
@@ -172,6 +172,32 @@ impl Handle {
         })
     }
 
+    /// The call returns the value of each key that exists, and the seconds until it expires.
+    fn get_with_ttl(&self, keys: Vec<Key>) -> Call {
+        let keys = Vec::from_iter(keys.into_iter().map(|key| self.stored(key)));
+        self.call(Length::Short, async move |handle| {
+            let mut found = Vec::with_capacity(keys.len());
+            let mut part = KEYS_PER_READ;
+            while found.len() < keys.len() {
+                match handle.shared.clerk.get_with_ttl(keys.iter().skip(found.len()).take(part)).await {
+                    Err(Error::TooLarge(_)) if part > 1 => part /= 2,
+                    result => found.extend(result?),
+                }
+            }
+            let with_seconds =
+                |entry: WithTtl| (entry.found.value, entry.left.map(|left| left.as_secs_f64()));
+            Ok(Vec::from_iter(found.into_iter().map(|entry| entry.map(with_seconds))))
+        })
+    }
+
+    /// The call returns the size of the map, and its quota.
+    fn quota(&self) -> Call {
+        self.call(Length::Short, async |handle| {
+            let quota = handle.shared.clerk.quota().await?;
+            Ok((quota.used, quota.limit))
+        })
+    }
+
     fn count(&self, prefix: Key) -> Call {
         self.call(Length::Short, async |handle| {
             let is_whole_map = handle.prefix.is_empty() && prefix.0.is_empty();
@@ -229,12 +255,14 @@ impl Handle {
         })
     }
 
-    fn incr(&self, key: Key, by: i64, ttl: Option<Ttl>) -> Call {
+    /// The call returns the sum, or `None` if the key is absent and `creates` is false.
+    fn incr(&self, key: Key, by: i64, ttl: Option<Ttl>, creates: bool) -> Call {
         self.call(Length::Short, async move |handle| {
-            let key = handle.stored(key);
+            let (clerk, key) = (&handle.shared.clerk, handle.stored(key));
             let added = match ttl {
-                Some(Ttl(ttl)) => handle.shared.clerk.add_for(&key, by, ttl).await,
-                None => handle.shared.clerk.add(&key, by).await,
+                _ if !creates => add_if_present(clerk, &key, by).await,
+                Some(Ttl(ttl)) => clerk.add_for(&key, by, ttl).await.map(Some),
+                None => clerk.add(&key, by).await.map(Some),
             };
             added.map_err(|error| match error {
                 Error::Undone(aborted) => Failure::new(
@@ -383,6 +411,14 @@ async fn get_any_number(clerk: &Clerk, keys: &[Vec<u8>]) -> Result<Vec<Option<Ve
         }
     }
     Ok(found)
+}
+
+/// Adds to the integer at `key`, and returns the sum. Returns `None` if the key is absent.
+async fn add_if_present(clerk: &Clerk, key: &[u8], by: i64) -> Result<Option<i64>, Error> {
+    match clerk.commit(Transaction::new().when(Condition::present(key)).add(key, by)).await? {
+        Transacted::Done { number, .. } => Ok(Some(number)),
+        Transacted::Unmet { .. } => Ok(None),
+    }
 }
 
 /// Counts the mapping's keys without visiting them, as all keys less those of locks. Returns `None` if a write came between

@@ -4,6 +4,9 @@ import datetime
 import math
 import pickle
 import re
+import subprocess
+import sys
+from contextlib import suppress
 
 import pytest
 from conftest import LONG, PATIENCE, free_ports, started_members
@@ -60,6 +63,7 @@ def test_each_exception_has_its_documented_bases_and_survives_a_pickle():
         "ChangesMissed": (raftmap.Error,),
         "BadValue": (raftmap.Error, ValueError),
         "TooLarge": (raftmap.NotDone, ValueError),
+        "Full": (raftmap.NotDone,),
         "Timeout": (raftmap.NotDone, TimeoutError),
         "ReadOnly": (raftmap.NotDone,),
     }
@@ -281,6 +285,27 @@ def unknown_outcome(hasty, key):
 def test_a_write_that_outlasts_its_timeout_is_applied_at_most_once_and_blocks_no_other(m, open_handle, face):
     _kept, sums = unknown_outcome(face(open_handle(timeout=0)), "n")
     assert m.incr("n") in (sums + 1, sums + 2)
+
+
+def test_resolve_timeout_is_the_time_in_which_a_late_write_learns_its_outcome(m, open_handle):
+    patient = pickle.loads(pickle.dumps(open_handle(timeout=0, resolve_timeout=PATIENCE)))
+    with patient:
+        sums = 0
+        for _ in range(30):
+            with suppress(raftmap.Timeout):
+                sums = patient.incr("n")
+    assert m.get("n", 0) == sums > 0
+
+
+def test_a_write_beyond_the_quota_raises_full(tmp_path, face):
+    with raftmap.open(tmp_path) as m:
+        command = sys.executable, "-m", "raftmap", "quota", "64KiB", "--dir", tmp_path
+        subprocess.run(command, check=True, capture_output=True)
+        m["a"] = "x" * 1000
+        with pytest.raises(raftmap.Full, match="quota"):
+            face(m).set("b", "x" * 70_000)
+        quota = face(m).quota()
+        assert 1000 < quota.used < 2000 and quota.limit == 64 << 10
 
 
 RUST_NAMES = re.compile(r"::|Pending|`first`|`last`")

@@ -517,3 +517,20 @@ def test_a_new_open_of_an_emptied_directory_gets_a_new_map(tmp_path, has_noticed
         assert new == {"new": 1}
     with suppress(raftmap.Error):
         old.close()
+
+
+def test_get_with_ttl_returns_the_keys_that_exist_however_large_they_are_together(m, either):
+    large = "x" * (MIB - 2)
+    m.update(dict.fromkeys("abc", large), ttl=LONG)
+    m["kept"] = 1
+    found = either.get_with_ttl(["kept", "absent", *"abc"])
+    assert found.pop("kept") == (1, None) and list(found) == list("abc")
+    assert all(value == large and 0 < ttl <= LONG for value, ttl in found.values())
+
+
+def test_incr_without_create_needs_the_key_and_keeps_its_ttl(m, either):
+    with pytest.raises(KeyError):
+        either.incr("n", create=False)
+    assert not m
+    m.set("n", 1, ttl=LONG)
+    assert either.incr("n", 2, create=False) == 3 and m.ttl("n")
