@@ -1,29 +1,42 @@
-"""A cache backend for Django, which also serves its sessions.
+"""A cache backend for Django, which also serves its sessions. It has the calls of django-redis for plain values.
 
-    CACHES = {"default": {"BACKEND": "raftmap.django.Cache", "LOCATION": "data/cache"}}
+    CACHES = {"default": {"BACKEND": "raftmap.django.Cache", "LOCATION": "/srv/shop/map"}}
 
 Like Django's own backends, it unpickles what it reads.
 """
 
+import copy
+import functools
+import os
 import pickle
-import random
-from collections.abc import Iterable, Mapping
-from typing import Any
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import Any, cast
 
 from asgiref.sync import sync_to_async
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
+from django.core.exceptions import ImproperlyConfigured
 
 import raftmap
 
-from ._backends import open_location, storable
+from ._backends import F, Location, failing_fast, find_location, log, storable
+from ._cache_keys import OwnKeys, escape_glob, is_session, is_tag, matching, tag_for
+from ._cache_lock import CacheLock
+from ._eviction import Eviction, remove
+
+_OWN_OPTIONS = {"MAX_ENTRIES", "CULL_FREQUENCY", "IGNORE_EXCEPTIONS"}
+# The ports of Redis and memcached, as a setting from the previous backend would have them.
+_FOREIGN_PORTS = ":6379", ":11211"
+# The entries that `set_many` stores at once after the map has refused them all.
+_ENTRIES_PER_RETRY = 64
 
 
 class _Pickles:
-    """Keeps integers as digits, so that the command can read counters."""
+    """Keeps integers as digits, so that the map can add to them and the command can read them."""
 
     def dumps(self, value: object) -> bytes:
-        is_counter = type(value) is int and value.bit_length() < 64
-        return b"%d" % value if is_counter else pickle.dumps(value, protocol=5)  # type: ignore[str-format]
+        return b"%d" % value if _is_counter(value) else pickle.dumps(value, protocol=5)  # type: ignore[str-format]
 
     def loads(self, data: bytes) -> Any:
         return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
@@ -32,64 +45,234 @@ class _Pickles:
 _PICKLES = _Pickles()
 
 
+def _is_counter(value: object) -> bool:
+    return type(value) is int and value.bit_length() < 64
+
+
+def _call(miss: object = None, *, is_read: bool = False) -> Callable[[F], F]:
+    """Makes a method fail fast in an outage. With `IGNORE_EXCEPTIONS`, a failure is logged and returns `miss`."""
+
+    def decorate(method: F) -> F:
+        guarded = failing_fast(method, is_read=is_read)
+
+        @functools.wraps(method)
+        def call(self: "Cache", *arguments: Any, **named: Any) -> Any:
+            try:
+                return guarded(self, *arguments, **named)
+            except raftmap.Error as error:
+                # Django would take a session that was not stored for a duplicate, and try 10,000 times.
+                stores_session = method.__name__ in ("set", "add") and any(map(is_session, arguments[:1]))
+                if stores_session or not self._ignores_exceptions:
+                    raise
+                log.warning(
+                    "the cache's %s has failed, which is ignored: %s", method.__name__.strip("_"), error
+                )
+                return copy.copy(miss)
+
+        return cast(F, call)
+
+    return decorate
+
+
+@functools.cache
+def _warn_of_settings(location: Location, foreign_options: tuple[str, ...]) -> None:
+    """Logs, once in a process, what is probably a mistake. Django's system checks construct each cache."""
+    if location.is_path and not os.path.isabs(location.place):
+        log.warning(
+            "the cache's LOCATION %r is relative, so a command in another directory would use another map: "
+            "make it absolute, as with BASE_DIR",
+            location.place,
+        )
+    if not location.is_path and any(port in location.place for port in _FOREIGN_PORTS):
+        log.warning(
+            "the cache's LOCATION %r has the port of Redis or memcached: name raftmap's", location.place
+        )
+    if foreign_options:
+        log.warning("the cache ignores these OPTIONS: %s", ", ".join(foreign_options))
+
+
 class Cache(BaseCache):
-    """`OPTIONS` in lower case go to `raftmap.open`, `start` or `connect`. Only `MAX_ENTRIES` makes it evict."""
+    """`OPTIONS` in lower case go to `raftmap.open`, `start` or `connect`."""
 
     def __init__(self, location: Any, params: Mapping[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS", {})
-        self._evicts = "MAX_ENTRIES" in options or "max_entries" in params
-        own = {
-            name: value for name, value in options.items() if name not in ("MAX_ENTRIES", "CULL_FREQUENCY")
-        }
-        self._map = open_location(location, {**own, "values": _PICKLES}).within("django/")
+        self._is_bounded = "MAX_ENTRIES" in options or "max_entries" in params
+        self._ignores_exceptions = bool(options.get("IGNORE_EXCEPTIONS"))
+        self._reverse_key = params.get("REVERSE_KEY_FUNCTION")
+
+        of_map = {name: value for name, value in options.items() if not name.isupper()}
+        try:
+            self._location = find_location(location, of_map, "django/")
+        except (TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"raftmap.django.Cache: {error}") from None
+        _warn_of_settings(self._location, tuple(sorted(options.keys() - of_map.keys() - _OWN_OPTIONS)))
+
+        # `wsgi.py` starts its member by constructing the cache. A command opens the map only to use it.
+        if not self._location.is_for_command:
+            self._open()
+
+    @_call(is_read=True)
+    def _open(self) -> None:
+        if self._location.outage.cause is None:
+            self._location.map(_PICKLES)
+
+    @property
+    def _map(self) -> raftmap.Map[Any]:
+        return self._location.map(_PICKLES)
+
+    @property
+    def _bytes(self) -> raftmap.Map[bytes]:
+        return self._location.map("bytes")
 
     def _key(self, key: Any, version: int | None) -> str:
         return storable(self.make_and_validate_key(key, version=version))
 
+    def _own_keys(self) -> OwnKeys:
+        return OwnKeys(self.key_func, self.key_prefix, self.version)
+
     def _ttl(self, timeout: Any) -> Any:
-        return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if timeout is DEFAULT_TIMEOUT:
+            return self.default_timeout
+        return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
 
     def _has_passed(self, timeout: Any) -> bool:
         return self._ttl(timeout) is not None and self._ttl(timeout) <= 0
 
-    def _make_room(self, *written: str) -> None:
-        """Evicts a random part of the other entries, as the file backend does, unless the `written` keys fit."""
-        if not self._evicts or len(self._map) + len(written) <= self._max_entries:
-            return
-        keys = set(self._map)
-        excess = len(keys.union(written)) - self._max_entries
-        if excess > 0:
-            others = list(keys.difference(written))
-            share = len(keys) // self._cull_frequency if self._cull_frequency else len(keys)
-            self._map.delete_many(random.sample(others, min(max(share, excess), len(others))))
-
-    def _store(self, key: str, value: Any, timeout: Any) -> bool:
-        try:
-            self._map.set(key, value, ttl=self._ttl(timeout))
-        except raftmap.TooLarge:
-            # As with memcached, the old value must not outlive the write that has failed.
-            self._map.delete(key)
-            return False
-        return True
+    # Reading
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self._map.get(self._key(key, version), default)
+        found = self._get(key, default, version)
+        return default if found is None else found[0]
 
+    @_call(is_read=True)
+    def _get(self, key: Any, default: Any, version: int | None) -> tuple[Any] | None:
+        return (self._map.get(self._key(key, version), default),)
+
+    @_call({}, is_read=True)
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         given = {self._key(key, version): key for key in keys}
         return {given[key]: value for key, value in self._map.get_many(given).items()}
 
+    @_call(False, is_read=True)
     def has_key(self, key: Any, version: int | None = None) -> bool:
         return self._key(key, version) in self._map
 
-    def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Returns the seconds until `key` expires: `None` if it never does, and 0 if it is absent."""
+        milliseconds = self.pttl(key, version)
+        return milliseconds and round(milliseconds / 1000)
+
+    @_call(0, is_read=True)
+    def pttl(self, key: Any, version: int | None = None) -> int | None:
+        """As `ttl`, in milliseconds."""
+        try:
+            seconds = self._map.ttl(self._key(key, version))
+        except KeyError:
+            return 0
+        return None if seconds is None else round(seconds * 1000)
+
+    @_call([], is_read=True)
+    def keys(self, search: str, version: Any = None) -> list[str]:
+        """Returns the keys that match a pattern in Redis's syntax, such as `user:*`."""
+        return [self._as_given(key, version) for key in self._matching(search, version) if not is_tag(key)]
+
+    def iter_keys(self, search: str, itersize: int | None = None, version: Any = None) -> Iterator[str]:
+        return iter(self.keys(search, version))
+
+    def _matching(self, pattern: str, version: Any, prefix: str | None = None) -> Iterable[str]:
+        prefix = self.key_prefix if prefix is None else prefix
+        version = self.version if version is None else version
+        return matching(self._bytes, self.key_func(pattern, escape_glob(prefix), version))
+
+    def _as_given(self, stored: str, version: Any) -> str:
+        if self._reverse_key:
+            return str(get_key_func(self._reverse_key)(stored))
+        before_key = os.path.commonprefix([self.make_key(key, version) for key in "ab"])
+        if version == "*":
+            return stored.removeprefix(self._own_keys().head).partition(":")[2]
+        return stored.removeprefix(before_key)
+
+    # Storing
+
+    def _eviction(self, key: Any) -> Eviction:
+        bound = self._max_entries if self._is_bounded else None
+        cull = self._cull_frequency
+        return Eviction(self._location, self.key_prefix, self._own_keys, bound, cull, is_session(key))
+
+    def _write(
+        self, key: Any, version: int | None, size: int, ttl: Any, write: Callable[[str], bool]
+    ) -> bool:
+        """Calls `write` with the stored form of `key`, and evicts for it. `write` returns whether it has written."""
+        whole = self.make_and_validate_key(key, version=version)
+        stored, eviction = storable(whole), self._eviction(key)
+        if not eviction.write(lambda: write(stored)):
+            return False
+
+        if stored != whole:
+            eviction.write(lambda: self._bytes.set(tag_for(whole, stored), b"0", ttl=ttl))
+        eviction.after_write(1, size, stored)
+        return True
+
+    def _store(self, key: Any, data: bytes, ttl: Any, version: int | None, if_exists: bool | None) -> bool:
+        """Stores an entry, unless `if_exists` is true or false and does not hold. Drops one that the map refuses."""
+
+        def replace(transaction: raftmap.Transaction[bytes], stored: str) -> bool:
+            exists = stored in transaction
+            if exists:
+                transaction.set(stored, data, ttl=ttl)
+            return exists
+
+        def write(stored: str) -> bool:
+            if if_exists is None:
+                self._bytes.set(stored, data, ttl=ttl)
+                return True
+            if if_exists:
+                return self._bytes.transact(lambda transaction: replace(transaction, stored))
+            return self._bytes.add(stored, data, ttl=ttl)
+
+        try:
+            return self._write(key, version, len(data), ttl, write)
+        except raftmap.NotDone as error:
+            if not _is_refusal(error):
+                raise
+            if is_session(key):
+                raise type(error)(f"a session of {len(data)} bytes could not be stored: {error}") from None
+            self._location.outage.note(error)
+            self._location.outage.check()
+            log.warning("the cache has dropped the %d bytes of %.200r: %s", len(data), key, error)
+
+        # As with memcached, the old value must not outlive the write that has failed.
+        if if_exists is not False:
+            try:
+                self._bytes.delete(self._key(key, version))
+            except raftmap.Full as error:
+                log.warning("the cache may keep an old value of %.200r: %s", key, error)
+        return False
+
+    @_call(False)
+    def set(
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Returns whether the value was stored. With `nx` the key must be absent, and with `xx` it must exist."""
+        if nx:
+            return self.add(key, value, timeout, version)
         if self._has_passed(timeout):
-            self.delete(key, version)
-        else:
-            stored = self._key(key, version)
-            self._make_room(stored)
-            self._store(stored, value, timeout)
+            return self.delete(key, version)
+        return self._store(key, _PICKLES.dumps(value), self._ttl(timeout), version, xx or None)
+
+    @_call(False)
+    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        if self._has_passed(timeout):
+            return self._key(key, version) not in self._map
+        return self._store(key, _PICKLES.dumps(value), self._ttl(timeout), version, False)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -97,54 +280,163 @@ class Cache(BaseCache):
         if self._has_passed(timeout):
             self.delete_many(data, version)
             return []
+        encoded = {key: _PICKLES.dumps(value) for key, value in data.items()}
+        failed = self._set_many(encoded, self._ttl(timeout), version)
+        return list(data) if failed is None else failed
 
-        given = {self._key(key, version): key for key in data}
-        self._make_room(*given)
-        try:
-            self._map.update({key: data[given[key]] for key in given}, ttl=self._ttl(timeout))
-            failed = []
-        except raftmap.TooLarge:
-            failed = [given[key] for key in given if not self._store(key, data[given[key]], timeout)]
-        if len(given) > self._max_entries:
-            self._make_room()
+    @_call()
+    def _set_many(self, data: dict[Any, bytes], ttl: Any, version: int | None) -> list[Any] | None:
+        keys = list(data)
+        if self._store_at_once(data, ttl, version, evicts=False):
+            return []
+
+        failed = []
+        for first in range(0, len(keys), _ENTRIES_PER_RETRY):
+            part = {key: data[key] for key in keys[first : first + _ENTRIES_PER_RETRY]}
+            if not self._store_at_once(part, ttl, version, evicts=True):
+                failed += [key for key in part if not self._store(key, data[key], ttl, version, None)]
         return failed
 
-    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        if self._has_passed(timeout):
-            return not self.has_key(key, version)
-        stored = self._key(key, version)
-        self._make_room(stored)
+    def _store_at_once(self, data: dict[Any, bytes], ttl: Any, version: int | None, evicts: bool) -> bool:
+        """Returns whether all of `data` was stored."""
+        rows = {}
+        for key, value in data.items():
+            whole = self.make_and_validate_key(key, version=version)
+            rows[stored := storable(whole)] = value
+            if stored != whole:
+                rows[tag_for(whole, stored)] = b"0"
+
+        eviction, write = self._eviction(None), functools.partial(self._bytes.update, rows, ttl=ttl)
         try:
-            return self._map.add(stored, value, ttl=self._ttl(timeout))
-        except raftmap.TooLarge:
+            eviction.write(write) if evicts else write()
+        except (raftmap.Full, raftmap.TooLarge):
             return False
+        eviction.after_write(len(rows), sum(map(len, rows.values())), next(reversed(rows), ""))
+        return True
 
-    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        if self._has_passed(timeout):
-            return self.delete(key, version)
-        return self._map.touch(self._key(key, version), self._ttl(timeout))
+    # Changing
 
-    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+    @_call()
+    def incr(
+        self, key: Any, delta: Any = 1, version: int | None = None, ignore_key_check: bool = False
+    ) -> Any:
+        """With `ignore_key_check`, an absent key counts as 0, and never expires."""
         stored = self._key(key, version)
 
-        def add(transaction: raftmap.Transaction[Any]) -> Any:
-            value = transaction[stored] + delta
+        def add_any_number(transaction: raftmap.Transaction[Any]) -> Any:
+            value = (transaction.get(stored, 0) if ignore_key_check else transaction[stored]) + delta
             transaction.set(stored, value, keep_ttl=True)
             return value
 
+        def add() -> Any:
+            try:
+                if _is_counter(delta):
+                    return self._location.map("json").incr(stored, delta, create=ignore_key_check)
+            except raftmap.NotDone as error:
+                # The map adds only integers of 64 bits, but without a conflict between callers.
+                if type(error) is not raftmap.NotDone or error.retryable:
+                    raise
+            return self._map.transact(add_any_number)
+
+        eviction = self._eviction(key)
         try:
-            return self._map.transact(add)
+            value = eviction.write(add)
         except KeyError:
             raise ValueError(f"Key '{key}' not found") from None
+        if ignore_key_check and value == delta:
+            eviction.after_write(1, 0, stored)
+        return value
 
+    @_call(False)
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        if self._has_passed(timeout):
+            return self.delete(key, version)
+        ttl = self._ttl(timeout)
+        try:
+            return self._write(key, version, 0, ttl, lambda stored: self._map.touch(stored, ttl))
+        except raftmap.Full as error:
+            log.warning("the cache has dropped the new timeout of %.200r: %s", key, error)
+            return False
+
+    def persist(self, key: Any, version: int | None = None) -> bool:
+        """Lets `key` never expire. Returns whether it had a timeout."""
+        return bool(self.pttl(key, version)) and self.touch(key, None, version)
+
+    def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        return self.touch(key, timeout, version)
+
+    def pexpire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        is_number = isinstance(timeout, (int, float))
+        return self.touch(key, timeout / 1000 if is_number else timeout, version)
+
+    def expire_at(self, key: Any, when: float | datetime, version: int | None = None) -> bool:
+        seconds = when.timestamp() if isinstance(when, datetime) else when
+        return self.touch(key, seconds - time.time(), version)
+
+    def pexpire_at(self, key: Any, when: float | datetime, version: int | None = None) -> bool:
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
+
+    @_call()
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Unlike the inherited one, this keeps the timeout."""
+        version = self.version if version is None else version
+        stored = self._key(key, version)
+        if not (found := self._bytes.get_with_ttl([stored])):
+            raise ValueError(f"Key '{key}' not found")
+
+        data, ttl = found[stored]
+        if ttl != 0:
+            self._store(key, data, ttl, version + delta, None)
+        self._bytes.delete(stored)
+        return version + delta
+
+    def lock(
+        self,
+        key: Any,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        thread_local: bool = True,
+    ) -> CacheLock:
+        """Returns a lock that ends `timeout` seconds after it was taken. With `None` it outlives a killed holder."""
+
+        def claim(value: bytes, ttl: float | None) -> bool:
+            return self._eviction(key).write(lambda: self._bytes.add(stored, value, ttl=ttl))
+
+        stored = self._key(key, version)
+        return CacheLock(
+            self._location, stored, claim, timeout, sleep, blocking, blocking_timeout, thread_local
+        )
+
+    # Removing
+
+    @_call(False)
     def delete(self, key: Any, version: int | None = None) -> bool:
         return self._map.delete(self._key(key, version))
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._map.delete_many([self._key(key, version) for key in keys])
+    @_call(0)
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int | None:
+        """Returns how many of `keys` existed just before, or `None` if there are no `keys`."""
+        stored = [self._key(key, version) for key in keys]
+        if not stored:
+            return None
+        count = len(self._bytes.get_with_ttl(stored))
+        self._bytes.delete_many(stored)
+        return count
 
+    @_call(0)
+    def delete_pattern(
+        self, pattern: str, version: Any = None, prefix: str | None = None, itersize: int | None = None
+    ) -> int:
+        """Removes the keys that `keys` would return, and returns their number."""
+        return remove(self._bytes, self._matching(pattern, version, prefix))
+
+    @_call()
     def clear(self) -> None:
-        self._map.clear()
+        """Removes the entries with this cache's `KEY_PREFIX`, of all versions."""
+        remove(self._bytes, self._own_keys().with_hashes(self._bytes))
 
     # The inherited one reads and then writes, which loses increments and the TTL.
     async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
@@ -155,3 +447,9 @@ class Cache(BaseCache):
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
         return await sync_to_async(self.set_many)(data, timeout, version)
+
+
+def _is_refusal(error: raftmap.NotDone) -> bool:
+    """Returns whether the map has answered that it cannot take a write. A cluster is first busy, and then full."""
+    is_busy = error.retryable and not isinstance(error, raftmap.Timeout)
+    return is_busy or isinstance(error, (raftmap.Full, raftmap.TooLarge))

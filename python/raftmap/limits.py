@@ -6,19 +6,29 @@
 All three strategies are exact: a hit is checked and counted in one write.
 """
 
+import functools
+import re
 import time
 from typing import Any, ClassVar
 
-from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport
+import limits
+import limits.storage
+from limits.storage import MovingWindowSupport
 from limits.storage import Storage as BaseStorage
-from limits.storage.base import TimestampedSlidingWindow
 
 import raftmap
 
-from ._backends import open_location, storable
+from ._backends import failing_fast, find_location, storable
+
+if tuple(map(int, re.findall(r"\d+", limits.__version__)[:2])) < (3, 13):
+    raise ImportError(f"raftmap.limits needs limits 3.13 or later, not {limits.__version__}: upgrade it")
+
+# `limits` has the sliding window counter from 4.1 on.
+_SlidingWindowSupport: Any = getattr(limits.storage, "SlidingWindowCounterSupport", object)
+_read = functools.partial(failing_fast, is_read=True)
 
 
-class Storage(BaseStorage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):
+class Storage(BaseStorage, MovingWindowSupport, _SlidingWindowSupport):
     """The storage options go to `raftmap.open`, `start` or `connect`."""
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["raftmap"]
@@ -26,32 +36,52 @@ class Storage(BaseStorage, MovingWindowSupport, SlidingWindowCounterSupport, Tim
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._map = open_location(uri, options).within("limits/")
+        self._location = find_location(uri, options, "limits/")
+        # A server starts its member at once. A command opens the map only to use it.
+        if not self._location.is_for_command:
+            self._location.map("json")
+
+    @property
+    def _map(self) -> raftmap.Map[Any]:
+        return self._location.map("json")
 
     def check(self) -> bool:
         try:
-            self._map.get("check")
+            self._probe()
         except raftmap.Error:
             return False
         return True
 
+    @failing_fast
+    def _probe(self) -> None:
+        self._map.get("check")
+
+    @failing_fast
     def reset(self) -> int:
         count = len(self._map)
         self._map.clear()
         return count
 
+    @failing_fast
     def clear(self, key: str) -> None:
         self._map.delete_many(f"{strategy}/{storable(key)}" for strategy in ("fixed", "moving", "sliding"))
 
     # A fixed window is a counter with a TTL.
 
-    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return self._map.incr(f"fixed/{storable(key)}", amount, ttl=expiry)
+    @failing_fast
+    def incr(self, key: str, expiry: int, amount: int = 1, *, elastic_expiry: bool = False) -> int:
+        count = self._map.incr(f"fixed/{storable(key)}", amount, ttl=expiry)
+        # Only `limits` before 5 has this strategy, in which each hit begins the window anew.
+        if elastic_expiry:
+            self._map.touch(f"fixed/{storable(key)}", expiry)
+        return count
 
+    @_read
     def get(self, key: str) -> int:
         count: int = self._map.get(f"fixed/{storable(key)}", 0)
         return count
 
+    @_read
     def get_expiry(self, key: str) -> float:
         try:
             return time.time() + (self._map.ttl(f"fixed/{storable(key)}") or 0)
@@ -60,6 +90,7 @@ class Storage(BaseStorage, MovingWindowSupport, SlidingWindowCounterSupport, Tim
 
     # A moving window is a list with the time and the amount of each hit.
 
+    @failing_fast
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         def hit(transaction: raftmap.Transaction[Any]) -> bool:
             hits = [*_recent(transaction.get(f"moving/{storable(key)}", []), expiry), [time.time(), amount]]
@@ -70,12 +101,14 @@ class Storage(BaseStorage, MovingWindowSupport, SlidingWindowCounterSupport, Tim
 
         return self._map.transact(hit)
 
+    @_read
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         hits = _recent(self._map.get(f"moving/{storable(key)}", []), expiry)
         return min((at for at, _ in hits), default=time.time()), sum(count for _, count in hits)
 
     # A sliding window counter has the counts of two periods, by the periods' numbers.
 
+    @failing_fast
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         def hit(transaction: raftmap.Transaction[Any]) -> bool:
             period, previous, current, left = _periods(
@@ -89,10 +122,12 @@ class Storage(BaseStorage, MovingWindowSupport, SlidingWindowCounterSupport, Tim
 
         return self._map.transact(hit)
 
+    @_read
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         _, previous, current, left = _periods(self._map.get(f"sliding/{storable(key)}", {}), expiry)
         return previous, left if previous else 0.0, current, left + expiry
 
+    @failing_fast
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         self._map.delete(f"sliding/{storable(key)}")
 

@@ -101,4 +101,7 @@ def test_the_backends_store_the_keys_and_bytes_of_the_release(stored: Path, tmp_
         return (data[:2], pickle.loads(data)) if data.startswith(pickle.PROTO) else data
 
     write(tmp_path / "new")
-    assert read(tmp_path / "new") == read(stored)
+    # Later releases add one key that tells whose the long key is. The release ignores it.
+    new = read(tmp_path / "new")
+    (tag,) = (key for key in new if key.startswith("django/shop:1:long-"))
+    assert new == read(stored) | {tag: (b"0", True)}

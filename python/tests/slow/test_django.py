@@ -1,0 +1,394 @@
+"""The Django backend when its map is full or down, beside other caches, and in management commands."""
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import uuid
+from contextlib import suppress
+
+import pytest
+from conftest import free_ports
+from django.core.exceptions import ImproperlyConfigured
+from support import LONG_TTL, PATIENCE, Programs, command, wait_for
+
+import raftmap
+from raftmap.django import Cache
+
+pytestmark = pytest.mark.filterwarnings("ignore:Cache key will cause errors")
+
+QUOTA = 2 << 20
+PAGE = "x" * 20_000
+LONG_KEY = "long-" + "x" * 3000
+
+
+def session(number):
+    return f"django.contrib.sessions.cache{number:032}"
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "map"
+
+
+@pytest.fixture
+def cache_with(path):
+    """A function that returns a cache on the test's map. However slow the machine is, it waits for its evictions."""
+    return lambda prefix="", **options: Cache(
+        path, {"KEY_PREFIX": prefix, "OPTIONS": {"timeout": PATIENCE, **options}}
+    )
+
+
+@pytest.fixture
+def small(cache_with, path):
+    """A cache whose map has a small quota."""
+    cache = cache_with()
+    command("quota", str(QUOTA), "--dir", path)
+    return cache
+
+
+def fill(path):
+    """Fills the map to its quota with the program's own keys, and returns those."""
+    with raftmap.open(path) as own:
+        for size in 20_000, 1_000, 1:
+            with suppress(raftmap.Full):
+                while True:
+                    own[f"own/{uuid.uuid4()}"] = "x" * size
+        return set(own.keys("own/"))
+
+
+def test_a_crawl_evicts_pages_and_keeps_logins_later_entries_locks_and_all_keys_of_others(
+    small, cache_with, path
+):
+    other, own = cache_with("other"), raftmap.open(path)
+    other.set("soon", 1, 600)
+    own.set("own", 1, ttl=600)
+    # These sessions end before the pages do.
+    kept = {session(number): number for number in range(300)}
+    small.set_many(kept, LONG_TTL // 2)
+    small.set_many(later := {f"token{number}": number for number in range(300)}, 100 * LONG_TTL)
+    lock = small.lock("job", timeout=600)
+    assert lock.acquire()
+
+    for number in range(5 * QUOTA // len(PAGE)):
+        assert small.set(f"page{number}", PAGE, LONG_TTL)
+    assert small.get(f"page{number}") == PAGE and small.get("page0") is None
+    assert small.get_many(kept | later) == kept | later
+    assert (lock.owned(), other.get("soon"), own["own"]) == (True, 1, 1)
+
+
+def test_a_crawl_leaves_space_for_the_program_and_for_another_cache(small, path):
+    own, used = raftmap.open(path), []
+    for number in range(3 * QUOTA // len(PAGE)):
+        small.set(f"page{number}", PAGE)
+        used.append(own.quota().used)
+    assert 0.8 * QUOTA < max(used) < 0.95 * QUOTA
+
+
+def test_a_refused_write_of_any_kind_evicts_and_succeeds(small, path):
+    writes = {
+        "set": lambda: small.set("set", PAGE),
+        "add": lambda: small.add("add", PAGE),
+        "set_many": lambda: small.set_many({"a": PAGE, "b": PAGE}) == [],
+        "incr": lambda: small.incr("n" * 200, ignore_key_check=True) == 1,
+        "session": lambda: small.set(session(1), PAGE),
+    }
+    small.set_many({f"page{number}": PAGE for number in range(80)}, 250)
+    own = set()
+    for name, write in writes.items():
+        own |= fill(path)
+        assert write(), name
+    assert set(raftmap.open(path).keys("own/")) == own
+
+
+def test_with_nothing_to_evict_a_page_is_dropped_with_its_old_value_and_a_log_line(small, path, caplog):
+    small.set(session(1), "ada")
+    small.set("page", "old")
+    fill(path)
+    assert (small.set("page", PAGE), small.add("new", PAGE)) == (False, False)
+    assert small.set_many({"many": PAGE}) == ["many"]
+    assert small.get_many(["page", "new", "many", session(1)]) == {session(1): "ada"}
+    assert sum("has dropped" in line for line in caplog.messages) == 3
+
+
+def test_a_cache_that_is_full_of_sessions_evicts_the_oldest_for_a_new_one(small):
+    count = 3 * QUOTA // len(PAGE) // 2
+    for number in range(count):
+        assert small.add(session(number), PAGE, LONG_TTL + 10 * number)
+    left = sorted(small.get_many(map(session, range(count))))
+    assert left == list(map(session, range(count - len(left), count))) and len(left) > count // 2
+
+
+def test_no_session_is_evicted_in_vain_far_beyond_the_quota(small, path):
+    small.set_many(kept := {session(number): PAGE for number in range(20)})
+    command("quota", "64KiB", "--dir", path)
+    with pytest.raises(raftmap.Full, match=r"a session of 20\d\d\d bytes"):
+        small.add(session(99), PAGE)
+    assert small.get_many(kept) == kept
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can mount a small disk")
+@pytest.mark.parametrize("left", [4 << 20, 0])
+def test_on_a_disk_that_another_program_has_filled_no_page_fails_and_no_login_is_lost(tmp_path, left):
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", tmp_path], check=True)
+    try:
+        cache = Cache(tmp_path / "map", {"OPTIONS": {"timeout": PATIENCE}})
+        cache.set_many(logins := {session(number): number for number in range(50)}, LONG_TTL)
+        cache.set_many({f"old{number}": os.urandom(100_000) for number in range(100)})
+        disk = os.statvfs(tmp_path)
+        (tmp_path / "logs").write_bytes(bytes(disk.f_bavail * disk.f_frsize - left))
+
+        stored = [cache.set(f"page{number}", os.urandom(100_000)) for number in range(150)]
+        assert cache.get_many(logins) == logins
+        if left:
+            assert all(stored) and cache.add(session(99), 1) and cache.get("old0") is None
+
+        (tmp_path / "logs").unlink()
+        wait_for(lambda: cache.set("after", 1), "a write after the cleanup")
+    finally:
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
+
+
+def test_too_large_a_value_is_logged_but_too_large_a_session_raises_and_keeps_the_old_one(cache_with, caplog):
+    cache, large = cache_with(IGNORE_EXCEPTIONS=True), "x" * (2 << 20)
+    assert cache.set("sitemap", large) is False
+    assert any("sitemap" in line and "2097" in line for line in caplog.messages)
+
+    cache.set(session(1), "small")
+    for write in lambda: cache.set(session(1), large), lambda: cache.add(session(2), large):
+        with pytest.raises(raftmap.TooLarge, match=r"a session of 2097\d+ bytes"):
+            write()
+    assert cache.get(session(1)) == "small"
+
+
+def test_max_entries_bounds_one_prefix_and_spares_its_sessions(cache_with):
+    pages, other = cache_with("shop", MAX_ENTRIES=50), cache_with("shop:other")
+    other.set_many(of_other := dict.fromkeys(map(str, range(100)), 1), 100)
+    pages.set_many(sessions := {session(number): 1 for number in range(40)}, 100)
+    for number in range(60):
+        pages.set(f"page{number}", 1)
+        assert 41 <= len(pages.keys("*")) <= 50
+    assert (pages.get_many(sessions), other.get_many(of_other)) == (sessions, of_other)
+
+
+def test_a_large_bound_is_kept_although_few_writes_count_the_entries(cache_with, monkeypatch):
+    cache, counts = cache_with(MAX_ENTRIES=20_000), []
+    for first in range(0, 30_000, 500):
+        cache.set_many(dict.fromkeys(map(str, range(first, first + 500)), 1))
+    assert 10_000 < len(cache.keys("*")) <= 20_000
+
+    keys = raftmap.Map.keys
+    monkeypatch.setattr(raftmap.Map, "keys", lambda *arguments: counts.append(1) or keys(*arguments))
+    for number in range(200):
+        cache.set("0", number)
+    # Two are expected.
+    assert len(counts) < 30
+
+
+def test_clear_removes_all_versions_and_long_keys_of_its_own_prefix_alone(cache_with, path):
+    caches = [cache_with(prefix) for prefix in ("", "shop", "shop:pages", "shopping")]
+    for cache in caches:
+        cache.set(LONG_KEY, 1)
+        cache.set_many({"short": 1, LONG_KEY + "2": 1}, version=7)
+
+    for cleared, cache in enumerate(caches, 1):
+        cache.clear()
+        left = [(it.get(LONG_KEY), len(it.get_many(["short", LONG_KEY + "2"], version=7))) for it in caches]
+        assert left == [(None, 0)] * cleared + [(1, 2)] * (len(caches) - cleared)
+    assert not raftmap.open(path)
+
+
+def test_long_keys_count_towards_the_bound_and_match_by_their_beginning(cache_with, path):
+    cache = cache_with(MAX_ENTRIES=10)
+    for number in range(30):
+        cache.set(f"{LONG_KEY}{number}", 1)
+    assert 0 < len(cache.get_many(f"{LONG_KEY}{number}" for number in range(30))) <= 10
+    cache.delete_pattern("long-*")
+    assert not raftmap.open(path)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "found"),
+    [
+        ("a*", "a* a? a[ ab ac"),
+        (r"a\*", "a*"),
+        (r"a\[", "a["),
+        ("a[b-c]", "ab ac"),
+        ("?[^*?b[]", "ac"),
+        ("*:*", "b:1"),
+    ],
+)
+def test_patterns_have_the_syntax_of_redis_also_under_a_prefix_with_wildcards(cache_with, pattern, found):
+    cache = cache_with("p[*]:")
+    cache.set_many(dict.fromkeys(["a*", "a?", "a[", "ab", "ac", "b:1"], 1))
+    cache_with("p*:").set("ab", 1)
+    assert cache.keys(pattern) == found.split()
+
+
+def test_concurrent_increments_run_no_transaction_and_keep_the_timeout(cache_with, monkeypatch):
+    cache = cache_with()
+    cache.set("n", 0, LONG_TTL)
+    monkeypatch.delattr(raftmap.Map, "transact")
+    threads = [threading.Thread(target=lambda: [cache.incr("n") for _ in range(10)]) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert cache.get("n") == 80 and 0 < cache.ttl("n") <= LONG_TTL
+
+
+def test_a_lock_that_was_deleted_releases_nobody_elses(cache_with):
+    cache = cache_with()
+    first, second = (cache.lock("job", timeout=LONG_TTL, blocking_timeout=0) for _ in range(2))
+    with first:
+        assert first.extend(LONG_TTL) and cache.ttl("job") > LONG_TTL
+        with pytest.raises(raftmap.Timeout), second:
+            pass
+
+    assert first.acquire() and cache.delete("job") and second.acquire()
+    with pytest.raises(raftmap.LockLost):
+        first.release()
+    assert second.owned() and not first.owned()
+
+
+@pytest.mark.parametrize(
+    ("location", "options", "message"),
+    [
+        ("redis://:secret@db:6379/1", {}, "begins with 'redis://'"),
+        (["rediss://:secret@a", "rediss://b"], {}, "begins with 'rediss://'"),
+        ("unix:/run/redis.sock", {}, "begins with 'unix:/'"),
+        ("", {}, "is empty"),
+        ("map", {"memroy": 1}, "memroy"),
+    ],
+)
+def test_a_wrong_setting_is_refused_and_makes_no_directory(tmp_path, monkeypatch, location, options, message):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ImproperlyConfigured, match=message) as raised:
+        Cache(location, {"OPTIONS": options})
+    assert "secret" not in str(raised.value) and not os.listdir()
+
+
+def host(path):
+    with raftmap.open(path):
+        print("open")
+        sys.stdin.read()
+
+
+def test_in_an_outage_calls_are_not_sent_and_may_be_ignored_until_the_map_answers(
+    tmp_path, path, cache_with, caplog
+):
+    with Programs(tmp_path) as programs:
+        (stopped := programs.call(host, str(path))).wait_for_lines(1)
+        patient = cache_with()
+        strict, lenient = cache_with(timeout=3), cache_with(timeout=3, IGNORE_EXCEPTIONS=True)
+        patient.set("n", 1)
+
+        stopped.send_signal(signal.SIGSTOP)
+        with pytest.raises((raftmap.UnknownOutcome, raftmap.Timeout)):
+            strict.set("a", 1)
+        with pytest.raises(raftmap.Timeout, match="was not sent"):
+            strict.incr("n")
+        with caplog.at_level(logging.WARNING):
+            misses = (
+                lenient.get("n", 7),
+                lenient.get_many("n"),
+                lenient.set("n", 9),
+                lenient.set_many({"n": 9}),
+            )
+        assert misses == (7, {}, False, ["n"]) and sum("ignored" in line for line in caplog.messages) == 4
+        with pytest.raises(raftmap.Timeout):
+            lenient.add(session(1), "ada")
+
+        stopped.send_signal(signal.SIGCONT)
+        assert wait_for(lambda: lenient.get("n"), "the end of the outage") == 1
+
+
+SETTINGS = """
+SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF, WSGI_APPLICATION = "of a test", ["*"], "urls", "wsgi.application"
+CACHES = {{"default": {{"BACKEND": "raftmap.django.Cache", "LOCATION": {location!r}, "OPTIONS": {options!r}}}}}
+"""
+WSGI = """
+from django.core.cache import caches
+from django.core.management import call_command
+from django.core.wsgi import get_wsgi_application
+
+application = get_wsgi_application()
+call_command("check")
+caches["default"]
+"""
+FLASK = """
+import flask, flask_limiter, raftmap.limits
+app = flask.Flask(__name__)
+flask_limiter.Limiter(lambda: "", app=app, storage_uri="raftmap://{location}", storage_options={options!r})
+"""
+
+
+@pytest.fixture
+def project(tmp_path, path, monkeypatch):
+    """A Django and a Flask project, whose one member has no data yet. Returns the member's options."""
+    raftmap.new_secret(tmp_path / "secret")
+    options = {"id": 1, "members": {1: f"127.0.0.1:{free_ports(1)[0]}"}, "identity": str(tmp_path / "secret")}
+    files = {"settings": SETTINGS, "urls": "urlpatterns = []", "wsgi": WSGI, "app": FLASK}
+    for name, code in files.items():
+        (tmp_path / f"{name}.py").write_text(
+            code.format(location=str(path), options=options | {"timeout": 1})
+        )
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    monkeypatch.chdir(tmp_path)
+    return options
+
+
+def python(*arguments):
+    modules = {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+    return subprocess.run(
+        [sys.executable, *arguments], env=os.environ | modules, capture_output=True, text=True, check=False
+    )
+
+
+USE = "from django.core.cache import cache; cache.set('a', 1)"
+COMMANDS = {
+    "checks": (0, "-m", "django", "check", "--deploy"),
+    "an import of wsgi.py": (0, "-m", "django", "shell", "-c", "import wsgi"),
+    "a write": (1, "-m", "django", "shell", "-c", USE),
+    "a write from a thread": (0, "-m", "django", "shell", "-c", f"import threading as t; (it := t.Thread(target=exec, args=[{USE!r}])).start(); it.join()"),
+    "checks without a command": (0, "-c", "import django, django.core.checks as it; django.setup(); it.run_checks()"),
+    "Flask": (0, "-m", "flask", "--app", "app", "routes"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_a_command_starts_no_member_without_its_data(project, path, name):
+    code, *arguments = COMMANDS[name]
+    ended = python(*arguments)
+    assert (ended.returncode, path.exists()) == (code, False), ended.stderr
+    assert ("mere client" in ended.stderr) == name.startswith("a write")
+
+
+def test_a_command_starts_the_member_that_has_its_data(project, path):
+    with raftmap.start(path, **project):
+        raftmap.init(project["members"], identity=project["identity"], timeout=PATIENCE)
+    wait_for(lambda: python("-m", "django", "shell", "-c", USE).returncode == 0, "a write")
+
+
+SERVERS = {
+    "runserver": ("-m", "django", "runserver", "127.0.0.1:0"),
+    "runserver without a reloader": ("-m", "django", "runserver", "--noreload", "127.0.0.1:0"),
+    "gunicorn": ("-m", "gunicorn", "--bind=127.0.0.1:0", "--no-control-socket", "wsgi"),
+    "Flask": ("-m", "flask", "--app", "app", "run", "--port=0"),
+}
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_a_server_starts_its_member_for_the_first_time_without_a_request(project, tmp_path, name):
+    with Programs(tmp_path) as programs:
+        programs.start(sys.executable, *SERVERS[name])
+        assert raftmap.init(project["members"], identity=project["identity"], timeout=PATIENCE)
+
+
+def test_the_checks_warn_of_a_relative_location_and_open_no_map(project, tmp_path):
+    (tmp_path / "settings.py").write_text(SETTINGS.format(location="data/map", options={"CLIENT_CLASS": ""}))
+    ended = python("-m", "django", "check")
+    assert ended.returncode == 0 and not (tmp_path / "data").exists()
+    assert "'data/map' is relative" in ended.stderr and "CLIENT_CLASS" in ended.stderr
