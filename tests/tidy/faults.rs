@@ -75,8 +75,12 @@ fn test_or_file_exists(test: &str, text: impl Fn(&str) -> Option<String>) -> boo
     text(file).is_some_and(|content| is_test(&content, name))
 }
 
-/// Whether the function of this name has a test's attribute above it, or stands in a list that makes tests.
+/// Whether the function of this name has a test's attribute above it, or is one that pytest runs.
 fn is_test(content: &str, name: &str) -> bool {
+    if name.starts_with("test_") && content.contains(&format!("\ndef {name}(")) {
+        return true;
+    }
+
     let lines: Vec<&str> = content.lines().map(str::trim).collect();
     let wanted = [format!("fn {name}("), format!("async fn {name}(")];
     let found = lines.iter().position(|line| wanted.iter().any(|wanted| line.starts_with(wanted)));
