@@ -39,6 +39,8 @@ class Location:
         self.place = place
         self.is_for_command = is_for_command
         self.is_path = not _SERVERS.fullmatch(place)
+        # Each handle is opened at its first use, by when the process may have changed its directory.
+        self._path = os.path.abspath(place)
         self.outage = Outage(lambda: "probe" in self.map("bytes", reads="newest"))
         # `timeout` is to bound a whole call.
         self._options = {"resolve_timeout": 0, **options}
@@ -84,14 +86,14 @@ class Location:
             return raftmap.connect(self.place.rstrip("/").split(","), **options)
 
         # Each map has this file. Without it, the command would start an empty member under the real one's id.
-        if self.is_for_command and "members" in options and not os.path.exists(f"{self.place}/NODE"):
+        if self.is_for_command and "members" in options and not os.path.exists(f"{self._path}/NODE"):
             if not self._maps:
                 log.warning(
                     "%s has no member's data, so this command is a mere client of the cluster", self.place
                 )
             own = {name: value for name, value in options.items() if name not in _MEMBER_OPTIONS}
             return raftmap.connect(options["members"], **own)
-        return self._opener()(self.place, **options)
+        return self._opener()(self._path, **options)
 
 
 def find_location(

@@ -25,8 +25,8 @@ _SESSION = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
 
 
 def is_session(key: object) -> bool:
-    """Returns whether `key`, as Django gives it or as it is stored, is that of a session."""
-    return isinstance(key, str) and _SESSION.search(key) is not None
+    """Returns whether `key`, as Django gives it to the cache, is that of a session."""
+    return isinstance(key, str) and _SESSION.match(key) is not None
 
 
 def tag_for(key: str, hashed: str) -> str:
@@ -49,10 +49,19 @@ class OwnKeys:
         self.head = os.path.commonprefix([key_function(str(nth), prefix, nth) for nth in range(1, 10)])
         """What all of the keys begin with. It is empty if `key_function` hides the prefix."""
 
-        # The prefix `shop` must not own the keys of `shop:pages`, so a version has to follow.
-        versions = rf"(-?\d+|{re.escape(str(version))}):" if key_function is default_key_func else ""
+        # The prefix `shop` must not own the keys of `shop:pages`, so a version has to follow. Where that is a name, such
+        # as a commit's, earlier deploys have left entries under other names.
+        self._is_default = key_function is default_key_func
+        is_number = self._is_default and isinstance(version, int)
+        versions = r"-?\d+:" if is_number else "[^:]*:" if self._is_default else ""
         self._pattern = re.compile(re.escape(self.head) + versions)
-        self._after_head = {*"-0123456789", str(version)[:1]} if versions else {""}
+        self._after_head = "-0123456789" if is_number else [""]
+
+    def is_session(self, stored: str) -> bool:
+        """Returns whether one of the cache's keys is that of a session. A key function may hide that."""
+        if self._is_default and (head := self._pattern.match(stored)):
+            return is_session(stored[head.end() :])
+        return _SESSION.search(stored) is not None
 
     def may_exceed(self, entries: raftmap.Map[Any], bound: int) -> bool:
         """Returns false if the cache has no more than `bound` keys. The map counts them, and none is read."""

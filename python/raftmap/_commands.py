@@ -5,6 +5,7 @@ missing, as in a deploy's job or an image's build. A member that started there w
 No framework says which of the two is running, so this module looks at the callers.
 """
 
+import re
 import sys
 import threading
 from types import FrameType
@@ -16,28 +17,38 @@ _COMMAND_MODULES = {
     "django.core.checks.registry",
     "flask.cli",
 }
+_DJANGO_PROGRAM = re.compile(r"(^|/)(manage\.py|django-admin|django/__main__\.py)$")
+# The commands that run a server, such as `runserver`, `runsslserver` and `runmodwsgi`.
+_SERVER_COMMAND = re.compile(r"run\w*(server|wsgi)|gunicorn|uvicorn")
+# The web servers, and the modules that they load.
+_SERVER_MODULE = re.compile(
+    r"^(gunicorn|uvicorn|daphne|hypercorn|granian|waitress)\b|[aw]sgi$|^_mod_wsgi_|^uwsgi_file_"
+)
 
 
 def is_in_command() -> bool:
-    """Returns whether the caller is part of a management command that is not a development server."""
+    """Returns whether the caller is part of a management command that does not run a server."""
     # A command may use the cache from a thread of its own.
     main = sys._current_frames().get(threading.main_thread().ident or 0)
     callers = _callers_from(main) + _callers_from(sys._getframe())
-
-    is_runserver = "".join(sys.argv[1:2]).startswith("runserver")
-    if is_runserver or any(_is_development_server(module, function) for module, function in callers):
+    if any(_runs_server(module, function) for module, function in callers):
         return False
 
+    # This also holds for a thread or an exit handler that outlasts the command.
+    program, command = [*sys.argv, "", ""][:2]
+    if _DJANGO_PROGRAM.search(program):
+        return not _SERVER_COMMAND.match(command)
+
     # The outermost caller decides, because `wsgi.py` may call a command, and a command may import `wsgi.py`.
-    for module, function in callers:
+    for module, _ in callers:
         if module in _COMMAND_MODULES:
             return True
-        if function == "<module>" and module.endswith(("wsgi", "asgi")):
+        if _SERVER_MODULE.search(module):
             return False
     return False
 
 
-def _is_development_server(module: str, function: str) -> bool:
+def _runs_server(module: str, function: str) -> bool:
     return ".commands.runserver" in module or (module, function) == ("flask.cli", "run_command")
 
 

@@ -15,14 +15,14 @@ import math
 import random
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TypeVar
 
 import raftmap
 
 from ._backends import Location, log
-from ._cache_keys import OwnKeys, is_session, with_tagged_entries
+from ._cache_keys import OwnKeys, with_tagged_entries
 from ._cache_lock import is_lock
 
 T = TypeVar("T")
@@ -30,6 +30,10 @@ T = TypeVar("T")
 # The share of the quota at which a cache evicts, and that beyond which the quota must have been lowered.
 _NEARLY_FULL = 0.9
 _OVERFULL = 1.15
+# The share of the quota that a cache keeps until a write is refused. Evicting that would gain little.
+_KEPT_SHARE = 0.02
+# A write that has succeeded waits for an eviction for this share of its time.
+_SHARE_OF_WAIT = 0.2
 # The checks that are made while writes add up to the quota, or to `MAX_ENTRIES`.
 _CHECKS_PER_FILL = 200
 # Up to this `MAX_ENTRIES`, each write counts the entries.
@@ -43,8 +47,8 @@ _SAMPLE_DIVISOR = 16
 _SESSION_DIVISOR = 16
 # One eviction keeps the entries that live more than twice as long as the first, plus these seconds.
 _SAME_KIND_SECONDS = 60
-# After a search that has found nothing to evict, the same search waits for these seconds.
-_PAUSE_SECONDS = 1.0
+# After a search that has found nothing to evict, refused writes do not search for a second, plus this many times as long.
+_PAUSE_RATIO = 10
 _KEYS_PER_READ = 64
 _KEYS_PER_DELETE = 1024
 
@@ -54,9 +58,9 @@ class _Knowledge:
     """What a process has learned about one cache. Django makes a backend for each thread or request."""
 
     quota: int = 1 << 20
-    # When the latest search for a page, and for a session, found nothing.
-    no_page_at: float = -math.inf
-    no_session_at: float = -math.inf
+    # Until when a refused write does not search: one of a page, and one of a session.
+    page_pause_end: float = -math.inf
+    session_pause_end: float = -math.inf
 
 
 @functools.cache
@@ -86,17 +90,28 @@ class Eviction:
             try:
                 return write()
             except raftmap.Full:
+                pause_end = (
+                    self._known.session_pause_end if self.is_for_session else self._known.page_pause_end
+                )
+                if not pause_end < time.monotonic() < self._end:
+                    raise
                 own = self.own_keys()
-                if not self._run(functools.partial(self._evict_for_write, own), own, waits_for_other=True):
+                if not self._run(functools.partial(self._evict_for_write, own), own, is_awaited=True):
                     raise
 
-    def after_write(self, count: int, size: int, last_key: str) -> None:
-        """Keeps the cache within its bounds, after `count` entries with `size` bytes were stored."""
+    def after_write(self, keys: Collection[str], size: int) -> None:
+        """Keeps the cache within its bounds, after `keys` were stored with `size` bytes."""
+        self._known.session_pause_end = -math.inf
+        if not self.is_for_session:
+            self._known.page_pause_end = -math.inf
+
         try:
-            if self.max_entries is not None and self._is_count_due(count, self.max_entries):
-                self._keep_to(self.max_entries, last_key)
-            if not self.is_for_session and self._is_check_due(size + count * _ENTRY_BYTES, self._known.quota):
-                self._keep_from_quota(last_key)
+            if self.max_entries is not None and self._is_count_due(len(keys), self.max_entries):
+                self._keep_to(self.max_entries, keys)
+            if not self.is_for_session and self._is_check_due(
+                size + len(keys) * _ENTRY_BYTES, self._known.quota
+            ):
+                self._keep_from_quota(keys)
         except raftmap.Error as error:
             # The write itself has succeeded.
             self.location.outage.note(error)
@@ -109,22 +124,25 @@ class Eviction:
     def _is_count_due(self, added: int, bound: int) -> bool:
         return bound <= _EXACT_ENTRIES_MAX or self._is_check_due(added, bound)
 
-    def _keep_to(self, bound: int, spared: str) -> None:
+    def _keep_to(self, bound: int, written: Collection[str]) -> None:
         own = self.own_keys()
 
         def evict() -> bool:
-            while own.may_exceed(self._entries, bound):
-                if not self._evict(own, self.is_for_session, spared, bound):
-                    break
+            # The keys that were just written are spared, unless they alone are too many.
+            for spared in [written, ()] if len(written) > 1 else [written]:
+                while own.may_exceed(self._entries, bound) and self._evict(
+                    own, self.is_for_session, spared, bound
+                ):
+                    pass
             return True
 
-        if own.may_exceed(self._entries, bound) and not self._is_pausing(self.is_for_session):
-            self._run(evict, own, waits_for_other=False)
+        if own.may_exceed(self._entries, bound):
+            self._run(evict, own, is_awaited=False)
 
-    def _keep_from_quota(self, spared: str) -> None:
-        own = self.own_keys()
-        if self._share_of_quota() > _NEARLY_FULL and not self._is_pausing(False):
-            self._run(lambda: self._evict(own, False, spared), own, waits_for_other=False)
+    def _keep_from_quota(self, written: Collection[str]) -> None:
+        if self._share_of_quota() > _NEARLY_FULL:
+            own, kept_bytes = self.own_keys(), _KEPT_SHARE * self._known.quota
+            self._run(lambda: self._evict(own, False, written, kept_bytes=kept_bytes), own, is_awaited=False)
 
     def _share_of_quota(self) -> float:
         used, limit = self._entries.quota()
@@ -134,22 +152,29 @@ class Eviction:
     def _evict_for_write(self, own: OwnKeys) -> bool:
         # On a disk that other programs have filled, or far beyond the quota, all sessions might go in vain.
         is_at_quota = _NEARLY_FULL < self._share_of_quota() < _OVERFULL
-        return self._evict(own, self.is_for_session and is_at_quota)
+        begun_at = time.monotonic()
+        if self._evict(own, self.is_for_session and is_at_quota):
+            return True
 
-    def _is_pausing(self, takes_sessions: bool) -> bool:
-        searched_at = self._known.no_session_at if takes_sessions else self._known.no_page_at
-        return time.monotonic() < searched_at + _PAUSE_SECONDS
+        now = time.monotonic()
+        self._known.page_pause_end = now + 1 + _PAUSE_RATIO * (now - begun_at)
+        if self.is_for_session:
+            self._known.session_pause_end = self._known.page_pause_end
+        return False
 
-    def _run(self, evict: Callable[[], bool], own: OwnKeys, waits_for_other: bool) -> bool:
-        """Runs `evict` unless another process is evicting. Returns whether either has evicted, and in time."""
-        left = self._end - time.monotonic()
+    def _run(self, evict: Callable[[], bool], own: OwnKeys, is_awaited: bool) -> bool:
+        """Runs `evict` unless another process is evicting. Returns whether either has evicted, and in time.
+
+        `is_awaited` tells whether a write needs the space, and so also waits for the other process.
+        """
+        left = max(0.0, self._end - time.monotonic())
         results = []
 
         def run() -> None:
-            lock = self._entries.lock(f"evicting/{own.head[:256]}", timeout=max(0.0, left))
+            lock = self._entries.lock(f"evicting/{own.head[:256]}", timeout=left)
             try:
                 is_first = lock.acquire(blocking=False)
-                if is_first or (waits_for_other and lock.acquire()):
+                if is_first or (is_awaited and lock.acquire()):
                     try:
                         results.append(evict() if is_first else True)
                     finally:
@@ -157,41 +182,52 @@ class Eviction:
             except raftmap.Error as error:
                 log.warning("the cache could not evict: %s", error)
 
-        if left <= 0 and waits_for_other:
-            return False
         thread = threading.Thread(target=run, name="raftmap-evict", daemon=True)
         thread.start()
-        thread.join(max(0.0, left))
+        thread.join(left if is_awaited else left * _SHARE_OF_WAIT)
         return any(results)
 
-    def _evict(self, own: OwnKeys, takes_sessions: bool, spared: str = "", bound: int | None = None) -> bool:
-        """Removes a share of the entries, and any beyond `bound`. Returns whether there were any to remove."""
+    def _evict(
+        self,
+        own: OwnKeys,
+        takes_sessions: bool,
+        spared: Collection[str] = (),
+        bound: int | None = None,
+        kept_bytes: float = 0,
+    ) -> bool:
+        """Removes a share of the entries, and returns whether it has.
+
+        With a `bound`, it does so only if the cache has more entries, and removes at least those. It removes none if all
+        that it could take have less than `kept_bytes`.
+        """
         for of_sessions in [False, True] if takes_sessions else [False]:
             total = itertools.count()
             keys = (key for key, _ in zip(own.among(self._entries), total, strict=False))
-            sample = _sample(key for key in keys if is_session(key) == of_sessions and key != spared)
+            sample, share = _sample(
+                key for key in keys if own.is_session(key) == of_sessions and key not in spared
+            )
             excess = 1 if bound is None else next(total) - bound
+            if excess <= 0:
+                return False
 
-            divisor = _SESSION_DIVISOR if of_sessions else self.cull_frequency
-            if excess > 0 and (victims := _choose(self._by_ttl(sample), divisor, excess)):
+            by_ttl, size = self._by_ttl(sample)
+            if by_ttl and size / share >= kept_bytes:
+                victims = _choose(by_ttl, _SESSION_DIVISOR if of_sessions else self.cull_frequency, excess)
                 remove(self._entries, victims)
                 if of_sessions:
                     log.warning("the cache is full of sessions, and has evicted the %d oldest", len(victims))
                 return True
-
-        self._known.no_page_at = time.monotonic()
-        if takes_sessions:
-            self._known.no_session_at = time.monotonic()
         return False
 
-    def _by_ttl(self, keys: list[str]) -> list[tuple[float, str]]:
-        """Returns those of `keys` that exist and are no locks, each after its TTL, sorted."""
-        found = []
+    def _by_ttl(self, keys: list[str]) -> tuple[list[tuple[float, str]], int]:
+        """Returns those of `keys` that exist and are no locks, each after its TTL and sorted, and their size."""
+        found, size = [], 0
         for part in _parts(keys, _KEYS_PER_READ):
             for key, (data, ttl) in self._entries.get_with_ttl(part).items():
                 if not is_lock(data):
                     found.append((math.inf if ttl is None else ttl, key))
-        return sorted(found)
+                    size += len(data) + _ENTRY_BYTES
+        return sorted(found), size
 
 
 def remove(entries: raftmap.Map[bytes], keys: Iterable[str]) -> int:
@@ -205,15 +241,13 @@ def remove(entries: raftmap.Map[bytes], keys: Iterable[str]) -> int:
 
 def _choose(by_ttl: list[tuple[float, str]], divisor: int, at_least: int) -> list[str]:
     """Returns the first keys: one in `divisor` or with 0 all, but only of the first one's kind, and `at_least`."""
-    if not by_ttl:
-        return []
     of_same_kind = sum(ttl <= 2 * by_ttl[0][0] + _SAME_KIND_SECONDS for ttl, _ in by_ttl)
     share = len(by_ttl) // max(divisor, 1)
     return [key for _, key in by_ttl[: max(min(share, of_same_kind), at_least)]]
 
 
-def _sample(keys: Iterable[str]) -> list[str]:
-    """Returns all `keys` if they are few, and otherwise a random part."""
+def _sample(keys: Iterable[str]) -> tuple[list[str], float]:
+    """Returns all `keys` if they are few, and otherwise a random part. Also returns the share of that part."""
     sample: list[str] = []
     chance = 1.0
     for seen, key in enumerate(keys):
@@ -222,7 +256,7 @@ def _sample(keys: Iterable[str]) -> list[str]:
             if len(sample) > _SAMPLE_KEYS + seen // _SAMPLE_DIVISOR:
                 chance /= 2
                 sample = [kept for kept in sample if random.random() < 0.5]
-    return sample
+    return sample, chance
 
 
 def _parts(keys: Iterable[str], length: int) -> Iterator[list[str]]:

@@ -1,7 +1,7 @@
 """Lets a backend's calls fail at once while its map is down, so that a worker stays free for other requests.
 
-A call that times out begins an outage. From then on a thread probes the map with a read, and the first answer ends
-the outage. Calls wait for that answer only in a probe's first moments, in which a healthy map gives it.
+A call that times out begins an outage. From then on a thread probes the map with reads, and the first answer ends
+the outage. Calls wait for that answer only in the outage's first moments, in which a healthy map gives it.
 """
 
 import os
@@ -60,10 +60,11 @@ class Outage:
         return latest[0], latest[2]
 
     def _run_probe(self) -> None:
-        try:
-            self._probe()
-        except raftmap.Error as error:
-            # Any other failure comes at once, so each call can meet it itself.
-            self.cause = str(error) if is_outage(error) else None
-        else:
-            self.cause = None
+        while self.cause is not None:
+            try:
+                self._probe()
+                self.cause = None
+            except raftmap.Error as error:
+                # Any other failure comes at once, so each call can meet it itself.
+                self.cause = str(error) if is_outage(error) else None
+                time.sleep(_ANSWER_SECONDS)

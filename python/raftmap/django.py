@@ -15,6 +15,7 @@ from datetime import datetime, timedelta
 from typing import Any, cast
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
 from django.core.exceptions import ImproperlyConfigured
 
@@ -24,6 +25,7 @@ from ._backends import F, Location, failing_fast, find_location, log, storable
 from ._cache_keys import OwnKeys, escape_glob, is_session, is_tag, matching, tag_for
 from ._cache_lock import CacheLock
 from ._eviction import Eviction, remove
+from ._outage import is_outage
 
 _OWN_OPTIONS = {"MAX_ENTRIES", "CULL_FREQUENCY", "IGNORE_EXCEPTIONS"}
 # The ports of Redis and memcached, as a setting from the previous backend would have them.
@@ -60,9 +62,9 @@ def _call(miss: object = None, *, is_read: bool = False) -> Callable[[F], F]:
             try:
                 return guarded(self, *arguments, **named)
             except raftmap.Error as error:
-                # Django would take a session that was not stored for a duplicate, and try 10,000 times.
-                stores_session = method.__name__ in ("set", "add") and any(map(is_session, arguments[:1]))
-                if stores_session or not self._ignores_exceptions:
+                # Django would try a new session 10,000 times, and a logout would leave its session valid.
+                key = arguments[0] if arguments else named.get("key")
+                if not self._ignores_exceptions or (is_session(key) and not is_read):
                     raise
                 log.warning(
                     "the cache's %s has failed, which is ignored: %s", method.__name__.strip("_"), error
@@ -98,7 +100,8 @@ class Cache(BaseCache):
         super().__init__(params)
         options = params.get("OPTIONS", {})
         self._is_bounded = "MAX_ENTRIES" in options or "max_entries" in params
-        self._ignores_exceptions = bool(options.get("IGNORE_EXCEPTIONS"))
+        of_all_caches = settings.configured and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False)
+        self._ignores_exceptions = bool(options.get("IGNORE_EXCEPTIONS", of_all_caches))
         self._reverse_key = params.get("REVERSE_KEY_FUNCTION")
 
         of_map = {name: value for name, value in options.items() if not name.isupper()}
@@ -109,13 +112,18 @@ class Cache(BaseCache):
         _warn_of_settings(self._location, tuple(sorted(options.keys() - of_map.keys() - _OWN_OPTIONS)))
 
         # `wsgi.py` starts its member by constructing the cache. A command opens the map only to use it.
-        if not self._location.is_for_command:
+        if not self._location.is_for_command and self._location.outage.cause is None:
             self._open()
 
-    @_call(is_read=True)
     def _open(self) -> None:
-        if self._location.outage.cause is None:
+        try:
             self._location.map(_PICKLES)
+        except raftmap.Error as error:
+            # The session middleware constructs the cache for each request, whether or not that uses it.
+            if not is_outage(error) and not self._ignores_exceptions:
+                raise
+            self._location.outage.note(error)
+            log.warning("the cache could not be opened yet: %s", error)
 
     @property
     def _map(self) -> raftmap.Map[Any]:
@@ -211,7 +219,7 @@ class Cache(BaseCache):
 
         if stored != whole:
             eviction.write(lambda: self._bytes.set(tag_for(whole, stored), b"0", ttl=ttl))
-        eviction.after_write(1, size, stored)
+        eviction.after_write([stored, tag_for(whole, stored)] if stored != whole else [stored], size)
         return True
 
     def _store(self, key: Any, data: bytes, ttl: Any, version: int | None, if_exists: bool | None) -> bool:
@@ -238,17 +246,25 @@ class Cache(BaseCache):
                 raise
             if is_session(key):
                 raise type(error)(f"a session of {len(data)} bytes could not be stored: {error}") from None
-            self._location.outage.note(error)
-            self._location.outage.check()
-            log.warning("the cache has dropped the %d bytes of %.200r: %s", len(data), key, error)
+            self._drop(
+                [key], version, f"the {len(data)} bytes of {key!r:.200}", error, if_exists is not False
+            )
+            return False
 
-        # As with memcached, the old value must not outlive the write that has failed.
-        if if_exists is not False:
-            try:
-                self._bytes.delete(self._key(key, version))
-            except raftmap.Full as error:
-                log.warning("the cache may keep an old value of %.200r: %s", key, error)
-        return False
+    def _drop(
+        self, keys: list[Any], version: int | None, what: str, error: raftmap.NotDone, deletes: bool = True
+    ) -> None:
+        """Logs a refused write. As with memcached, it `deletes` the old values that the write was to replace."""
+        # A member that does not serve yet is busy too.
+        self._location.outage.note(error)
+        self._location.outage.check()
+        log.warning("the cache has dropped %s: %s", what, error)
+        try:
+            self._bytes.delete_many([self._key(key, version) for key in keys if deletes])
+        except raftmap.NotDone as second:
+            if not _is_refusal(second):
+                raise
+            log.warning("the cache may keep an old value in place of %s: %s", what, second)
 
     @_call(False)
     def set(
@@ -286,16 +302,20 @@ class Cache(BaseCache):
 
     @_call()
     def _set_many(self, data: dict[Any, bytes], ttl: Any, version: int | None) -> list[Any] | None:
-        keys = list(data)
-        if self._store_at_once(data, ttl, version, evicts=False):
-            return []
-
-        failed = []
-        for first in range(0, len(keys), _ENTRIES_PER_RETRY):
-            part = {key: data[key] for key in keys[first : first + _ENTRIES_PER_RETRY]}
-            if not self._store_at_once(part, ttl, version, evicts=True):
-                failed += [key for key in part if not self._store(key, data[key], ttl, version, None)]
-        return failed
+        keys, failed = list(data), []
+        try:
+            if self._store_at_once(data, ttl, version, evicts=False):
+                return []
+            for first in range(0, len(keys), _ENTRIES_PER_RETRY):
+                part = {key: data[key] for key in keys[first : first + _ENTRIES_PER_RETRY]}
+                if not self._store_at_once(part, ttl, version, evicts=True):
+                    failed += [key for key in part if not self._store(key, data[key], ttl, version, None)]
+            return failed
+        except raftmap.NotDone as error:
+            if not _is_refusal(error):
+                raise
+            self._drop(keys, version, f"{len(keys)} entries", error)
+            return keys
 
     def _store_at_once(self, data: dict[Any, bytes], ttl: Any, version: int | None, evicts: bool) -> bool:
         """Returns whether all of `data` was stored."""
@@ -311,7 +331,7 @@ class Cache(BaseCache):
             eviction.write(write) if evicts else write()
         except (raftmap.Full, raftmap.TooLarge):
             return False
-        eviction.after_write(len(rows), sum(map(len, rows.values())), next(reversed(rows), ""))
+        eviction.after_write(rows, sum(map(len, rows.values())))
         return True
 
     # Changing
@@ -338,13 +358,13 @@ class Cache(BaseCache):
                     raise
             return self._map.transact(add_any_number)
 
-        eviction = self._eviction(key)
         try:
-            value = eviction.write(add)
+            value = self._eviction(key).write(add)
         except KeyError:
             raise ValueError(f"Key '{key}' not found") from None
+        # A new key counts towards the bounds, and may need a tag.
         if ignore_key_check and value == delta:
-            eviction.after_write(1, 0, stored)
+            self._write(key, version, 0, None, lambda _: True)
         return value
 
     @_call(False)
@@ -354,8 +374,10 @@ class Cache(BaseCache):
         ttl = self._ttl(timeout)
         try:
             return self._write(key, version, 0, ttl, lambda stored: self._map.touch(stored, ttl))
-        except raftmap.Full as error:
-            log.warning("the cache has dropped the new timeout of %.200r: %s", key, error)
+        except raftmap.NotDone as error:
+            if not _is_refusal(error):
+                raise
+            self._drop([key], version, f"the new timeout of {key!r:.200}", error, deletes=False)
             return False
 
     def persist(self, key: Any, version: int | None = None) -> bool:
@@ -405,7 +427,9 @@ class Cache(BaseCache):
         def claim(value: bytes, ttl: float | None) -> bool:
             return self._eviction(key).write(lambda: self._bytes.add(stored, value, ttl=ttl))
 
-        stored = self._key(key, version)
+        # A long name keeps its prefix, so that no other cache's `clear` ends the lock.
+        whole = self.make_and_validate_key(key, version=version)
+        stored = whole if storable(whole) == whole else tag_for(whole, storable(whole))
         return CacheLock(
             self._location, stored, claim, timeout, sleep, blocking, blocking_timeout, thread_local
         )

@@ -291,9 +291,12 @@ def test_resolve_timeout_is_the_time_in_which_a_late_write_learns_its_outcome(m,
     patient = pickle.loads(pickle.dumps(open_handle(timeout=0, resolve_timeout=PATIENCE)))
     with patient:
         sums = 0
-        for _ in range(30):
+        for _ in range(1000):
+            # Some writes time out before they are sent.
             with suppress(raftmap.Timeout):
                 sums = patient.incr("n")
+            if sums == 10:
+                break
     assert m.get("n", 0) == sums > 0
 
 

@@ -87,6 +87,14 @@ def test_a_crawl_leaves_space_for_the_program_and_for_another_cache(small, path)
     assert 0.8 * QUOTA < max(used) < 0.95 * QUOTA
 
 
+def test_a_small_cache_keeps_its_entries_while_others_take_most_of_the_quota(small, path):
+    raftmap.open(path).update({f"own/{number}": PAGE for number in range(97)})
+    small.set_many(tokens := {f"token{number}": number for number in range(20)})
+    for number in range(200):
+        small.set("often", number)
+    assert small.get_many(tokens) == tokens and raftmap.open(path).quota().used > 0.9 * QUOTA
+
+
 def test_a_refused_write_of_any_kind_evicts_and_succeeds(small, path):
     writes = {
         "set": lambda: small.set("set", PAGE),
@@ -137,8 +145,10 @@ def test_on_a_disk_that_another_program_has_filled_no_page_fails_and_no_login_is
         cache = Cache(tmp_path / "map", {"OPTIONS": {"timeout": PATIENCE}})
         cache.set_many(logins := {session(number): number for number in range(50)}, LONG_TTL)
         cache.set_many({f"old{number}": os.urandom(100_000) for number in range(100)})
-        disk = os.statvfs(tmp_path)
-        (tmp_path / "logs").write_bytes(bytes(disk.f_bavail * disk.f_frsize - left))
+        with suppress(OSError), (tmp_path / "logs").open("wb", buffering=0) as logs:
+            while True:
+                logs.write(bytes(1 << 20))
+        os.truncate(tmp_path / "logs", (tmp_path / "logs").stat().st_size - left)
 
         stored = [cache.set(f"page{number}", os.urandom(100_000)) for number in range(150)]
         assert cache.get_many(logins) == logins
@@ -171,6 +181,32 @@ def test_max_entries_bounds_one_prefix_and_spares_its_sessions(cache_with):
         pages.set(f"page{number}", 1)
         assert 41 <= len(pages.keys("*")) <= 50
     assert (pages.get_many(sessions), other.get_many(of_other)) == (sessions, of_other)
+
+
+def test_a_batch_outlives_its_own_eviction_and_only_djangos_keys_are_sessions(cache_with):
+    cache = cache_with(MAX_ENTRIES=30)
+    cache.set_many({f"search:{session(number)}": 1 for number in range(28)}, LONG_TTL)
+    cache.set_many(batch := dict.fromkeys("abcde", 1), 100)
+    assert cache.get_many(batch) == batch and len(cache.keys("*")) <= 30
+
+
+def test_clear_removes_the_entries_of_earlier_named_versions_but_no_long_lock_or_counter_of_others(
+    cache_with, path
+):
+    other = cache_with("other")
+    lock = other.lock(LONG_KEY + "lock")
+    assert lock.acquire() and other.incr(LONG_KEY, ignore_key_check=True) == 1
+    old, new = (Cache(path, {"VERSION": version}) for version in ("abc", "def"))
+    old.set("a", 1)
+    new.clear()
+    assert (old.get("a"), lock.owned(), other.get(LONG_KEY)) == (None, True, 1)
+
+
+def test_a_relative_location_stays_the_same_map_after_a_change_of_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    cache = Cache(f"map-of-{tmp_path.name}", {})
+    monkeypatch.chdir(tmp_path.parent)
+    assert cache.set("a", 1) and cache.incr("a") == cache.get("a") == 2
 
 
 def test_a_large_bound_is_kept_although_few_writes_count_the_entries(cache_with, monkeypatch):
@@ -298,8 +334,11 @@ def test_in_an_outage_calls_are_not_sent_and_may_be_ignored_until_the_map_answer
                 lenient.set_many({"n": 9}),
             )
         assert misses == (7, {}, False, ["n"]) and sum("ignored" in line for line in caplog.messages) == 4
-        with pytest.raises(raftmap.Timeout):
-            lenient.add(session(1), "ada")
+        for write in lambda: lenient.add(key=session(1), value="ada"), lambda: lenient.delete(session(1)):
+            with pytest.raises(raftmap.Timeout):
+                write()
+        # Each new thread or request constructs its cache, also for a page that does not use it.
+        cache_with(timeout=3)
 
         stopped.send_signal(signal.SIGCONT)
         assert wait_for(lambda: lenient.get("n"), "the end of the outage") == 1
@@ -353,6 +392,7 @@ COMMANDS = {
     "an import of wsgi.py": (0, "-m", "django", "shell", "-c", "import wsgi"),
     "a write": (1, "-m", "django", "shell", "-c", USE),
     "a write from a thread": (0, "-m", "django", "shell", "-c", f"import threading as t; (it := t.Thread(target=exec, args=[{USE!r}])).start(); it.join()"),
+    "a write at the exit": (0, "-m", "django", "shell", "-c", f"import atexit; atexit.register(exec, {USE!r}, {{}})"),
     "checks without a command": (0, "-c", "import django, django.core.checks as it; django.setup(); it.run_checks()"),
     "Flask": (0, "-m", "flask", "--app", "app", "routes"),
 }  # fmt: skip
