@@ -124,7 +124,6 @@ impl Clerk {
                 | Error::NoAnswer { .. }
                 | Error::NotConnected { .. }
                 | Error::NoLeader
-                | Error::NoQuorum { .. }
                 | Error::NotReady { .. }
                 | Error::LeaderUnreached { .. }
                 | Error::Stopped

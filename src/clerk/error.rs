@@ -64,11 +64,11 @@ pub enum Error {
         /// Why the latest connection attempt failed.
         why: String,
     },
-    /// Servers responded, but this client found no leader in time. Retry later. If a server can tell why, the error
-    /// is [`NoQuorum`](Self::NoQuorum) instead.
+    /// Servers responded, but this client found no leader in time. Retry later. If a server has told why, the client
+    /// logs that as a warning, at most once a minute.
     #[error(
-        "no leader was found in time: too few voters are up and reach each other, or the cluster is new or restored and does \
-         not serve yet; `Node::wait_ready` on a member says which"
+        "no leader was found in time: too few voters are up and reach each other, the members that answer are not let in \
+         yet, or the cluster is new or restored and does not serve yet; `Node::wait_ready` on a member says which"
     )]
     NoLeader,
     /// This client cannot connect to the leader. Check the leader's advertised address: clients must reach it too.
@@ -152,8 +152,7 @@ pub enum Error {
         "not allowed: this needs a member's identity, or that of a client named `operator` or `operator-...`"
     )]
     NotAllowed,
-    /// The map was closed, the in-process node has stopped, or the last server that was tried is stopping. Open or
-    /// start it again.
+    /// The map was closed, or the in-process node is stopping or has stopped. Open or start it again.
     #[error("the map is closed, or its node is stopping or has stopped")]
     Stopped,
     /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
@@ -279,13 +278,12 @@ pub enum Error {
     /// A typed map was used in a transaction, an attempt or a snapshot of another map. Nothing has changed.
     #[error("the typed map belongs to another map: use a transaction or a snapshot of its own map")]
     OtherMap,
-    /// As [`NoLeader`](Self::NoLeader), with a node's own reason: it has restarted and reaches too few voters, for
-    /// example, or is not let into its cluster. [`Node::wait_ready`](crate::Node::wait_ready) returns this error in place of
-    /// `NoLeader`. Wait, or do what the message says.
+    /// [`Node::wait_ready`](crate::Node::wait_ready) has found no leader, because the node reaches too few voters. The
+    /// message names the others.
     #[error("no leader was found in time: {why}")]
     #[non_exhaustive]
     NoQuorum {
-        /// The reason, such as the voters that are missing.
+        /// The voters that are missing, with their addresses.
         why: String,
     },
 }
@@ -495,9 +493,8 @@ fn limit_from_message(text: &str) -> Option<Limit> {
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
         match refusal {
-            Refusal::NotLeader { .. } | Refusal::Lost => Self::NoLeader,
+            Refusal::NotLeader { .. } | Refusal::Leaderless { .. } | Refusal::Lost => Self::NoLeader,
             Refusal::NotServing { why, .. } => Self::NotReady { why },
-            Refusal::Leaderless { why } => Self::NoQuorum { why },
             Refusal::Busy => Self::busy(Limit::Leader),
             Refusal::SessionTableFull => Self::busy(Limit::Sessions),
             Refusal::NoDescriptors => Self::busy(Limit::Descriptors),

@@ -222,6 +222,8 @@ pub struct ClientMachine {
     /// The latest explanation from a node that serves no requests at present. A call that finds no leader reports this
     /// explanation.
     obstacle: Option<Obstacle>,
+    /// The time from which the next reason for a missing leader is logged.
+    next_leaderless_warning: Duration,
 
     /// The calls in flight, except for the writes in `batches`.
     calls: CallTable,
@@ -285,6 +287,7 @@ impl ClientMachine {
             numbers: SequenceNumbers::new(window, random),
             opener: SessionOpener::default(),
             obstacle: None,
+            next_leaderless_warning: Duration::ZERO,
             calls: CallTable::default(),
             batches: WriteBatcher::default(),
             member_refresh: MemberListRefresh::default(),

@@ -128,14 +128,22 @@ fn a_wait_just_after_the_loss_of_the_quorum_names_the_other_voters() {
     }
 }
 
-/// Waits until a short read and a short write both find no leader, for a reason that has `words`.
-fn assert_calls_hear(map: &Map, words: &str) {
+/// Waits until the command warns with `words` about the member at `address`. The calls of `map`, which is that member or
+/// its client, must fail with the error on which programs retry.
+fn assert_calls_hear(deployment: &Deployment, address: &str, map: &Map, words: &str) {
+    let identity = format!("--identity={}", deployment.secret().display());
+    eventually_blocking(words, || {
+        let get = support::run(&["get", "color", "--servers", address, &identity, "--timeout", "300ms"]);
+        if get.stderr.matches(words).count() == 1 { Ok(()) } else { Err(get) }
+    });
+
     let hasty = map.with_deadline(Duration::from_millis(100));
     let calls: [&dyn Fn() -> Option<Error>; 2] =
         [&|| hasty.get("color").err(), &|| hasty.put("color", "red").err()];
     for call in calls {
-        eventually_blocking(words, || match call() {
-            Some(Error::NoQuorum { why, .. }) if why.contains(words) => Ok(()),
+        eventually_blocking("a call finds no leader", || match call() {
+            Some(Error::NoLeader) => Ok(()),
+            Some(error @ Error::NoQuorum { .. }) => panic!("{error:?}"),
             other => Err(other),
         });
     }
@@ -152,6 +160,8 @@ fn a_client_of_a_restarted_sole_survivor_hears_whom_to_start() {
 
     let first = deployment.start(1).unwrap();
     assert_calls_hear(
+        &deployment,
+        &deployment.members[0].1,
         &first,
         "node 1 has restarted, and needs a majority of the voters before it serves, but gets no answer from node 2",
     );
@@ -171,5 +181,5 @@ fn a_client_of_a_joiner_that_is_not_let_in_hears_why() {
     let _joiner = Map::start_member(deployment.data(3), 2, members, deployment.secret()).unwrap();
     let options = raftmap::ConnectOptions { identity: Some(deployment.secret()) };
     let client = Map::connect(&[address.parse().unwrap()], &options).unwrap();
-    assert_calls_hear(&client, "node 2 is not let in yet");
+    assert_calls_hear(&deployment, &address, &client, "node 2 is not let in yet");
 }

@@ -35,6 +35,8 @@ use crate::wire::members::AdminError;
 /// How long the client remembers an [`Obstacle`]. A client that is looking for the leader asks every server again
 /// within this time.
 const OBSTACLE_LIFETIME: Duration = Duration::from_secs(3);
+/// The shortest time between two warnings about why a node has no leader.
+const LEADERLESS_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A node's explanation of why it serves no requests at present, such as a full disk.
 #[derive(Debug)]
@@ -42,7 +44,7 @@ pub(super) struct Obstacle {
     /// The time at which the explanation arrived.
     heard_at: Duration,
     why: String,
-    /// Whether the node only lacks a leader, and has nothing wrong with itself.
+    /// Whether the node only lacks a leader, and has nothing wrong with itself. Its reason is then only logged.
     is_leaderless: bool,
 }
 
@@ -98,7 +100,20 @@ impl ClientMachine {
         // that ends here tells later stale reads not to wait for a fresher server.
         let outcome = self.outcome_for_private_map(self.why_not_executed(id));
         self.note_if_all_servers_lag(id, &outcome);
+        if outcome == CallOutcome::NotDone(Refusal::NotLeader { leader: None }) {
+            self.warn_why_leaderless();
+        }
         self.finish_call(id, outcome);
+    }
+
+    /// Logs a node's reason for having no leader, because the call's error has no field for it.
+    fn warn_why_leaderless(&mut self) {
+        if let Some(obstacle) = &self.obstacle
+            && self.now >= self.next_leaderless_warning
+        {
+            tracing::warn!("a call has found no leader: {}", obstacle.why);
+            self.next_leaderless_warning = self.now + LEADERLESS_WARNING_INTERVAL;
+        }
     }
 
     /// Returns why the leader cannot be reached at `address`, or `None` if no problem is known.
@@ -121,15 +136,10 @@ impl ClientMachine {
         let is_connect_failing =
             leader.is_some_and(|(_, address)| self.servers.connect_failure_at(address).is_some());
         if let Some(obstacle) = &self.obstacle
+            && !obstacle.is_leaderless
             && !is_connect_failing
         {
-            let why = obstacle.why.clone();
-            if !obstacle.is_leaderless {
-                return CallOutcome::NotDone(Refusal::NotServing { leader, why });
-            }
-            if leader.is_none() {
-                return CallOutcome::NotDone(Refusal::Leaderless { why });
-            }
+            return CallOutcome::NotDone(Refusal::NotServing { leader, why: obstacle.why.clone() });
         }
 
         // Either no server knows a leader, or the leader that was named has not served the call.

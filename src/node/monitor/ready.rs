@@ -82,7 +82,6 @@ impl Monitor {
         let has_other_voters = report.members.as_ref().is_some_and(|members| members.voters() > 1);
         let is_caught_up = report.status.applied >= report.status.committed;
         let lacks_quorum = match obstacle {
-            Error::NoQuorum { .. } => return obstacle,
             Error::NoLeader => true,
             Error::NoAnswer { .. } => !has_quorum_answered && has_other_voters && is_caught_up,
             _ => false,

@@ -212,13 +212,9 @@ async fn measure_put_rate(clerks: &[Clerk], writers: usize, time: Duration) -> R
         while begun.elapsed() < time {
             match clerk.put("flood", &VALUE[..]).await {
                 Ok(_) => done += 1,
-                Err(
-                    Error::Busy { .. }
-                    | Error::Unknown(_)
-                    | Error::NoAnswer { .. }
-                    | Error::NoLeader
-                    | Error::NoQuorum { .. },
-                ) => reported += 1,
+                Err(Error::Busy { .. } | Error::Unknown(_) | Error::NoAnswer { .. } | Error::NoLeader) => {
+                    reported += 1
+                }
                 Err(error) => return Err(call_failed(error)),
             }
         }
