@@ -53,6 +53,7 @@ mod secrets;
 mod service;
 mod session_heap;
 mod shared_maps;
+mod shared_member;
 mod slow_disks;
 mod slow_fs;
 #[cfg(target_os = "linux")]

@@ -11,8 +11,10 @@
 //! ```
 //!
 //! The application's `start` returns once the node runs, or the lock has been found taken. Until then, every failure is
-//! returned to the application. After a stop that no restart mends the lock is released, so each other process tries
-//! the member once. If one succeeds, all go on. If none does, each ends with the reason that it has met itself.
+//! returned to the application, except one that may pass while another process has announced to try again.
+//!
+//! After a stop that no restart mends the lock is released, so each other process tries the member once.
+//! If one succeeds, all go on. If none does, each ends with the reason that it has met itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,14 +149,14 @@ impl Keeper {
         reason
     }
 
-    /// Waits while other processes run the member. Returns `true` once they have done so for long enough that this
+    /// Waits while other processes run the member, or try to. Returns `true` once they have done so for long enough that this
     /// process may try again, and `false` once none of them does.
     async fn leave_to_others(&self) -> bool {
         let began = Instant::now();
         let mut polls_without_runner = 0;
         while polls_without_runner < POLLS_UNTIL_ABANDONED {
             sleep(LOCK_POLL_INTERVAL).await;
-            match self.on_directory(|dir, _| Ok(dir.has_writer())).await {
+            match self.on_directory(|dir, _| Ok(dir.has_writer() || dir.is_retry_announced())).await {
                 Ok(true) if began.elapsed() >= HEALTHY_RUN => return true,
                 Ok(true) => polls_without_runner = 0,
                 Ok(false) | Err(_) => polls_without_runner += 1,
@@ -167,6 +169,7 @@ impl Keeper {
     /// `None` if the application has closed the member.
     async fn keep_member(&self, report: &mut StartReport) -> Result<Option<StopReason>, StartError> {
         let mut pauses = RestartPauses::new();
+        let mut _announcement = None;
 
         loop {
             let Some((lock, dir)) = self.wait_for_lock(report).await? else { return Ok(None) };
@@ -181,11 +184,14 @@ impl Keeper {
                 }
                 Err(error) => match pauses.after_failed_start(&error, &self.options) {
                     Some(pause) if report.is_none() => (pause, chain(&error)),
+                    // The member is down for all its processes. This one joins them, as it would while the member runs.
+                    Some(pause) if self.is_retried_by_another().await? => (pause, chain(&error)),
                     Some(_) | None => return Err(error),
                 },
             };
 
             // The cause may lie in this process alone, such as its lack of descriptors, so any other may try meanwhile.
+            _announcement = self.on_directory(|dir, _| Ok(dir.announce_retry())).await?;
             drop(dir);
             drop(lock);
 
@@ -196,12 +202,25 @@ impl Keeper {
             );
             self.access.set_own_part(OwnPart::Restarts(why));
             self.published.forget_leader();
+            finish_start(report);
             tokio::select! {
                 () = sleep(pause) => {}
                 _ = wait_for_ending(&self.ending) => return Ok(None),
                 never = self.poll_views() => match never {},
             }
         }
+    }
+
+    /// Returns whether another process pauses between its attempts to run the member. Fails if that is another member.
+    async fn is_retried_by_another(&self) -> Result<bool, StartError> {
+        let cluster = self.cluster;
+        self.on_directory(move |dir, options| {
+            if !dir.is_retry_announced() {
+                return Ok(false);
+            }
+            check_held_by_same_member(dir, options, cluster).map(|()| true)
+        })
+        .await
     }
 
     /// Returns the directory's lock with a file system that uses it, or `None` if the member is closed first.

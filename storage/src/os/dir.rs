@@ -26,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::base::BaseDir;
-use super::file_lock::{LockMode, is_blocked};
+use super::file_lock::{FileLock, LockMode, is_blocked};
 use super::holders::Stays;
 use super::interruption::Interruption;
 use super::lock::{self, LockRequest};
@@ -37,6 +37,7 @@ use super::unlocked::UnlockedReading;
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
+use crate::node_file::NODE_FILE_NAME;
 use crate::quota::QuotaFs;
 
 /// The operating system's file system, like [`OsFs`], but with one directory held open.
@@ -192,6 +193,29 @@ impl PinnedDirFs {
     #[doc(hidden)]
     pub fn has_writer(&self) -> bool {
         self.base().is_ok_and(|base| is_blocked(base, Path::new("."), LockMode::Shared))
+    }
+
+    /// Announces that the caller will try again to run the directory's node, for as long as it keeps the result. The
+    /// announcement is a shared lock on the file `NODE`, and excludes nobody. Returns `None` if that lock cannot be had.
+    #[doc(hidden)]
+    pub fn announce_retry(&self) -> Option<FileLock> {
+        /// A probe by [`PinnedDirFs::is_retry_announced`] blocks the lock for a moment.
+        const ATTEMPTS: u32 = 20;
+
+        let lock = FileLock::open_existing(self.base().ok()?, Path::new(NODE_FILE_NAME)).ok()?;
+        for _ in 0..ATTEMPTS {
+            if lock.try_lock(LockMode::Shared).ok()? {
+                return Some(lock);
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        None
+    }
+
+    /// Returns whether a process or a handle keeps the result of [`Self::announce_retry`].
+    #[doc(hidden)]
+    pub fn is_retry_announced(&self) -> bool {
+        self.base().is_ok_and(|base| is_blocked(base, Path::new(NODE_FILE_NAME), LockMode::Exclusive))
     }
 
     /// Returns whether the host of a shared map has the directory.
