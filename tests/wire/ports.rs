@@ -78,3 +78,42 @@ fn a_node_whose_listening_port_meets_silence_reaches_a_peer_or_a_seed_from_a_new
         assert_eq!(two.expect_disconnected(), 1);
     }
 }
+
+#[test]
+fn a_client_that_is_sent_to_the_new_port_of_a_node_is_accepted_there() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]).start(&runtime);
+
+    // This NAT forwards every port but the listening one, and tells which it has seen.
+    let (listening, nat) = (free_address(), UdpSocket::bind(free_address()).unwrap());
+    let (nat_address, target) = (nat.local_addr().unwrap(), two.addr);
+    let (ports, seen_ports) = channel();
+    nat.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    std::thread::spawn(move || {
+        let (mut packet, mut source) = (vec![0; 1 << 16], None);
+        while let Ok((length, from)) = nat.recv_from(&mut packet) {
+            if from != target && from != listening && source.replace(from) != Some(from) {
+                let _test_is_over = ports.send(from);
+            }
+            if let Some(source) = source.filter(|_| from != listening) {
+                let _lost = nat.send_to(&packet[..length], if from == target { source } else { target });
+            }
+        }
+    });
+
+    let every_interface = SocketAddr::from(([0; 4], listening.port()));
+    let mut plan = TransportPlan::new(node_identity(&authority, 1), every_interface, &[]);
+    plan.limits = TransportLimits { handshake: Duration::from_millis(300), ..plan.limits };
+    let one = plan.start(&runtime);
+    one.peers.set([(2, vec![nat_address.to_string().into()])].into());
+    assert_eq!(one.expect_connected().0, 2);
+
+    let new_port = seen_ports.try_iter().last().unwrap();
+    let client =
+        ClientEndpoint::new(client_identity(&authority, "ada"), limits_without_timeouts(), runtime.handle())
+            .unwrap();
+    eventually_blocking("a connection to the new port", || {
+        let events = ClientEventForwarder(channel().0);
+        runtime.block_on(client.connect(new_port, "hi".into(), events, Duration::from_secs(1))).map(drop)
+    });
+}

@@ -21,9 +21,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use quinn::{Connection, ConnectionError, Incoming};
+use quinn::{Connection, ConnectionError, Endpoint, Incoming};
 use rustls::pki_types::CertificateDer;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::PeerTransportState;
 use super::greet::{self, PeerHelloError, RemotePeer};
@@ -32,7 +32,7 @@ use crate::identity::CertifiedPeer;
 use crate::quic;
 use crate::server;
 use crate::stream::{self, CloseCode, StreamError};
-use crate::supervise::TransportTaskSupervisor;
+use crate::supervise::{TransportTaskSupervisor, lock};
 use crate::tls::{self, Alpn};
 
 /// A node is under load when fewer than this many quarters of its slots for handshakes are free. With 64 slots, that is
@@ -46,20 +46,18 @@ pub(super) fn accept_task(shared: Arc<PeerTransportState>) -> impl Future<Output
     let watch = RuntimeShutdownDetector(shared.tasks.clone());
     async move {
         let _watch = watch;
-        accept_connections(shared).await;
+        accept_connections(&shared, &shared.endpoint).await;
+        if !shared.tasks.is_stopping() {
+            shared.tasks.report_transport_failure("the transport's socket is dead".into());
+        }
     }
 }
 
-/// Starts a task for each admitted handshake, until the endpoint closes.
-async fn accept_connections(shared: Arc<PeerTransportState>) {
-    let slots = Arc::new(Semaphore::new(shared.limits.handshakes));
-    while let Some(incoming) = shared.endpoint.accept().await {
-        let Some((incoming, slot)) = admit_handshake(&shared, &slots, incoming) else { continue };
+/// Starts a task for each admitted handshake, until `endpoint` closes.
+pub(super) async fn accept_connections(shared: &Arc<PeerTransportState>, endpoint: &Endpoint) {
+    while let Some(incoming) = endpoint.accept().await {
+        let Some((incoming, slot)) = admit_handshake(shared, incoming) else { continue };
         shared.tasks.spawn("handshake", accept_handshake_and_admit(shared.clone(), incoming, slot));
-    }
-
-    if !shared.tasks.is_stopping() {
-        shared.tasks.report_transport_failure("the transport's socket is dead".into());
     }
 }
 
@@ -79,9 +77,9 @@ impl Drop for RuntimeShutdownDetector {
 /// ignored because all slots are taken, or was answered with a QUIC retry.
 fn admit_handshake(
     shared: &PeerTransportState,
-    slots: &Arc<Semaphore>,
     incoming: Incoming,
 ) -> Option<(Incoming, OwnedSemaphorePermit)> {
+    let slots = &shared.handshake_slots;
     let Ok(slot) = slots.clone().try_acquire_owned() else {
         shared.counters.handshakes_turned_away.increment();
         incoming.ignore();
@@ -133,8 +131,9 @@ async fn accept_handshake_and_admit(
 async fn complete_handshake(shared: &PeerTransportState, incoming: Incoming) -> Option<Connection> {
     let addr = incoming.remote_address();
 
-    // `accept` itself can fail, on an invalid first packet.
-    let handshake = async { incoming.accept()?.await };
+    // `accept_with` itself can fail, on an invalid first packet.
+    let config = lock(&shared.accept_config).clone();
+    let handshake = async { incoming.accept_with(config)?.await };
 
     match tokio::time::timeout(shared.limits.handshake, handshake).await {
         Ok(Ok(connection)) => Some(connection),

@@ -30,6 +30,7 @@
 //! But a NAT forwards all packets from one port to where it sent the first, even if the container there has been
 //! replaced, and each retry renews that entry. So every few rounds, a silent address is also dialled from a new port.
 //! That port gets the connection only if the address answers there, and is still silent towards the listening port.
+//! It then also accepts connections, because the other node may redirect clients to it.
 //!
 //! # Hellos on unwanted connections
 //!
@@ -246,7 +247,7 @@ impl RoundAnswers {
 
 /// Dials the peer of `link` at `addresses`, pausing before each round, until a connection is established.
 pub(super) async fn dial_until_connected(
-    shared: &PeerTransportState,
+    shared: &Arc<PeerTransportState>,
     link: &LinkToPeer,
     addresses: &[Arc<str>],
     pauses: &mut DialBackoff,
@@ -278,7 +279,7 @@ pub(super) async fn dial_until_connected(
 ///
 /// Returns the id of the node and its connection. The error is a text that lists each failure.
 async fn dial_any(
-    shared: &PeerTransportState,
+    shared: &Arc<PeerTransportState>,
     peer: Option<u64>,
     addresses: &[Arc<str>],
     ports: SourcePorts,
@@ -358,7 +359,7 @@ fn record_failure(shared: &PeerTransportState, peer: Option<u64>, addr: SocketAd
 /// Dials `addr`, one of the socket addresses that `address` resolves to. Expects the node `peer` or, if that is `None`,
 /// any other node. Returns the id of the node and its connection.
 async fn dial(
-    shared: &PeerTransportState,
+    shared: &Arc<PeerTransportState>,
     peer: Option<u64>,
     address: &str,
     addr: SocketAddr,
@@ -423,7 +424,7 @@ async fn find_answered_port(shared: &PeerTransportState, addr: SocketAddr) -> Op
 /// Connects to `addr`, which has just answered `new_port`. The node there may merely have started a moment ago, so the
 /// listening port gets another attempt first.
 async fn perform_handshake_from_either_port(
-    shared: &PeerTransportState,
+    shared: &Arc<PeerTransportState>,
     new_port: Endpoint,
     addr: SocketAddr,
 ) -> Result<Connection, DialError> {
@@ -433,12 +434,14 @@ async fn perform_handshake_from_either_port(
     };
     tracing::info!(%addr, "the address does not answer the listening port, so the connection uses another");
 
-    // The port closes with its connection, or with the transport.
-    let tasks = shared.tasks.clone();
+    // The port closes with its last connection, or with the transport.
+    new_port.set_server_config(Some(quinn::ServerConfig::clone(&lock(&shared.accept_config))));
+    let state = shared.clone();
     shared.tasks.spawn("new port", async move {
         tokio::select! {
             () = new_port.wait_idle() => {}
-            () = tasks.wait_for_stop_signal() => super::close_for_stop(&new_port),
+            () = super::accept::accept_connections(&state, &new_port) => {}
+            () = state.tasks.wait_for_stop_signal() => super::close_for_stop(&new_port),
         }
         new_port.wait_idle().await;
     });

@@ -324,7 +324,7 @@ pub(super) async fn run_peer_link(
 /// Waits for the next connection, dialled by either side. Returns `None` if the transport is stopping, or if the node
 /// is not a peer and the inbox is empty.
 async fn wait_for_peer_connection(
-    shared: &PeerTransportState,
+    shared: &Arc<PeerTransportState>,
     link: &LinkToPeer,
     inbox: &mut PeerConnectionReceiver,
     pauses: &mut DialBackoff,

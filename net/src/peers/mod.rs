@@ -249,6 +249,10 @@ pub(crate) struct PeerTransportState {
     local: bool,
     /// The settings for dialling a peer, which a renewal of the identity replaces.
     dial_config: Mutex<quinn::ClientConfig>,
+    /// The settings for accepting a connection on any of this node's ports, which a renewal replaces too.
+    accept_config: Mutex<Arc<quinn::ServerConfig>>,
+    /// One permit for each incoming handshake that may still begin.
+    handshake_slots: Arc<Semaphore>,
     /// The current identity with its trusted CAs, and the revoked keys.
     pub(crate) trust: CertificateTrust,
     /// The link to each peer, and to each other node that is connected.
@@ -325,7 +329,7 @@ impl PeerTransport {
 
         // Open the endpoint, which both accepts and dials.
         let endpoint = port
-            .open_endpoint(&config, server_config, &tasks)
+            .open_endpoint(&config, server_config.clone(), &tasks)
             .map_err(|source| TransportStartError::Bind { addr: config.listen, source })?;
 
         let limits = config.limits;
@@ -336,6 +340,8 @@ impl PeerTransport {
             endpoint,
             local,
             dial_config: Mutex::new(dial_config),
+            accept_config: Mutex::new(Arc::new(server_config)),
+            handshake_slots: Arc::new(Semaphore::new(limits.handshakes)),
             links: PeerLinks::default(),
             failed_handshakes: FailedHandshakes::default(),
             handler,
@@ -376,7 +382,8 @@ impl PeerTransport {
         // Build both configurations before changing either, so that an error changes nothing.
         let server_config = tls::server_config(identity, limits, *local)?;
         let client_config = tls::client_config(identity, tls::Alpn::Peer, limits, *local)?;
-        endpoint.set_server_config(Some(server_config));
+        endpoint.set_server_config(Some(server_config.clone()));
+        *lock(&self.shared.accept_config) = Arc::new(server_config);
         *lock(dial_config) = client_config;
 
         // A peer sees a new certificate only in a new handshake.
