@@ -174,8 +174,9 @@ impl OpenOptions {
     /// The locks and registrations of a shared map's running processes stay.
     ///
     /// If a process hosts the map as a [shared](Self::shared) one, the open reads through that host instead, and sees its
-    /// writes. Once the map has had no host for half a second, the open takes the directory, and excludes a writer from then on.
-    /// A reader that must never exclude one adds `shared`: it is then always a guest, and needs a host.
+    /// writes. Once the map has had no host for half a second, and no guest that may write awaits one, the open takes the
+    /// directory, and excludes a writer from then on. A reader that must never exclude one adds `shared`: it is then
+    /// always a guest, and needs a host.
     ///
     /// With too little `memory` for a map that has no tables, the open fails with `StartError::Memory`.
     ///

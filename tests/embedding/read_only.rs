@@ -8,6 +8,7 @@ use std::time::Duration;
 use raftmap::blocking::Map;
 use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
+use raftmap::storage::os::SharedDir;
 use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction};
 use support::within_deadline;
 
@@ -168,4 +169,49 @@ fn a_read_only_open_succeeds_while_the_host_leaves() {
             assert_eq!(reader.get("round").unwrap().unwrap().value[..], [round]);
         });
     }
+}
+
+#[tokio::test]
+async fn a_read_only_open_that_has_seen_a_host_reads_the_files_if_that_host_leaves_before_its_welcome() {
+    let dir = tempfile::tempdir().unwrap();
+    let writer = Node::open(dir.path()).await.unwrap();
+    writer.put("color", "green").await.unwrap();
+    writer.shutdown().await.unwrap();
+
+    // The open looks for a host when it is first polled. This one has its locks, and does not listen yet.
+    let shared = SharedDir::new(dir.path());
+    let host = shared.try_host(shared.try_lock().unwrap().unwrap(), None).unwrap().unwrap();
+    let mut open = std::pin::pin!(Node::open_with(dir.path(), read_only_options().lock_timeout(HOUR)));
+    tokio::select! {
+        biased;
+        opened = &mut open => panic!("{opened:?} beside a host that does not listen"),
+        () = std::future::ready(()) => drop(host),
+    }
+
+    let reader = within_deadline(open).await.unwrap();
+    assert_eq!(reader.get("color").await.unwrap().unwrap().value, "green");
+}
+
+#[test]
+fn a_reader_that_has_lost_its_host_leaves_the_directory_to_the_guests_that_await_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = crate::shared_maps::open(dir.path());
+    let guest = Map::open_with(dir.path(), crate::shared_maps::shared().guest()).unwrap();
+    let reader = Map::open_with(dir.path(), read_only_options().lock_timeout(Duration::ZERO)).unwrap();
+    host.put("color", "green").unwrap();
+    host.crash();
+
+    let waited = reader.get("color");
+    assert!(matches!(waited, Err(Error::NotReady { .. })), "{waited:?}");
+
+    let next = crate::shared_maps::open(dir.path());
+    guest.put("color", "red").unwrap();
+    let color = support::eventually_blocking("the reader has a host", || reader.get("color"));
+    assert_eq!(color.unwrap().value, "red");
+
+    // A new open is not kept waiting by a guest that cannot host.
+    reader.close().unwrap();
+    next.crash();
+    let late = Map::open_with(dir.path(), read_only_options()).unwrap();
+    assert_eq!(late.get("color").unwrap().unwrap().value, "red");
 }

@@ -346,7 +346,14 @@ impl SharingProcess {
     /// Opens the files read-only, and serves this process from their current state until the map is closed. A reader
     /// does this after it has lost its host.
     async fn read_alone(&mut self) -> Result<AfterAttempt, StartError> {
-        if self.options.visits_host && self.dir.occupant() == Occupant::Host {
+        // Guests await their next host, which a visitor must not keep out. But they may be unable to host, so an open
+        // that has met no host goes on, as it would have without looking for one.
+        let steps_back = || match self.dir.occupant() {
+            Occupant::Host => true,
+            Occupant::Guests => self.succession.has_joined(),
+            _ => false,
+        };
+        if self.options.visits_host && steps_back() {
             return Ok(AfterAttempt::Search);
         }
 
