@@ -72,7 +72,7 @@ impl Lease {
     }
 
     /// Acquires the lock `name`, or leaves its wait queue after `timeout` and returns `None`. A free lock is acquired
-    /// however short the timeout is, if the map answers within a second.
+    /// however short the timeout is, if the map answers: see [`crate::Lease::lock_timeout`] for the limit.
     ///
     /// # Errors
     /// As [`crate::Lease::lock_timeout`].
@@ -202,7 +202,8 @@ impl Election {
     }
 
     /// Waits up to `timeout` for a change of the [holder](Self::holder), and returns whether there was one. A change
-    /// that has already happened is found however short the timeout is.
+    /// that has already happened is found however short the timeout is, if the map answers as soon as it must for
+    /// [`Lease::lock_timeout`].
     ///
     /// # Errors
     /// As [`results::Election::changed`].

@@ -70,7 +70,8 @@ impl Election {
     }
 
     /// As [`changed`](Self::changed), but gives up after `timeout`. The holder is checked once however short the
-    /// timeout is. Returns whether the holder has changed.
+    /// timeout is, unless the check gets no answer within the [limit](Clerk::limit_of_wait) of the wait. Returns whether
+    /// the holder is known to have changed.
     pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
         let clerk = self.clerk.clone();
         let progress = WaitProgress::default();

@@ -91,8 +91,10 @@ impl Lease {
     }
 
     /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired
-    /// however short the timeout is, if the map answers within a second. A timeout of zero waits for that answer up to
-    /// the handle's deadline, or five seconds if there is none. Leaving the queue takes at most another second.
+    /// however short the timeout is. Leaving the queue takes at most another second.
+    ///
+    /// A cluster, or a host in another process, must answer within `timeout`, but gets at least a second, or the handle's
+    /// deadline if that is shorter. With a timeout of zero it gets that deadline, or five seconds if there is none.
     ///
     /// # Errors
     /// As [`lock`](Self::lock). If `timeout` ends while the queue cannot be joined, the error of that outage, or
@@ -100,14 +102,14 @@ impl Lease {
     pub async fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
         let progress = WaitProgress::default();
         let lock = self.acquire_or_wait(name.as_ref(), b"", 1, &progress);
-        let lock = self.keeper.clerk.timeout_after_first_check(timeout, &progress, lock).await?;
+        let lock = self.keeper.clerk.timeout_after_first_check(timeout, &progress, lock).await;
 
         // Dropping the call has started to remove its key in the background. Wait until the key has left the queue.
-        if lock.is_none() {
+        if !matches!(lock, Ok(Some(_))) {
             let _expires_otherwise =
                 tokio::time::timeout(SHORT_WAIT_GRACE, self.wait_for_background_writes()).await;
         }
-        Ok(lock)
+        lock
     }
 
     /// Acquires the lock without waiting. Returns `None` if the lock is held or has waiters.

@@ -49,8 +49,14 @@ impl WaitProgress {
 impl Clerk {
     /// Returns the time after which a wait of `timeout` ends even if no server has answered. A `timeout` of zero asks
     /// for no wait, so its call has the deadline of any other, or else the default one.
+    ///
+    /// A private map that runs in this process cannot be stopped apart from it, so a slow disk is waited for there.
     #[doc(hidden)]
     pub fn limit_of_wait(&self, timeout: Duration) -> Duration {
+        if !self.is_forked() && self.shared.apply_input(|state, _| state.machine.ends_with_its_server()) {
+            return timeout.max(self.deadline);
+        }
+
         let of_any_call = if self.has_deadline() { self.deadline } else { DEFAULT_DEADLINE };
         if timeout.is_zero() { of_any_call } else { timeout.max(SHORT_WAIT_GRACE.min(of_any_call)) }
     }

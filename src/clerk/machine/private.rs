@@ -233,7 +233,7 @@ impl ClientMachine {
     }
 
     /// Returns whether the client's server is its last, so that a call cannot succeed once that server is stopping.
-    pub(super) fn ends_with_its_server(&self) -> bool {
+    pub(in crate::clerk) fn ends_with_its_server(&self) -> bool {
         self.is_private && !self.is_guest()
     }
 

@@ -111,9 +111,23 @@ async fn a_wait_for_a_lock_ends_at_its_timeout_although_the_node_is_silent_and_c
     seen.is_stopped.store(true, Ordering::Relaxed);
 
     for (timeout, limit) in [(3_000, 3_000), (10, 1_000), (0, 5_000)] {
-        let ended = tokio::time::timeout(ms(limit + 100), lease.lock_timeout("a", ms(timeout))).await;
+        // Leaving the queue takes the other second.
+        let ended = tokio::time::timeout(ms(limit + 1_100), lease.lock_timeout("a", ms(timeout))).await;
         let is_right = matches!(ended, Ok(Err(Error::NoAnswer { deadline })) if deadline == ms(limit));
         assert!(is_right, "{ended:?} for {timeout} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_wait_for_a_lock_outlasts_a_slow_disk_of_the_map_in_its_own_process() {
+    let (clerk, seen) = (Clerk::for_private_map(Connector::offline()), Arc::new(RequestLog::default()));
+    clerk.attach_local_node(|events| Arc::new(LockNode(events, seen.clone())));
+    let lease = clerk.with_deadline(Duration::MAX).lease(DAY).await.unwrap();
+    seen.is_stopped.store(true, Ordering::Relaxed);
+
+    for timeout in [0, 10] {
+        let ended = tokio::time::timeout(ms(20_000), lease.lock_timeout("a", ms(timeout))).await;
+        assert!(ended.is_err(), "{ended:?} for {timeout} ms");
     }
 }
 
