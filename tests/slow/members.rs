@@ -361,7 +361,10 @@ async fn a_stale_copy_of_a_data_directory_is_never_accepted_as_the_member() {
     let elsewhere = free_address();
     let double = RunningProcess::start(&mut cluster.serve_command_from(3, &copy, elsewhere));
     let advice = double.wait_for_line("node 3 runs twice");
-    assert!(advice.contains("stop this process, the copy: stopping the other can end both"), "{advice}");
+    assert!(
+        advice.contains("if both still run, stop this process, the copy: stopping the other can end both"),
+        "{advice}"
+    );
     let is_refused = async || {
         status_json_of(&cluster, elsewhere).await["waits_for"].to_string().contains("keeps its place")
     };

@@ -39,7 +39,8 @@ impl PeerAdmission {
         {
             return Err(HandshakeRefusalCause::SecondProcess.with_message(format!(
                 "node {id} runs twice, from one data directory and its copy: node {} is connected to the process at {first}, which \
-                 keeps its place; stop this process, the copy: stopping the other can end both, since the copy is stale by then",
+                 keeps its place; if both still run, stop this process, the copy: stopping the other can end both, since the copy \
+                 is stale by then",
                 contact.id
             )));
         }

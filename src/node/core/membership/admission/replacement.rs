@@ -120,7 +120,8 @@ fn choose_between_processes(existing: &PeerHandshake, newer: &PeerHandshake) -> 
     let at = existing.socket;
     ConnectionChoice::KeepExisting(format!(
         "node {peer} runs twice, from one data directory and its copy: the process that is connected from {at} keeps its \
-         place; stop the copy, which calls from {}: stopping the other can end both, since the copy is stale by then",
+         place; if both still run, stop the copy, which calls from {}: stopping the other can end both, since the copy is stale \
+         by then",
         newer.socket
     ))
 }
