@@ -122,15 +122,13 @@ pub enum StartError {
     Network(#[from] raftmap_net::TransportStartError),
     /// [`Node::open`](crate::Node::open) was given the data directory of a member that needs other members.
     #[error(
-        "{} is the data directory of a cluster member, which cannot run without a network: {}",
-        dir.display(), advice.as_deref().unwrap_or("start it with its id and address")
+        "{} is the data directory of a cluster member, which cannot run without a network: start it with its id and address",
+        dir.display()
     )]
     #[non_exhaustive]
     NotAlone {
         /// The data directory.
         dir: PathBuf,
-        /// How to reach the map instead, if the member runs.
-        advice: Option<String>,
     },
     /// The nodes started, but did not become ready.
     #[error("started, but not ready: {0}")]
@@ -210,18 +208,6 @@ fn describe_missing_host(dir: &Path, obstacle: Option<&str>) -> String {
 }
 
 impl StartError {
-    /// Returns this error as the open of a private map reports it. If a member of a larger cluster has the directory,
-    /// neither stopping it nor sharing would let the open succeed, so the directory is not merely in use.
-    pub(super) fn for_private_map(self) -> Self {
-        if let Self::Storage(OpenError::InUse { path, .. }) = &self {
-            let found = DirectoryUse::of(path);
-            if found.runs_member_of_others() {
-                return Self::NotAlone { dir: path.clone(), advice: found.advice_for_client() };
-            }
-        }
-        self
-    }
-
     /// Returns whether the cause is the disk or the data directory. The operator should then look there, and delete
     /// nothing.
     pub fn is_storage(&self) -> bool {

@@ -2,7 +2,8 @@
 //!
 //! A member's directory has no socket, so a process that comes to it can only be [told](super::directory_use) where to
 //! go instead. The note serves nothing but such messages. A member writes it at its start, and a private map that
-//! writes removes it. It is text, and names the identity without holding any of it:
+//! writes removes it. The storage crate quotes it in the message of `OpenError::InUse`. It is text, and names the identity
+//! without holding any of it:
 //!
 //! ```text
 //! raftmap note 1

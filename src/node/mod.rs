@@ -187,14 +187,13 @@ impl Node {
     /// Begins the kind of open that the options ask for. See [`StartFuture`] for why the future is boxed.
     #[inline(never)]
     fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
-        let open = if private.is_shared {
+        if private.is_shared {
             sharing::open(dir, private)
         } else if private.is_read_only && private.command_timeout.is_none() {
             sharing::open_to_read(dir, private)
         } else {
             Self::open_unshared(dir, private)
-        };
-        Box::pin(async move { open.await.map_err(StartError::for_private_map) })
+        }
     }
 
     /// Starts a node whose disk seems full once its directory has `bytes`.

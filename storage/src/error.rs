@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 
 use raftmap_process::error::{apply, debug_with_message};
 
+use crate::fs::{File, Fs, read_exact_at};
+use crate::names::{MEMBER_NOTE_FILE, PEERS};
+use crate::os::{Occupant, SharedDir};
 use crate::types::{ClusterId, Index, NodeId, Position};
 
 /// The advice to the operator of a damaged data directory. Emptying the directory would let a voter vote twice in the
@@ -56,7 +59,7 @@ impl fmt::Display for Damage {
 #[derive(thiserror::Error)]
 pub enum OpenError {
     /// The directory is already open, in this process or another.
-    #[error("{} is in use by {}", path.display(), describe_lock_holder(*pid))]
+    #[error("{} is in use by {}", path.display(), describe_running_member(path, *pid).unwrap_or_else(|| describe_lock_holder(*pid)))]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -269,6 +272,37 @@ fn describe_lock_holder(pid: Option<u32>) -> String {
         Some(pid) => format!("process {pid}, which has it open for writing, {ADVICE}"),
         None => format!("another process, such as a reader or a guest that awaits its host, {ADVICE}"),
     }
+}
+
+/// Describes the holder of the directory `path` if it is a member of a larger cluster, whose directory no private map can
+/// use. The released variant has no field for that, so the member's note is read when the error is shown.
+fn describe_running_member(path: &Path, pid: Option<u32>) -> Option<String> {
+    const NOTE_BYTES_MAX: u64 = 32 << 10;
+
+    let dir = SharedDir::new(path);
+    let file = dir.fs().open(&path.join(MEMBER_NOTE_FILE), false).ok()?;
+    let mut note = vec![0; usize::try_from(file.len().ok().filter(|len| *len <= NOTE_BYTES_MAX)?).ok()?];
+    read_exact_at(&file, &mut note, 0).ok()?;
+    let note = str::from_utf8(&note).ok()?.strip_prefix("raftmap note 1\n")?;
+    let field = |name| note.lines().find_map(|line| line.strip_prefix(name));
+
+    let servers = field("servers ")?;
+    let id = crate::read_data_dir_identity(dir.fs(), path).ok()?.node.0;
+    let has_others = id != 1 || servers.contains(',') || dir.fs().open(&path.join(PEERS), false).is_ok();
+    if !has_others || dir.occupant() != Occupant::UnsharedWriter {
+        return None;
+    }
+
+    let holder = match pid {
+        Some(pid) if pid == std::process::id() => format!("this process ({pid})"),
+        Some(pid) => format!("process {pid}"),
+        None => "another process".into(),
+    };
+    let identity = field("identity ").map(|dir| format!(" with the identity in {dir}")).unwrap_or_default();
+    Some(format!(
+        "{holder}, which runs member {id} of a cluster in it: the member can be started again once that one has ended, or if \
+         both use `NodeOptions::shared`; to use its map, connect to the cluster as a client, at {servers}{identity}"
+    ))
 }
 
 /// Returns the advice to the operator of a log that has failed with `source`.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::errors::StartError;
+use raftmap::storage::OpenError;
 use raftmap::{Address, ConnectOptions, NodeOptions, OpenOptions};
 use support::{CommandOutput, DEADLINE, SingleNode, TIMEOUT, free_address, run};
 use tempfile::TempDir;
@@ -122,9 +123,14 @@ fn every_open_of_the_directory_of_a_running_member_is_told_how_to_connect() {
     let options = OpenOptions::new().lock_timeout(Duration::ZERO);
     let ways = [options.clone().guest(), options.clone().shared(), options.clone().read_only(), options];
     for (id, options) in [1, 2].into_iter().flat_map(|id| ways.clone().map(|options| (id, options))) {
-        let refused = Map::open_with(site.dir(id), options).unwrap_err().to_string();
+        let error = Map::open_with(site.dir(id), options).unwrap_err();
+        let is_as_released =
+            matches!(error, StartError::NoHost { .. } | StartError::Storage(OpenError::InUse { .. }));
+        assert!(is_as_released, "{error:?}");
+
+        let refused = error.to_string();
         assert!(refused.contains(&format!("runs member {id} of a cluster")), "{refused}");
-        assert!(!refused.contains("::shared") && !refused.contains("stop"), "{refused}");
+        assert!(!refused.contains("OpenOptions::shared") && !refused.contains("stop"), "{refused}");
 
         let (_, way) = refused.split_once("as a client, at ").unwrap();
         let (servers, identity) = way.split_once(" with the identity in ").unwrap();

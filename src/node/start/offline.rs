@@ -211,7 +211,7 @@ pub(in crate::node) async fn recover_private_map<F: Fs>(
     match open_on_blocking_thread(fs, options, ClusterId(name)).await {
         Ok(opened) if is_only_member(&opened) => Ok(opened),
         Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
-            Err(StartError::NotAlone { dir, advice: None })
+            Err(StartError::NotAlone { dir })
         }
         Err(error) => Err(error),
     }
