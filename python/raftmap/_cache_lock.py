@@ -73,10 +73,9 @@ class CacheLock:
 
     def release(self) -> None:
         """Releases the lock. Raises `LockLost` if it has expired, or if the caller has not taken it."""
-        try:
-            self._if_owned(lambda transaction: transaction.delete(self.name))
-        finally:
-            self._local.value = None
+        # After any other failure the caller may still hold the lock, and can release it again.
+        self._if_owned(lambda transaction: transaction.delete(self.name))
+        self._local.value = None
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
         """Adds to the lock's time, or with `replace_ttl` sets it. Raises as `release` does."""

@@ -27,9 +27,10 @@ from ._cache_lock import is_lock
 
 T = TypeVar("T")
 
-# The share of the quota at which a cache evicts, and that beyond which the quota must have been lowered.
-_NEARLY_FULL = 0.9
-_OVERFULL = 1.15
+# The share of the quota at which a cache evicts. The map warns from 0.8 on.
+_NEARLY_FULL = 0.75
+# A write that is refused beyond this share has met the quota, and not a full disk.
+_AT_QUOTA = 0.9
 # The share of the quota that a cache keeps until a write is refused. Evicting that would gain little.
 _KEPT_SHARE = 0.02
 # A write that has succeeded waits for an eviction for this share of its time.
@@ -86,18 +87,21 @@ class Eviction:
 
     def write(self, write: Callable[[], T]) -> T:
         """Calls `write` until it fits. Raises `Full` if nothing is left to evict, or the time is up."""
+        is_retry = False
         while True:
             try:
                 return write()
             except raftmap.Full:
-                pause_end = (
-                    self._known.session_pause_end if self.is_for_session else self._known.page_pause_end
-                )
+                known = self._known
+                pause_end = known.session_pause_end if self.is_for_session else known.page_pause_end
                 if not pause_end < time.monotonic() < self._end:
                     raise
                 own = self.own_keys()
-                if not self._run(functools.partial(self._evict_for_write, own), own, is_awaited=True):
+                if not self._run(
+                    functools.partial(self._evict_for_write, own, is_retry), own, is_awaited=True
+                ):
                     raise
+            is_retry = True
 
     def after_write(self, keys: Collection[str], size: int) -> None:
         """Keeps the cache within its bounds, after `keys` were stored with `size` bytes."""
@@ -127,33 +131,48 @@ class Eviction:
     def _keep_to(self, bound: int, written: Collection[str]) -> None:
         own = self.own_keys()
 
-        def evict() -> bool:
-            # The keys that were just written are spared, unless they alone are too many.
-            for spared in [written, ()] if len(written) > 1 else [written]:
-                while own.may_exceed(self._entries, bound) and self._evict(
-                    own, self.is_for_session, spared, bound
-                ):
-                    pass
+        def evict_some() -> bool:
+            if self._evict(own, spared=written, bound=bound):
+                return True
+            if self.is_for_session:
+                return self._evict(own, of_sessions=True, spared=written, bound=bound)
+            # The keys that were just written are too many by themselves.
+            return len(written) > 1 and self._evict(own, bound=bound)
+
+        def evict(_has_waited: bool) -> bool:
+            while own.may_exceed(self._entries, bound) and evict_some():
+                pass
             return True
 
         if own.may_exceed(self._entries, bound):
             self._run(evict, own, is_awaited=False)
 
     def _keep_from_quota(self, written: Collection[str]) -> None:
-        if self._share_of_quota() > _NEARLY_FULL:
-            own, kept_bytes = self.own_keys(), _KEPT_SHARE * self._known.quota
-            self._run(lambda: self._evict(own, False, written, kept_bytes=kept_bytes), own, is_awaited=False)
+        used, limit = self._quota()
+        if used > _NEARLY_FULL * limit:
+            own, kept_bytes = self.own_keys(), _KEPT_SHARE * limit
+            self._run(
+                lambda _: self._evict(own, spared=written, kept_bytes=kept_bytes), own, is_awaited=False
+            )
 
-    def _share_of_quota(self) -> float:
+    def _quota(self) -> tuple[int, float]:
         used, limit = self._entries.quota()
         self._known.quota = limit or self._known.quota
-        return used / limit if limit else 0
+        return used, limit or math.inf
 
-    def _evict_for_write(self, own: OwnKeys) -> bool:
-        # On a disk that other programs have filled, or far beyond the quota, all sessions might go in vain.
-        is_at_quota = _NEARLY_FULL < self._share_of_quota() < _OVERFULL
+    def _evict_for_write(self, own: OwnKeys, is_retry: bool, has_waited: bool) -> bool:
+        used, limit = self._quota()
+        is_at_quota = used > _AT_QUOTA * limit
+        # Another process has probably made the space meanwhile.
+        if has_waited and not is_at_quota and not is_retry:
+            return True
+
         begun_at = time.monotonic()
-        if self._evict(own, self.is_for_session and is_at_quota):
+        if self._evict(own):
+            return True
+        # All sessions might go in vain on a disk that other programs have filled, or if other keys exceed the quota.
+        may_help = self.is_for_session and is_at_quota and limit > _ENTRY_BYTES
+        if may_help and self._evict(own, of_sessions=True, kept_bytes=used - limit):
             return True
 
         now = time.monotonic()
@@ -162,10 +181,10 @@ class Eviction:
             self._known.session_pause_end = self._known.page_pause_end
         return False
 
-    def _run(self, evict: Callable[[], bool], own: OwnKeys, is_awaited: bool) -> bool:
-        """Runs `evict` unless another process is evicting. Returns whether either has evicted, and in time.
+    def _run(self, evict: Callable[[bool], bool], own: OwnKeys, is_awaited: bool) -> bool:
+        """Runs `evict` while no other process evicts, and returns whether it has succeeded in time.
 
-        `is_awaited` tells whether a write needs the space, and so also waits for the other process.
+        `is_awaited` tells whether a write needs the space, and so waits for such a process. `evict` is told if it has.
         """
         left = max(0.0, self._end - time.monotonic())
         results = []
@@ -176,7 +195,7 @@ class Eviction:
                 is_first = lock.acquire(blocking=False)
                 if is_first or (is_awaited and lock.acquire()):
                     try:
-                        results.append(evict() if is_first else True)
+                        results.append(evict(not is_first))
                     finally:
                         lock.release()
             except raftmap.Error as error:
@@ -190,34 +209,38 @@ class Eviction:
     def _evict(
         self,
         own: OwnKeys,
-        takes_sessions: bool,
+        *,
+        of_sessions: bool = False,
         spared: Collection[str] = (),
         bound: int | None = None,
         kept_bytes: float = 0,
     ) -> bool:
-        """Removes a share of the entries, and returns whether it has.
+        """Removes a share of the sessions, or of the other entries, and returns whether it has.
 
         With a `bound`, it does so only if the cache has more entries, and removes at least those. It removes none if all
         that it could take have less than `kept_bytes`.
         """
-        for of_sessions in [False, True] if takes_sessions else [False]:
-            total = itertools.count()
-            keys = (key for key, _ in zip(own.among(self._entries), total, strict=False))
-            sample, share = _sample(
-                key for key in keys if own.is_session(key) == of_sessions and key not in spared
-            )
-            excess = 1 if bound is None else next(total) - bound
-            if excess <= 0:
-                return False
+        total = itertools.count()
+        keys = (key for key, _ in zip(own.among(self._entries), total, strict=False))
+        sample, share = _sample(
+            key for key in keys if own.is_session(key) == of_sessions and key not in spared
+        )
+        excess = 1 if bound is None else next(total) - bound
+        if excess <= 0:
+            return False
 
-            by_ttl, size = self._by_ttl(sample)
-            if by_ttl and size / share >= kept_bytes:
-                victims = _choose(by_ttl, _SESSION_DIVISOR if of_sessions else self.cull_frequency, excess)
-                remove(self._entries, victims)
-                if of_sessions:
-                    log.warning("the cache is full of sessions, and has evicted the %d oldest", len(victims))
-                return True
-        return False
+        by_ttl, size = self._by_ttl(sample)
+        if not by_ttl or size / share < kept_bytes:
+            return False
+
+        victims = _choose(by_ttl, _SESSION_DIVISOR if of_sessions else self.cull_frequency, excess)
+        remove(self._entries, victims)
+        if of_sessions:
+            remedy = "MAX_ENTRIES" if bound else "the map's quota, or let its other keys take less"
+            log.warning(
+                "the cache had only sessions to evict, and has ended %d: raise %s", len(victims), remedy
+            )
+        return True
 
     def _by_ttl(self, keys: list[str]) -> tuple[list[tuple[float, str]], int]:
         """Returns those of `keys` that exist and are no locks, each after its TTL and sorted, and their size."""

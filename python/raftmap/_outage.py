@@ -46,7 +46,9 @@ class Outage:
         thread, begun_at = self._probe_unless_probing()
         thread.join(max(0.0, begun_at + _ANSWER_SECONDS - time.monotonic()))
         if (cause := self.cause) is not None:
-            error = raftmap.Timeout(f"the call was not sent, because an earlier one has failed: {cause}")
+            error = raftmap.Timeout(
+                f"the call was not sent, because the map is down; another call was told: {cause}"
+            )
             error.retryable = True
             raise error
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -84,7 +85,7 @@ def test_a_crawl_leaves_space_for_the_program_and_for_another_cache(small, path)
     for number in range(3 * QUOTA // len(PAGE)):
         small.set(f"page{number}", PAGE)
         used.append(own.quota().used)
-    assert 0.8 * QUOTA < max(used) < 0.95 * QUOTA
+    assert 0.7 * QUOTA < max(used) < 0.85 * QUOTA
 
 
 def test_a_small_cache_keeps_its_entries_while_others_take_most_of_the_quota(small, path):
@@ -129,7 +130,19 @@ def test_a_cache_that_is_full_of_sessions_evicts_the_oldest_for_a_new_one(small)
     assert left == list(map(session, range(count - len(left), count))) and len(left) > count // 2
 
 
-def test_no_session_is_evicted_in_vain_far_beyond_the_quota(small, path):
+def test_sessions_make_space_for_a_new_one_under_a_lowered_quota(small, path):
+    small.set_many({session(number): PAGE for number in range(20)})
+    command("quota", "256KiB", "--dir", path)
+    assert small.add(session(99), PAGE) and len(small.keys("*")) > 8
+
+
+def test_writers_that_are_refused_together_all_get_their_space(small, path):
+    with ThreadPoolExecutor(16) as pool:
+        assert all(pool.map(lambda number: small.set(f"page{number}", PAGE * 10), range(100)))
+
+
+def test_no_session_is_evicted_in_vain_if_other_keys_exceed_the_quota(small, path):
+    raftmap.open(path)["own"] = PAGE * 10
     small.set_many(kept := {session(number): PAGE for number in range(20)})
     command("quota", "64KiB", "--dir", path)
     with pytest.raises(raftmap.Full, match=r"a session of 20\d\d\d bytes"):
@@ -320,6 +333,8 @@ def test_in_an_outage_calls_are_not_sent_and_may_be_ignored_until_the_map_answer
         patient = cache_with()
         strict, lenient = cache_with(timeout=3), cache_with(timeout=3, IGNORE_EXCEPTIONS=True)
         patient.set("n", 1)
+        lock = strict.lock("job")
+        assert lock.acquire()
 
         stopped.send_signal(signal.SIGSTOP)
         with pytest.raises((raftmap.UnknownOutcome, raftmap.Timeout)):
@@ -337,11 +352,14 @@ def test_in_an_outage_calls_are_not_sent_and_may_be_ignored_until_the_map_answer
         for write in lambda: lenient.add(key=session(1), value="ada"), lambda: lenient.delete(session(1)):
             with pytest.raises(raftmap.Timeout):
                 write()
+        with pytest.raises(raftmap.Timeout):
+            lock.release()
         # Each new thread or request constructs its cache, also for a page that does not use it.
         cache_with(timeout=3)
 
         stopped.send_signal(signal.SIGCONT)
         assert wait_for(lambda: lenient.get("n"), "the end of the outage") == 1
+        lock.release()
 
 
 SETTINGS = """
