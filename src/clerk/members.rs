@@ -245,12 +245,9 @@ impl Clerk {
     /// See [`MemberError`].
     pub async fn remove_member(&self, id: u64) -> Result<Members, MemberError> {
         let countdown = DeadlineCountdown::start(self.deadline);
-        let is_unknown = match self.is_unknown_id(id, countdown).await {
-            Ok(is_unknown) => is_unknown,
-            Err(error) if countdown.remaining().is_zero() => return Err(error.into()),
-            // An old server may not know the question.
-            Err(_) => false,
-        };
+        // The question serves only a warning, so it gets a part of the time. An old server may not know it.
+        let is_unknown =
+            self.is_unknown_id(id, DeadlineCountdown::start(self.deadline / 4)).await.unwrap_or(false);
 
         let clerk = self.with_deadline(countdown.remaining());
         let members = clerk.change_and_list_members(AdminRequest::Remove(NodeId(id))).await?;

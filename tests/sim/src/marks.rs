@@ -282,7 +282,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a write near the quota waited for a cold read",
     "a write near the quota waited for earlier writes",
     "a write waited for the space that a job was returning",
-    "a write waited while only other members were full",
+    "a write waited while a member beside a full one seemed to have failed",
     "a write was held back for a turn",
     "a write was refused at the limit of pending writes",
     "a write was refused because a snapshot had no disk space",

@@ -84,7 +84,10 @@ fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
 /// Beside a full member, a second one recovered. Its two notes arrived apart, and between them no quorum seemed to be left.
 #[test]
 fn a_write_waits_for_the_second_note_of_a_member_that_has_room_again() {
-    assert_reaches(Setup::draw(420_003_010_235), "a write waited while only other members were full");
+    assert_reaches(
+        Setup::draw(420_003_010_235),
+        "a write waited while a member beside a full one seemed to have failed",
+    );
 }
 
 /// An older snapshot arrived after a newer one was installed. Its file stayed, and left no space for any further snapshot.

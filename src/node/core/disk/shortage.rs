@@ -5,11 +5,10 @@
 //! | sufficient            | sufficient      | pass                            | pass              |
 //! | any other             | sufficient      | wait for the handover           | pass, or wait     |
 //! | any                   | low or short    | wait for a while, and then fail | pass, or wait     |
-//! | any but full          | full            | wait for a while, and then fail | the same          |
-//! | full                  | full            | fail                            | fail              |
+//! | any                   | full            | fail                            | fail              |
 //!
 //! The *best quorum* is the one whose worst [`DiskState`] is best. With three voters that are sufficient, short and
-//! full, it is short.
+//! full, it is short. If it is full only because a voter seems to have failed, all writes first wait for a while.
 
 use std::time::Duration;
 
@@ -33,6 +32,8 @@ pub struct Shortage {
     own: DiskState,
     /// The state of the best quorum. `None` if every disk is sufficient, or if too few voters respond for any quorum.
     quorum: Option<DiskState>,
+    /// Whether the best quorum is full only because some voters do not count.
+    misses_voters: bool,
     /// The first of the voters that lack space, filled up with zeros.
     members: [u64; NAMED_MEMBERS_MAX],
     /// Since when this node has led without taking values, or `None` if it takes them.
@@ -50,7 +51,7 @@ impl Shortage {
     ) {
         let was_own_short = self.own >= DiskState::Short;
         let was_quorum_short = self.quorum >= Some(DiskState::Short);
-        let was_quorum_full = self.is_quorum_full();
+        let missed_voters = self.misses_voters;
         self.own = own;
         self.quorum = [DiskState::Sufficient, DiskState::Low, DiskState::Short, DiskState::Full]
             .into_iter()
@@ -58,10 +59,13 @@ impl Shortage {
                 configuration.is_quorum(|voter| state_of(voter.id).is_some_and(|state| state <= *worst))
             });
 
+        self.misses_voters = self.is_quorum_full()
+            && configuration.is_quorum(|voter| state_of(voter.id) != Some(DiskState::Full));
+
         // After deletes or a cleanup, the members recover one after another. The others get a new grace period.
         let is_recovering = (was_own_short && own < DiskState::Short)
             || (was_quorum_short && self.quorum == Some(DiskState::Low));
-        if is_recovering || (self.are_only_others_full() && !was_quorum_full) {
+        if is_recovering || (self.misses_voters && !missed_voters) {
             self.since = None;
         }
 
@@ -94,10 +98,10 @@ impl Shortage {
         self.quorum == Some(DiskState::Full)
     }
 
-    /// Returns whether no quorum can take any write, although this node could. That may be over in a moment: a member
-    /// reports its state in two notes, and between them it seems to have failed.
-    pub fn are_only_others_full(&self) -> bool {
-        self.is_quorum_full() && self.own < DiskState::Full
+    /// Returns whether no quorum can take any write, but one could with the voters that seem to have failed. That may be
+    /// over in a moment: a member reports its state in two notes, and between them it seems to have failed.
+    pub fn misses_voters(&self) -> bool {
+        self.misses_voters
     }
 
     /// Returns the worst state that a successor may have, if this node lacks space and the others are a quorum that

@@ -153,12 +153,12 @@ impl Replica {
         let may_end_soon = if self.is_sole_member() {
             self.tables.disk().state() == DiskState::Low || (self.is_disk_full() && self.is_returning_space())
         } else {
-            !is_full || self.shortage.are_only_others_full() || self.shortage.successor_state().is_some()
+            !is_full || self.shortage.misses_voters() || self.shortage.successor_state().is_some()
         };
         let is_in_grace = self.shortage.is_in_grace(now, self.map.bytes_after_full_merge());
         if !self.shortage.holds_values() || (may_end_soon && is_in_grace) {
-            if self.shortage.are_only_others_full() {
-                sometimes!("a write waited while only other members were full");
+            if self.shortage.misses_voters() {
+                sometimes!("a write waited while a member beside a full one seemed to have failed");
             }
             return Refusal::Busy;
         }

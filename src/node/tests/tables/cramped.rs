@@ -27,7 +27,9 @@ impl TableCluster {
         }
         self.transact(Transaction::new().put("doc/last", "x".repeat(TREE_BYTES))).unwrap();
 
-        for (disk, _) in &self.disks {
+        for (at, (disk, dir)) in self.disks.iter().enumerate() {
+            // No log runs here to delete the replaced snapshots, whose space a sweep would add to `free`.
+            dir.unlink_replaced_snapshots(self.replica(at).raft().snapshot_index().0).unwrap();
             disk.set_quota(Some(disk.used() + free));
         }
         // A refused snapshot makes a member measure its disk.
