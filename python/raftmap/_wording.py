@@ -34,6 +34,7 @@ _PYTHON_NAMES = {
     # What only a member that is run by the command has.
     "`NodeOptions::max_protocol`": "`raftmap serve --max-protocol`",
     "`max_protocol`": "`raftmap serve --max-protocol`",
+    "`max_raft_state`": "`raftmap serve --max-raft-state`",
     "`NodeOptions::no_lead`": "`raftmap serve --no-lead`",
     "`NodeOptions::replacing`": "`raftmap serve --replace`",
     "`NodeOptions::without_vote`": "`raftmap serve --learner`",
