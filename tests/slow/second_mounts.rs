@@ -143,9 +143,14 @@ fn the_processes_of_a_mount_that_has_lost_the_map_are_told_why() {
     let host = Map::open_with(&volume.folder, shared()).unwrap();
     let guest = Map::open_with(&volume.folder, shared().lock_timeout(LONG_TTL)).unwrap();
 
+    // The host keeps the command out until it is idle.
+    support::eventually_blocking("the command to replace the host", || {
+        let put =
+            CommandOutput::run(raftmap_command(&["put", "key", "value", "--dir"]).arg(&volume.mounts[0]));
+        if put.code == Some(0) { Ok(()) } else { Err(put) }
+    });
+
     // The command has ended, and is not the process that keeps a further open out.
-    CommandOutput::run(raftmap_command(&["put", "key", "value", "--dir"]).arg(&volume.mounts[0]))
-        .expect_code(0);
     let refusal = refusal(&volume.folder, shared());
     assert!(refusal.contains("another process"), "{refusal}");
 

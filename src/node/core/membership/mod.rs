@@ -169,7 +169,9 @@ impl Membership {
         }
 
         // An operator reads the file as it is, whether the library, the command or Python has run the node.
-        let stored = why.replace("`NodeOptions::join`", "the option `join`");
+        let stored = why
+            .replace("`NodeOptions::join`", "the option `join`")
+            .replace("`NodeConfig::peers`", "the list of peers");
         let outcome = match effects.store_state_file(StateFileWrite::Fenced(stored)) {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
