@@ -8,7 +8,8 @@
 //! | any                   | full            | fail                            | fail              |
 //!
 //! The *best quorum* is the one whose worst [`DiskState`] is best. With three voters that are sufficient, short and
-//! full, it is short. If it is full only because a voter seems to have failed, all writes first wait for a while.
+//! full, it is short. If a leader with space finds it full only because a voter seems to have failed, all writes first
+//! wait for a while.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ pub struct Shortage {
     own: DiskState,
     /// The state of the best quorum. `None` if every disk is sufficient, or if too few voters respond for any quorum.
     quorum: Option<DiskState>,
-    /// Whether the best quorum is full only because some voters do not count.
+    /// Whether this node could take writes, and the best quorum is full only because some voters do not count.
     misses_voters: bool,
     /// The first of the voters that lack space, filled up with zeros.
     members: [u64; NAMED_MEMBERS_MAX],
@@ -60,6 +61,7 @@ impl Shortage {
             });
 
         self.misses_voters = self.is_quorum_full()
+            && own < DiskState::Full
             && configuration.is_quorum(|voter| state_of(voter.id) != Some(DiskState::Full));
 
         // After deletes or a cleanup, the members recover one after another. The others get a new grace period.
