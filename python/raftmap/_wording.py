@@ -27,6 +27,7 @@ _PYTHON_NAMES = {
     "`NodeOptions::advertise`, or its own entry in `NodeConfig::peers`": "own entry in `members`",
     "`NodeOptions::advertise`": "its own entry in `members`",
     "`NodeOptions::join`": "`members`",
+    "the option `join`": "`members`",
     "`NodeConfig::peers`": "`members`",
     "`start_member`": "`raftmap.start`",
     "`init_cluster` (or `admin::init`)": "`raftmap.init`",

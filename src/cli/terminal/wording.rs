@@ -34,7 +34,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`NodeOptions::without_vote`", "--learner"),
     ("`ConnectOptions::identity`", "--identity DIR or RAFTMAP_IDENTITY"),
     ("the option `identity`", "--identity DIR"),
-    ("the addresses to join", "--join"),
+    ("the option `join`", "--join"),
     ("`max_protocol`", "--max-protocol"),
     ("`max_raft_state`", "--max-raft-state"),
     ("`backup::check`", "raftmap backup --check"),

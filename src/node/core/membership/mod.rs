@@ -170,7 +170,7 @@ impl Membership {
 
         // An operator reads the file as it is, whether the library, the command or Python has run the node.
         let stored = why
-            .replace("`NodeOptions::join`", "the addresses to join")
+            .replace("`NodeOptions::join`", "the option `join`")
             .replace("`NodeConfig::peers`", "the list of peers");
         let outcome = match effects.store_state_file(StateFileWrite::Fenced(stored)) {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
