@@ -12,7 +12,7 @@ import time
 from typing import Any, ClassVar
 
 import limits
-import limits.storage
+import limits.storage.base
 from limits.storage import MovingWindowSupport
 from limits.storage import Storage as BaseStorage
 
@@ -23,12 +23,16 @@ from ._backends import failing_fast, find_location, storable
 if tuple(map(int, re.findall(r"\d+", limits.__version__)[:2])) < (3, 13):
     raise ImportError(f"raftmap.limits needs limits 3.13 or later, not {limits.__version__}: upgrade it")
 
-# `limits` has the sliding window counter from 4.1 on.
-_SlidingWindowSupport: Any = getattr(limits.storage, "SlidingWindowCounterSupport", object)
+# `limits` has the sliding window counter from 4.1 on. The second class says that its periods follow the clock.
+_SLIDING_WINDOW_BASES: Any = [
+    getattr(limits.storage.base, name)
+    for name in ("SlidingWindowCounterSupport", "TimestampedSlidingWindow")
+    if hasattr(limits.storage.base, name)
+]
 _read = functools.partial(failing_fast, is_read=True)
 
 
-class Storage(BaseStorage, MovingWindowSupport, _SlidingWindowSupport):
+class Storage(BaseStorage, MovingWindowSupport, *_SLIDING_WINDOW_BASES):  # type: ignore[misc]
     """The storage options go to `raftmap.open`, `start` or `connect`."""
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["raftmap"]
