@@ -32,23 +32,6 @@ ENGINES = ("raftmap", "fjall", "redb")
 READ_ROWS = ("scan", "zipfian", "uniform")
 ROWS = ("load", *READ_ROWS, "few", "overwrite", "restart", "disk", "random", "lock", "queue")
 KEY_BYTES, VALUE_BYTES = 16, 256
-# Release 0.3.0 keeps its map in memory, and needs this much for a million pairs and their files.
-BASELINE_COMMIT, BASELINE_MEMORY = "c817ea6e", 4 << 30
-BASELINE_MANIFEST = """[package]
-name = "large-baseline"
-edition = "2024"
-
-[[example]]
-name = "large-baseline"
-path = {source}
-
-[dependencies]
-raftmap = {{ path = "raftmap", default-features = false }}
-tokio = {{ version = "1", features = ["rt"] }}
-
-[workspace]
-exclude = ["raftmap"]
-"""
 
 
 def size(text: str) -> int:
@@ -85,7 +68,6 @@ def parse_options() -> argparse.Namespace:
     add("--seconds", float, "4", "for which they count")
     add("--fjall-cache", float, "0.25", "its share of the memory")
     add("--redb-cache", float, "0.25", "its share of the memory")
-    add("--baseline-pairs", int, "1000000", "of the map that release 0.3.0 restarts")
     add("--turns", int, "1000000", "of the lock")
     add("--items", int, "2000000", "of the queue")
     add("--small-data", size, "128MiB", "the map that holds the lock or the queue")
@@ -109,18 +91,6 @@ def build(crate: Path, *examples: str) -> None:
         shutil.copy(REPOSITORY / "Cargo.lock", crate)
     arguments = ["--quiet", "--release", f"--manifest-path={crate}/Cargo.toml", f"--target-dir={TARGET}"]
     subprocess.run(["cargo", "build", *arguments, *(f"--example={name}" for name in examples)], check=True)
-
-
-def build_baseline() -> None:
-    """Builds the source of `large-restart` against the library of release 0.3.0."""
-    crate = TARGET / f"large-baseline-{BASELINE_COMMIT}"
-    if not (crate / "Cargo.toml").exists():
-        (crate / "raftmap").mkdir(parents=True, exist_ok=True)
-        archive = subprocess.check_output(["git", "-C", REPOSITORY, "archive", BASELINE_COMMIT])
-        subprocess.run(["tar", "-x", "-C", crate / "raftmap"], input=archive, check=True)
-    source = json.dumps(str(CRATE / "src/large/restart.rs"))
-    (crate / "Cargo.toml").write_text(BASELINE_MANIFEST.format(source=source))
-    build(crate, "large-baseline")
 
 
 def program(name: str) -> Path:
@@ -177,21 +147,15 @@ class Run:
         if self.phase(engine, "load", turn, label, **changes):
             self.loaded.add(engine)
 
-    def restart(self, engine: str, turn: int) -> None:
+    def restart(self, turn: int) -> None:
         """The reader starts in the group of the killed writer, with the page cache as the kill left it."""
-        options, directory = self.options, self.work / engine
-        name, pairs, memory = "large-restart", options.data // VALUE_BYTES, options.memory
-        if engine == "baseline":
-            name, pairs, memory = "large-baseline", options.baseline_pairs, BASELINE_MEMORY
-        with self.limited(engine, "restart", turn, directory, memory) as path:
+        options, engine = self.options, "raftmap"
+        directory, pairs = self.work / engine, options.data // VALUE_BYTES
+        with self.limited(engine, "restart", turn, directory, options.memory) as path:
 
             def start(phase: str) -> Process:
-                return Process(path, options.step_timeout, program(name), directory, pairs, phase)
+                return Process(path, options.step_timeout, program("large-restart"), directory, pairs, phase)
 
-            if engine not in self.loaded:
-                with start("fill") as filler:
-                    filler.line()
-                self.loaded.add(engine)
             with start("write") as writer:
                 writer.line()
                 # Each round meets the log at another length.
@@ -233,8 +197,7 @@ class Run:
         self.remove("fjall", "redb")
         if "restart" in options.rows and "raftmap" in self.loaded:
             for turn in turns:
-                for engine in in_turn(["raftmap"] if options.alone else ["raftmap", "baseline"], turn):
-                    self.restart(engine, turn)
+                self.restart(turn)
 
     def everything(self) -> None:
         options, turns = self.options, range(self.options.rounds)
@@ -243,7 +206,6 @@ class Run:
         if set(options.rows) - {"random", "lock", "queue"}:
             for some in [range(turn, turn + 1) for turn in turns] if options.fresh else [turns]:
                 self.timed_rows(some)
-        self.remove("baseline")
         if "disk" in options.rows and "raftmap" in self.loaded:
             self.phase("raftmap", "disk", 0)
         if "random" in options.rows:
@@ -286,9 +248,7 @@ def summary(options: argparse.Namespace, results: list[Result]) -> Iterator[Resu
     ours = (it for it in results if it["engine"] == "raftmap" and it["phase"] not in small)
     if peaks := [it["resident"] / 1e6 for it in ours if "resident" in it]:
         yield from row("peak resident memory, MB", {0: max(peaks)}, "the limit", {0: options.memory / 1e6})
-    starts = [of(engine, "restart", "first_read") for engine in ("raftmap", "baseline")]
-    against = f"{options.baseline_pairs:,} pairs in release 0.3.0"
-    yield from row("from `kill -9` to the first read, s", starts[0], against, starts[1])
+    yield from row("from `kill -9` to the first read, s", of("raftmap", "restart", "first_read"), "", {})
     if options.alone:
         times = [of("raftmap", phase, "seconds") for phase in ("load", "load a tenth")]
         yield from row("loading in key order, s", times[0], "a tenth of the data", times[1])
@@ -377,8 +337,6 @@ def phase_table(results: list[Result]) -> str:
 def main() -> int:
     options = parse_options()
     build(CRATE, "large-load", "large-restart")
-    if "restart" in options.rows and "raftmap" in options.engines and not options.alone:
-        build_baseline()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     options.dir.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="large-", dir=options.dir) as work:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reads at a follower and from tables, and a member's disk bytes, beside the last release and etcd.
+"""Reads at a follower, beside etcd. The rows `tables` and `bytes` measure a change, beside an earlier release.
 
 benches/README.md has the method. Needs Linux, root, iproute2, etcd, protoc and 10 GB of disk.
 Prints Markdown. Progress goes to stderr."""
@@ -22,7 +22,8 @@ from large import CRATE, REPOSITORY, build, program, ratio_row, some_of
 from machines import HOSTS, Machines, connected
 from size import RELEASE, build_release
 
-ROWS = ("follower", "far", "tables", "bytes")
+BESIDE_ETCD, BESIDE_RELEASE = ("follower", "far"), ("tables", "bytes")
+ROWS = BESIDE_ETCD + BESIDE_RELEASE
 PROGRAMS = {"raftmap": "reads-load", RELEASE: "reads-release"}
 FAR_ROUND_TRIP_SECONDS = 0.01
 PAIRS, FEW_PAIRS, TASKS = 1_000_000, 100_000, 256
@@ -100,14 +101,13 @@ class Run:
                 results = lines(program("etcd-load"), ",".join(urls.values()), operation, 1, 3, 256)
         return float(results[-1]["p50_us"])
 
-    def follower(self, row: str, systems: list[str], machines: Machines | None) -> None:
+    def follower(self, row: str, machines: Machines | None) -> None:
         calls = 200 if machines else 10_000
-        for system in systems:
-            with self.directory() as (data, stack):
-                follower, _, leader = self.start_members(system, data, stack, machines)
-                leader.ask("fill", FEW_PAIRS)
-                follower.ask("get", FEW_PAIRS, 1, calls)
-                self.record(row, system, follower.ask("get", FEW_PAIRS, 1, calls)["p50_us"])
+        with self.directory() as (data, stack):
+            follower, _, leader = self.start_members("raftmap", data, stack, machines)
+            leader.ask("fill", FEW_PAIRS)
+            follower.ask("get", FEW_PAIRS, 1, calls)
+            self.record(row, "raftmap", follower.ask("get", FEW_PAIRS, 1, calls)["p50_us"])
         with self.directory() as (data, _):
             self.record(row, "etcd", self.etcd_at_follower(data, machines))
 
@@ -138,10 +138,10 @@ class Run:
 
     def measure(self, row: str, systems: list[str]) -> None:
         if row == "follower":
-            self.follower("median get at a follower, µs", systems, None)
+            self.follower("median get at a follower, µs", None)
         elif row == "far":
             with Processes() as processes, connected(processes, FAR_ROUND_TRIP_SECONDS, 0) as machines:
-                self.follower("the same at a round trip of 10 ms", systems, machines)
+                self.follower("the same at a round trip of 10 ms", machines)
             subprocess.run(["ip", "link", "delete", "switch"], check=True)
         else:
             for system in systems:
@@ -167,7 +167,7 @@ def main() -> None:
     parser.add_argument("binary", type=os.path.realpath, help="a raftmap, which issues the certificates")
     parser.add_argument("dir", type=Path, help="where the work directory is made")
     parser.add_argument(
-        "--rows", type=some_of(ROWS), default=ROWS, help=f"what to measure [{','.join(ROWS)}]"
+        "--rows", type=some_of(ROWS), default=BESIDE_ETCD, help=f"of {','.join(ROWS)} [follower,far]"
     )
     parser.add_argument(
         "--rounds", type=int, help="of each row [3, and 7 in tables, where figures vary more]"
@@ -178,7 +178,8 @@ def main() -> None:
         if not shutil.which("etcd"):
             parser.error("etcd is missing: apt-get install etcd-server")
         build(CRATE, "reads-load")
-        build_release("reads")
+        if set(options.rows) & set(BESIDE_RELEASE):
+            build_release("reads")
         build(REPOSITORY / "benches/others/etcd-load", "etcd-load")
         os.execvp("unshare", ["unshare", "--net", sys.executable, *sys.argv, "--apart"])
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)

@@ -1,7 +1,4 @@
-//! The two sides of a kill: `large-restart DIR PAIRS fill|write|read`.
-//!
-//! It uses only calls that release 0.3.0 has too, and `benches/large.py` builds it against both. The map takes its memory from the
-//! cgroup.
+//! The two sides of a kill: `large-restart DIR PAIRS write|read`. The map takes its memory from the cgroup.
 
 mod pairs;
 
@@ -15,25 +12,16 @@ const TASKS: u64 = 256;
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [dir, pairs, phase] = args.as_slice() else {
-        return Err("large-restart DIR PAIRS fill|write|read".into());
+        return Err("large-restart DIR PAIRS write|read".into());
     };
     let pairs: u64 = pairs.parse()?;
     match phase.as_str() {
-        "fill" => fill(dir, pairs),
         "write" => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(write(dir, pairs))
         }
         "read" => read(dir, pairs),
         other => Err(format!("unknown phase {other}").into()),
     }
-}
-
-fn fill(dir: &str, pairs: u64) -> Result<()> {
-    let map = Map::open(dir)?;
-    map.put_many((0..pairs).map(|number| pair(number, 0)))?;
-    map.close()?;
-    println!("{{}}");
-    Ok(())
 }
 
 /// Prints a line once the map is open, and overwrites uniform keys until it is killed.
