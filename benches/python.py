@@ -252,12 +252,12 @@ CALLS = {
     "transaction": "transaction of two keys",
 }
 ROWS = (
-    Row("host-get", "get in the host process", "µs of CPU", gets, "raftmap", "py-lmdb"),
-    Row("host-get", "get in the host process", "µs of CPU", gets, "raftmap", "sqlite3"),
+    Row("host-get", "read a key in the host process", "µs of CPU", gets, "raftmap", "py-lmdb"),
+    Row("host-get", "read a key in the host process", "µs of CPU", gets, "raftmap", "sqlite3"),
     *(
         Row(
             name,
-            f"get in another process: {load.text}",
+            f"read a cached key in another process ({load.text})",
             "µs of CPU",
             partial(web_load, load, False),
             "raftmap",
@@ -267,7 +267,7 @@ ROWS = (
     ),
     Row(
         "writers",
-        "get in another process, beside two writers",
+        "read a cached key in another process, beside two writers",
         "µs of CPU",
         gets_beside_writers,
         "raftmap",
@@ -275,7 +275,7 @@ ROWS = (
     ),
     Row(
         "miss",
-        "get in another process, of a key that is not cached",
+        "read an uncached key in another process",
         "µs of CPU",
         first_gets,
         "raftmap",
@@ -283,21 +283,20 @@ ROWS = (
     ),
     Row(
         "miss",
-        "get in another process, of a key that is not cached",
+        "read an uncached key in another process",
         "µs of CPU",
         first_gets,
         "raftmap",
         "released",
     ),
-    Row(
-        "all-logins", "average call in a mix of gets and sets", "µs of CPU", ALL_LOGINS, "raftmap", "sqlite3"
-    ),
+    Row("all-logins", "one call in a mix of reads and writes", "µs of CPU", ALL_LOGINS, "raftmap", "sqlite3"),
     *(
         Row("calls", f"a guest's {text}", "µs of CPU", partial(single_calls, name), "raftmap", "redis-py")
         for name, text in CALLS.items()
     ),
-    Row("set", "set, while eight processes write", "µs of CPU", sets, "raftmap", "diskcache"),
-    Row("wait", "slowest set, while eight processes write", "ms", sets, "raftmap", "sqlite3"),
+    Row("set", "write a key while eight processes write", "µs of CPU", sets, "raftmap", "diskcache"),
+    Row("set", "write a key while eight processes write", "µs of CPU", sets, "raftmap", "sqlite3"),
+    Row("wait", "the slowest write while eight processes write", "ms", sets, "raftmap", "sqlite3"),
     Row("load", "bulk load, for each pair", "µs of CPU", load, "raftmap", "sqlite3"),
     Row("load", "bulk load, for each pair", "µs of CPU", load, "raftmap", "released"),
     Row("memory", "the host's peak resident memory", "MiB", memory, "raftmap", "keys and values"),
@@ -335,7 +334,7 @@ def as_markdown(row: Row, results: Results) -> str:
     theirs = [figures[row.unit] for figures in results[row.workload, row.theirs]]
     ratio = spread([one / other for one, other in zip(ours, theirs, strict=True)])
     our_median, their_median = shown(statistics.median(ours)), shown(statistics.median(theirs))
-    return f"| {row.text}, {row.unit} | {our_median} | {row.theirs} | {their_median} | {ratio} |"
+    return f"| {row.text} | {our_median} {row.unit} | {row.theirs} {their_median} {row.unit} | {ratio} |"
 
 
 def parse_options() -> argparse.Namespace:
@@ -389,7 +388,7 @@ def main() -> None:
     ]
     results = measure(rows, options)
 
-    print("| operation | raftmap | other system | its figure | ratio |\n|---|---|---|---|---|")
+    print("| operation | raftmap | other system | ratio |\n|---|---|---|---|")
     for row in rows:
         print(as_markdown(row, results))
 
