@@ -257,7 +257,7 @@ ROWS = (
     *(
         Row(
             name,
-            f"read a cached key in another process ({load.text})",
+            f"read a key in another process ({load.text})",
             "µs of CPU",
             partial(web_load, load, False),
             "raftmap",
@@ -267,7 +267,7 @@ ROWS = (
     ),
     Row(
         "writers",
-        "read a cached key in another process, beside two writers",
+        "read a key in another process, beside two writers",
         "µs of CPU",
         gets_beside_writers,
         "raftmap",

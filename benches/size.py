@@ -1,5 +1,9 @@
 #!/usr/bin/env python3
-"""TTLs on disk, compression and deletes, beside redb, fjall and the last release. benches/README.md has the method.
+"""TTLs on disk, compression and deletes, beside redb, fjall and an earlier release.
+
+The TTL rows have keys of 16 bytes and values of 64, under a memory limit that counts the page cache. redb has a
+second table by expiry time. The documents are Debian's package descriptions, with two indexes. Each queue has
+4,000 items, of which a quarter is deleted.
 
 Needs Linux, the right to make a memory cgroup, 12 GB of disk, and `apt-cache` for the documents.
 Prints Markdown. Progress goes to stderr."""
@@ -42,7 +46,7 @@ exclude = ["raftmap"]
 
 
 def build_release(load: str) -> None:
-    """Builds the source of `size-load` or `reads-load` against the library of the last release."""
+    """Builds the source of `size-load` or `reads-load` against the library of `RELEASE`."""
     crate = TARGET / f"size-release-{RELEASE_COMMIT}"
     if not (crate / "Cargo.toml").exists():
         (crate / "raftmap").mkdir(parents=True, exist_ok=True)
