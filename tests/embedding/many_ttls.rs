@@ -86,13 +86,15 @@ async fn without_room_for_a_merge_renewals_go_on_and_first_ttls_are_bounded() {
     disk.set_quota(Some(4 << 20));
     let map = open_on(&disk, 2 << 20).await.unwrap();
     map.set_quota(Some(1 << 30)).await.unwrap();
-    let stored =
-        map.load((0..).map(|number| (key(number), noise(number, 30)))).await.unwrap_err().stored as u32;
+    let row = |number| (key(number), noise(number, 30));
+    // The keys to renew get their TTLs now, because the full disk may refuse even the very first one.
+    map.load_for((0..20).map(row), HOUR).await.unwrap();
+    let stored = map.load((20..).map(row)).await.unwrap_err().stored as u32;
     let touch = async |first: u32| {
         let touches = (first..first + 20).fold(Transaction::new(), |all, it| all.touch(key(it), HOUR));
         within_deadline(map.apply(touches)).await
     };
-    let mut firsts = (0..stored - 20).step_by(20);
+    let mut firsts = (20..stored).step_by(20);
     let refusal = loop {
         if let Err(error) = touch(firsts.next().expect("a refusal")).await {
             break error;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
-use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions};
+use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions, Transaction};
 use raftmap_storage::model::ModelFs;
 use support::{DEADLINE, Nodes, eventually, within_deadline};
 
@@ -98,9 +98,9 @@ async fn an_open_map_gives_back_the_space_of_expired_pairs() {
     let node = Node::open(dir.path()).await.unwrap();
     node.put_many(rows(200)).await.unwrap();
     assert!(directory_bytes(dir.path()) >= 20_000_000);
-    for (key, _) in rows(200) {
-        node.touch(key, Duration::from_millis(100)).await.unwrap();
-    }
+    // In one write, so that the pairs expire together. A map that shrinks slowly is compacted each time that it halves.
+    let soon = Duration::from_millis(100);
+    node.apply(rows(200).fold(Transaction::new(), |all, (key, _)| all.touch(key, soon))).await.unwrap();
     let is_small = async || {
         (directory_bytes(dir.path()) < 5 << 20)
             .then_some(())
