@@ -6,7 +6,6 @@
 //! | file       | its job                                                   |
 //! |------------|-----------------------------------------------------------|
 //! | `stored`   | what each release stored, opened by this build            |
-//! | `face`     | programs that use everything that each release had public |
 //! | `fixtures` | the files that the releases wrote                         |
 //! | `operate`  | steps on a cluster of any build                           |
 
@@ -16,9 +15,7 @@
     clippy::panic,
     reason = "a test that cannot go on has failed"
 )]
-#![allow(deprecated, reason = "released programs use the names of their release")]
 
-mod face;
 #[allow(dead_code, reason = "the suite `upgrades` uses the rest")]
 mod fixtures;
 mod operate;

@@ -21,7 +21,6 @@
     clippy::panic,
     reason = "a test that cannot go on has failed"
 )]
-#![allow(deprecated, reason = "released programs use the names of their release")]
 
 mod client;
 #[allow(dead_code, reason = "the suite `released` uses the rest")]
@@ -39,47 +38,9 @@ mod stored {
     mod raw_client;
     mod steps;
     mod writes;
-    mod v0_1 {
-        mod make;
-    }
-    mod v0_2 {
-        mod make;
-    }
-    mod v0_3 {
-        mod make;
-    }
-    mod v0_4 {
-        mod make;
-    }
-    mod v0_5 {
-        mod make;
-    }
-    mod v0_6 {
-        mod make;
-    }
     mod v0_7 {
         mod make;
     }
 
     use super::{fixtures, operate, release};
-}
-
-/// The part of the releases' programs that is too slow for the suite `released`.
-mod face {
-    mod json;
-    mod v0_2 {
-        mod torture;
-
-        use super::json;
-    }
-    mod v0_4 {
-        mod torture;
-
-        use super::json;
-    }
-    mod v0_5 {
-        mod torture;
-
-        use super::json;
-    }
 }

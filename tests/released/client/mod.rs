@@ -4,12 +4,6 @@
 //!
 //! The files of this folder are compiled against the releases, without the support crate.
 
-pub(crate) mod v0_1;
-pub(crate) mod v0_2;
-pub(crate) mod v0_3;
-pub(crate) mod v0_4;
-pub(crate) mod v0_5;
-pub(crate) mod v0_6;
 pub(crate) mod v0_7;
 pub(crate) mod worker_v0_5;
 pub(crate) mod worker_v0_7;

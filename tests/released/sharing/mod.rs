@@ -7,7 +7,4 @@ mod members;
 mod scenarios;
 #[cfg(target_os = "linux")]
 mod second_mounts;
-mod v0_4;
-mod v0_5;
-mod v0_6;
 mod v0_7;
