@@ -30,10 +30,6 @@ use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Address, Members, NodeInfo};
 use crate::wire::report::{NodeReport, Readiness};
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{metrics as figures, node_info as about};
-
 /// Returns the status of the node at `server`.
 ///
 /// # Errors

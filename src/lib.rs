@@ -140,7 +140,6 @@ pub mod typed;
 pub mod admin;
 pub mod backup;
 pub mod blocking;
-mod compat;
 mod config;
 mod conversions;
 #[cfg(feature = "http")]
@@ -189,14 +188,10 @@ pub mod wire;
 
 pub use raftmap_net as net;
 
-#[doc(hidden)]
-pub use crate::clerk::error::chain;
-pub use crate::clerk::error::{Error, Result};
+pub use crate::clerk::error::{Error, Result, chain};
 pub use crate::clerk::{Attempt, Clerk, ConnectOptions, Lease, Lock, Mirror, Snapshot, Watch};
 #[doc(hidden)]
 pub use crate::clerk::{Turn, allow_short_wait};
-#[doc(hidden)]
-pub use crate::compat::*;
 pub use crate::config::NodeConfig;
 pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 pub use crate::local::{free_addresses, local_cluster};
@@ -245,8 +240,6 @@ pub mod results {
     pub use crate::clerk::{
         Change, Compared, Election, Event, Pairs, PushedKey, Registration, Row, Update, View, Written,
     };
-    #[doc(hidden)]
-    pub use crate::compat::in_results::*;
     pub use crate::kv::{Command, Page, PairRef, Reply, Scan, WithTtl};
 }
 

@@ -9,7 +9,9 @@ use raftmap::raft::Version;
 use raftmap::raft::entry::{BootstrapEntry, command_payload};
 use raftmap::raft::membership::configuration::WILDCARD_DISK_ID;
 use raftmap::raft::{EvictedEntries, Incarnation, PersistedRaftState, Raft, RaftConfig, ReadError, RoleKind};
-use raftmap::storage::types::{ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Term};
+use raftmap::storage::types::{
+    ClusterId, Entry, EntryMeta, HardState, Index, NodeId, StaticMembership, Term,
+};
 
 fn main() {
     divan::main();
@@ -47,7 +49,7 @@ struct Members(Vec<Raft>);
 
 impl Members {
     fn new() -> Self {
-        let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+        let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
         let bootstrap = BootstrapEntry {
             cluster: ClusterId([9; 16]),
             voters: membership.voters.clone(),
@@ -59,7 +61,8 @@ impl Members {
             hard_state: HardState { term: Term(1), vote: None },
             snapshot: None,
             membership: membership.clone(),
-            configurations: Vec::new(), leaderships: Vec::new(),
+            configurations: Vec::new(),
+            leaderships: Vec::new(),
             log: vec![meta],
             tail: vec![first.clone()],
             sealed_through: Index(0),

@@ -8,7 +8,7 @@ use divan::Bencher;
 use divan::counter::BytesCount;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, Term};
-use raftmap::storage::{Identity, Options, Wal, open};
+use raftmap::storage::{DataDirIdentity, Wal, WalOptions, open};
 
 /// Entries of a batch, and the bytes of each.
 const BATCHES: [(u64, usize); 3] = [(1, 300), (64, 300), (64, 4_096)];
@@ -22,8 +22,8 @@ fn main() {
 fn durable(bencher: Bencher<'_, '_>, (entries, bytes): (u64, usize)) {
     let place = std::env::var_os("RAFTMAP_BENCH_DIR").map_or_else(|| PathBuf::from("."), PathBuf::from);
     let dir = tempfile::tempdir_in(place).expect("a directory");
-    let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-    let (wal, _) = open(OsFs, dir.path(), identity, Options::new(None, 1 << 20)).expect("a new log");
+    let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+    let (wal, _) = open(OsFs, dir.path(), identity, WalOptions::new(None, 1 << 20)).expect("a new log");
     let (wal, payload) = (RefCell::new(wal), Bytes::from(vec![7; bytes]));
     let (mut number, mut last) = (0, 0);
     let batch = || {

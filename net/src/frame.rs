@@ -202,12 +202,6 @@ impl FrameDecoder {
         Ok(self.check_header()?.map(|header| header.length))
     }
 
-    /// The released name of [`Self::partial_frame_payload_len`].
-    #[doc(hidden)]
-    pub fn begun(&self) -> Result<Option<usize>, FrameError> {
-        self.partial_frame_payload_len()
-    }
-
     /// Checks that the stream is at a frame boundary, where it may end.
     ///
     /// # Errors
@@ -248,10 +242,6 @@ impl FrameDecoder {
         }))
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::FrameDecoder as Decoder;
 
 #[cfg(test)]
 mod tests {

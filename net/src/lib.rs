@@ -14,8 +14,8 @@
 //!
 //! # How nodes and clients use the rest
 //!
-//! This crate knows nothing of Raft or of storage. A message is a kind and an opaque payload, sent as a *frame* in the
-//! format that [`frame`] describes.
+//! The rest is internal, and hidden from this documentation. This crate knows nothing of Raft or of storage. A message
+//! is a kind and an opaque payload, sent as a *frame* in the format that [`frame`] describes.
 //!
 //! - A node runs a [`PeerTransport`], which serves the other nodes (its *peers*) and its clients on one UDP port. The
 //!   transport calls a [`PeerHandler`] for peers, and a [`ClientService`] for clients.
@@ -44,6 +44,7 @@
 mod client;
 mod congestion;
 mod endpoint;
+#[doc(hidden)]
 pub mod frame;
 pub mod identity;
 mod limits;
@@ -63,58 +64,35 @@ mod tls;
 mod trust;
 mod window;
 
-pub use client::{ClientConnection, ClientEndpoint, NodeConnectError, ReplyHandler, SendError};
-#[doc(hidden)]
-pub use identity::LoopbackOnlyIdentityError as OutOfReach;
 pub use identity::{
     Authority, CertificateName, CertificateRole, CertifiedPeer, ClusterId, Fingerprint, Identity,
     IdentityError, LoopbackOnlyIdentityError, dev_identity, dev_identity_beside, is_loopback, issue_client,
     issue_node, new_cluster,
 };
-pub use limits::{TransportLimits, TransportLimitsError};
-#[doc(hidden)]
-pub use peers::PeerProcess as Rival;
-#[doc(hidden)]
-pub use peers::TrafficClass as Class;
-pub use peers::{
-    BoundPort, PeerConfig, PeerHandler, PeerProcess, PeerTransport, RenewError, SnapshotAccept, SnapshotBody,
-    SnapshotOffer, SnapshotReport, SnapshotSendError, SnapshotWriter, TrafficClass, TransportEvent,
-    TransportStartError,
-};
-pub use queue::PACK_BYTES_MAX;
-pub use server::{ClientService, ClientSession, ReplySender};
-pub use stats::TransportStats;
-pub use stream::ReceiveCredit;
-pub use supervise::OnDead;
-/// The name of [`AdmitError`] in version 0.1.0.
-pub use tls::AdmitError as Refusal;
-pub use tls::{AdmitError, TlsError};
+pub use limits::TransportLimitsError;
+pub use peers::TransportStartError;
+pub use tls::TlsError;
 
-// The names of earlier releases. Three of them stay visible, because cargo-semver-checks regards a trait as sealed if
-// the type of one of its parameters has a hidden name.
+// Internals, public only for raftmap and its tests. They have no stability guarantee.
 #[doc(hidden)]
-pub use self::BoundPort as Port;
+pub use self::{
+    client::{ClientConnection, ClientEndpoint, NodeConnectError, ReplyHandler, SendError},
+    limits::TransportLimits,
+    peers::{
+        BoundPort, PeerConfig, PeerHandler, PeerProcess, PeerTransport, RenewError, SnapshotAccept,
+        SnapshotBody, SnapshotOffer, SnapshotReport, SnapshotSendError, SnapshotWriter, TrafficClass,
+        TransportEvent,
+    },
+    queue::PACK_BYTES_MAX,
+    server::{ClientService, ClientSession, ReplySender},
+    stats::TransportStats,
+    stream::ReceiveCredit,
+    supervise::OnDead,
+    tls::AdmitError,
+};
+// The documentation of 0.8.0 shows these names.
 #[doc(hidden)]
-pub use self::CertificateName as Name;
-#[doc(hidden)]
-pub use self::CertificateRole as Role;
-#[doc(no_inline)]
-pub use self::CertifiedPeer as Certified;
-#[doc(hidden)]
-pub use self::NodeConnectError as ConnectError;
-#[doc(hidden)]
-pub use self::PeerTransport as Peers;
-#[doc(no_inline)]
-pub use self::ReceiveCredit as Credit;
-#[doc(hidden)]
-pub use self::SnapshotSendError as SnapshotError;
-#[doc(no_inline)]
-pub use self::TransportEvent as Event;
-#[doc(hidden)]
-pub use self::TransportLimits as Limits;
-#[doc(hidden)]
-pub use self::TransportLimitsError as LimitsError;
-#[doc(hidden)]
-pub use self::TransportStartError as StartError;
-#[doc(hidden)]
-pub use self::TransportStats as Stats;
+pub use self::{
+    AdmitError as Refusal, CertificateRole as Role, CertifiedPeer as Certified, ReceiveCredit as Credit,
+    TransportEvent as Event,
+};

@@ -76,7 +76,7 @@ def test_a_map_on_a_path_grows_to_three_members_by_the_advice_of_its_refusal(com
 
 def sources():
     """Yields the code, without comments and tests, of all Rust that the package may run outside the command."""
-    unreachable = re.compile(r"/(cli|compat|redis|http|mapreduce|typed|check|lines|tests)\b")
+    unreachable = re.compile(r"/(cli|redis|http|mapreduce|typed|check|lines|tests)\b")
     for folder in "src", "storage/src", "storage/process/src", "net/src", "python/src":
         for file in (REPOSITORY / folder).rglob("*.rs"):
             if not unreachable.search(f"/{file.relative_to(REPOSITORY).as_posix()}"):

@@ -61,7 +61,7 @@ impl Snapshot {
 }
 
 impl Pairs {
-    /// Makes the iterator yield every key with an empty value: see [`Pairs::keys_only`](crate::Pairs::keys_only).
+    /// Makes the iterator yield every key with an empty value: see [`Pairs::keys_only`](crate::results::Pairs::keys_only).
     pub fn keys_only(self) -> Self {
         Self { inner: self.inner.keys_only(), ..self }
     }

@@ -101,8 +101,8 @@ impl Pending {
     /// that the cluster no longer knows the outcome. Any other error, such as [`Error::QuotaExceeded`] or
     /// [`Error::NoSpace`], is definite: no attempt of the write was executed, and none will be.
     ///
-    /// For a transaction the reply is [`Reply::Put`](crate::Reply::Put) if it was applied, and
-    /// [`Reply::Mismatch`](crate::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) returns
+    /// For a transaction the reply is [`Reply::Put`](crate::results::Reply::Put) if it was applied, and
+    /// [`Reply::Mismatch`](crate::results::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) returns
     /// the full result.
     pub async fn resolve(self, deadline: Duration) -> Result<Written> {
         self.retry(deadline).await.and_then(into_written)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::Monitor;
+use crate::cluster::Monitor;
 use crate::replica::effects::LatencyKind;
 
 /// The time between two samples.

@@ -3,7 +3,7 @@
 //! | path              | response                                                                   |
 //! |-------------------|----------------------------------------------------------------------------|
 //! | `/livez`          | 200 while the node loads or runs, with or without a leader                 |
-//! | `/readyz`         | 200 if the node is [ready](crate::Readiness), or else 503 with the reason  |
+//! | `/readyz`         | 200 if the node is [ready](crate::cluster::Readiness), or else 503 with the reason  |
 //! | `/metrics`        | [`Monitor::metrics_text`], and the readiness as `raftmap_ready`            |
 //! | `/status`         | this node's object of `raftmap status --ready --json`                      |
 //! | `/status/cluster` | the status of all members, and this node's recent rates and latencies      |
@@ -51,7 +51,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use self::routes::{HttpState, Rewording};
-use crate::Monitor;
+use crate::cluster::Monitor;
 
 /// A running listener. Dropping it closes its port and its connections.
 #[derive(Debug)]

@@ -20,9 +20,9 @@ use super::absences::Absences;
 use super::history::{self, CounterSample, CounterSampleHistory};
 use super::lock;
 use super::members::{member_rows, own_status_row};
-use crate::cluster::Readiness;
+use crate::cluster::{Monitor, Readiness};
 use crate::status;
-use crate::{Error, Monitor, Result, chain, printable};
+use crate::{Error, Result, chain, printable};
 
 /// How long a response from the node is reused.
 const HTTP_RESPONSE_CACHE_TIME: Duration = Duration::from_millis(250);

@@ -95,8 +95,6 @@ pub use self::error::Error;
 pub use self::job::Job;
 pub use self::layout::{FOLDER, NODE};
 pub use self::program::{MapReduce, Program, Values};
-#[doc(hidden)]
-pub use self::status::TaskAssignment as Hand;
 pub use self::status::{Progress, Stage, TaskAssignment, status};
 pub use self::tasks::Tally;
 

@@ -12,7 +12,8 @@ use super::record::{
 use super::store::{RetryingClient, parse_json};
 use super::submit::{check_job_record_format, find_job};
 use super::tasks::{PhaseTaskTable, Tally};
-use crate::{Clerk, Scan};
+use crate::Clerk;
+use crate::results::Scan;
 
 /// The progress of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use tokio::task::{JoinError, JoinSet};
 
 use super::error::Error;
-use crate::{Clerk, Compared, Pair, Scan, Written};
+use crate::results::{Compared, Scan, Written};
+use crate::{Clerk, Pair};
 
 /// The deadline for one try of a call. The next try goes to another server.
 const STORE_CALL_ATTEMPT_DEADLINE: Duration = Duration::from_secs(2);

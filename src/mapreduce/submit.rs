@@ -29,7 +29,7 @@ use super::record::{
     tasks_key_prefix,
 };
 use super::store::{RetryingClient, VersionedValue, parse_json};
-use crate::Scan;
+use crate::results::Scan;
 
 /// The maximum number of map tasks in a job. Every worker keeps the state of all tasks in memory.
 const MAP_TASKS_MAX: u64 = 1_000_000;

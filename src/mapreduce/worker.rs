@@ -45,7 +45,7 @@ use super::record::{
 use super::store::{RetryingClient, VersionedValue, parse_json};
 use super::tasks::{ObservedTask, PhaseTaskTable};
 use super::{Progress, TRIES, Workers, job, submit};
-use crate::Scan;
+use crate::results::Scan;
 
 /// The interval at which a worker polls the replicated map.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -22,7 +22,7 @@ use crate::server::StartError;
 /// From one process to three members, and back:
 ///
 /// ```
-/// use raftmap::{NodeConfig, NodeOptions, blocking::Map, net::Role};
+/// use raftmap::{NodeConfig, NodeOptions, blocking::Map, net::CertificateRole};
 /// use std::time::Duration;
 ///
 /// # fn main() -> raftmap::Result<()> {
@@ -36,7 +36,7 @@ use crate::server::StartError;
 /// authority.save(&home.join("authority"))?; // for later members and clients
 /// let member = |id: u64| -> raftmap::Result<NodeOptions> {
 ///     let identity = home.join(format!("identity-{id}"));
-///     authority.issue_to(&Role::Node(id), &identity)?;
+///     authority.issue_to(&CertificateRole::Node(id), &identity)?;
 ///     let config = NodeConfig::new(id, home.join(format!("data-{id}")), addresses[&id]);
 ///     Ok(NodeConfig { identity: Some(identity), ..config }.into())
 /// };

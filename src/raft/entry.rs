@@ -366,14 +366,6 @@ impl<'a> BootstrapEntryDecoder<'a> {
     }
 }
 
-// These aliases keep the names that earlier releases made public.
-#[doc(hidden)]
-pub use self::EntryKind as Kind;
-#[doc(hidden)]
-pub use self::entry_kind as kind;
-#[doc(hidden)]
-pub use self::log_indexes_spanned as span;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -25,7 +25,8 @@ use super::commands::{RedisCommand, RedisCommandKind};
 use super::database::RedisDatabase;
 use super::handlers::server_info;
 use super::reply::{OK_REPLY, RespReply};
-use crate::{Condition, Error, Transaction, WithTtl};
+use crate::results::WithTtl;
+use crate::{Condition, Error, Transaction};
 
 /// The most bytes that the commands of one draft may read and write in total.
 const DRAFT_BYTES_MAX: usize = 16 << 20;

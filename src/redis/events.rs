@@ -27,7 +27,8 @@ use bytes::Bytes;
 use super::channels::{self, SubscriberCounts, TopicKind};
 use super::glob::Glob;
 use super::reply::{ErrorReply, RespReply, err_reply};
-use crate::{Change, Clerk, Event, Keys, Watch};
+use crate::results::{Change, Event};
+use crate::{Clerk, Keys, Watch};
 
 /// Followed by a key, this names the channel whose messages are the events of that key.
 const KEYSPACE_CHANNEL_PREFIX: &[u8] = b"__keyspace@0__:";

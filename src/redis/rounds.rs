@@ -54,7 +54,8 @@ use super::database::RedisDatabase;
 use super::draft::TransactionDraft;
 use super::evaluation::{AtomicCommands, Evaluated, Replies, evaluate_in_order};
 use super::queues::{KeyQueueId, KeyQueues};
-use crate::{Clerk, Error, Result, Transacted, Turn, WithTtl};
+use crate::results::WithTtl;
+use crate::{Clerk, Error, Result, Transacted, Turn};
 
 /// The least time before a job's deadline in which a commit is still started. A commit that times out has an unknown
 /// outcome, which is less useful to the client than a definite failure.

@@ -25,7 +25,9 @@ use super::handlers::strings::{overflow_error, parse_increment};
 use super::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply, not_an_integer_error};
 use super::rounds::{RoundRunner, TIME_LEFT_TO_COMMIT_MIN};
 use super::{LuaScriptEngine, channels};
-use crate::{AbortReason, Aborted, Clerk, Error, Reads, Transacted};
+use crate::errors::{AbortReason, Aborted};
+use crate::settings::Reads;
+use crate::{Clerk, Error, Transacted};
 
 /// The time within which a command is answered. Client libraries resend a command, even `INCR`, after two seconds or
 /// more, so the reply must come sooner.

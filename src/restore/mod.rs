@@ -12,7 +12,7 @@
 //!
 //! If several nodes are restored and list each other in [`NodeOptions::join`], one of them goes on and the others join
 //! its cluster. A joining node that has already started by then stops with
-//! [`StopReason::GaveWay`](crate::StopReason::GaveWay), and joins when it is started again.
+//! [`StopReason::GaveWay`](crate::cluster::StopReason::GaveWay), and joins when it is started again.
 //!
 //! Do not rely on a member of the old cluster to stop by itself if it returns. It does so only if it has no leader, and finds
 //! the restored cluster at the address of one of its voters. Otherwise a mere test of a backup could stop a working cluster.

@@ -18,8 +18,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{MapKey, Result, TupleKey, TypedChange, TypedMap};
-use crate::results::{PushedKey, View};
-use crate::{Attempt, Condition, Error, Keys, Mirror, Update};
+use crate::results::{PushedKey, Update, View};
+use crate::{Attempt, Condition, Error, Keys, Mirror};
 
 /// A [`TypedMap`] within one [`Attempt`] of a transaction. Writes are buffered until the commit, and fail at once if
 /// the value cannot be stored as JSON.

@@ -57,13 +57,6 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// The most keys that a scan or a watch names.
 const RANGE_QUERY_KEYS_MAX: usize = 3;
 
-/// The name of [`RequestBody`] in the releases up to 0.3.0.
-#[doc(hidden)]
-pub type Ask = RequestBody;
-/// The name of [`ResponseBody`] in the releases up to 0.3.0.
-#[doc(hidden)]
-pub type Answer = ResponseBody;
-
 /// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {

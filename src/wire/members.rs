@@ -54,7 +54,7 @@ pub struct Members {
     pub waits_for: Option<String>,
 }
 
-/// What one node knows besides its [`NodeStatus`](crate::NodeStatus) and the [`Members`].
+/// What one node knows besides its [`NodeStatus`](crate::cluster::NodeStatus) and the [`Members`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeInfo {

@@ -82,9 +82,6 @@ pub(crate) fn read_boot_count<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
     Some(u64::from_le_bytes(count))
 }
 
-#[doc(hidden)]
-pub use self::increment_boot_count as count;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -52,12 +52,6 @@ pub(crate) fn refuse_if_marked_stale<F: Fs>(fs: &F, dir: &Path) -> Result<(), Op
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::read_stale_marker_reason as words;
-#[doc(hidden)]
-pub use self::write_stale_marker as note;
-
 #[cfg(test)]
 mod tests {
     use super::*;

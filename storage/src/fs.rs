@@ -305,12 +305,6 @@ pub fn read_exact_at(file: &(impl File + ?Sized), mut buf: &mut [u8], mut offset
     Ok(())
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::DirectoryLockMode as Claim;
-#[doc(hidden)]
-pub use self::MappedFile as Mapped;
-
 #[cfg(test)]
 mod tests {
     use std::sync::Mutex;

@@ -14,6 +14,8 @@
 //!
 //! # How a node uses the rest
 //!
+//! The rest is internal, and hidden from this documentation.
+//!
 //! The crate knows nothing of Raft's roles or of the network, and starts no threads. [`types`] holds the basic types
 //! that the whole project shares. `FORMAT.md` in the crate's root specifies the on-disk format.
 //!
@@ -49,13 +51,16 @@
 //! ```
 
 mod aside;
+#[doc(hidden)]
 pub mod boots;
 #[doc(hidden)]
 #[macro_use]
 pub mod marks;
 mod error;
 mod foreign;
+#[doc(hidden)]
 pub mod forgot;
+#[doc(hidden)]
 pub mod fs;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
@@ -68,10 +73,12 @@ mod media;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 pub mod model;
+#[doc(hidden)]
 pub mod names;
 mod node_file;
 mod options;
 pub mod os;
+#[doc(hidden)]
 pub mod quota;
 #[doc(hidden)]
 pub mod random;
@@ -79,6 +86,7 @@ mod record;
 mod recover;
 mod salvage;
 mod segment;
+#[doc(hidden)]
 pub mod snapshot;
 mod state;
 mod stop_mark;
@@ -91,57 +99,26 @@ mod usage;
 mod verify;
 mod wal;
 
-#[doc(hidden)]
-pub use aside::quarantine_log as set_aside;
-pub use aside::{DAMAGED, clear_aside, quarantine_log};
-pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError, is_out_of_file_descriptors};
-pub use foreign::{find_conflicting_foreign_file, has_log};
-pub use kind::PathKind;
-#[doc(hidden)]
-pub use kind::PathKind as Kind;
-pub use lsn::Lsn;
-pub use node_file::{DataDirFormat, DataDirIdentity, disk_of, read_data_dir_identity};
-pub use options::{WalOptions, segment_bytes};
-#[doc(hidden)]
-pub use recover::{InspectedLog, LogCheck, open_checking, rebind_if_unused};
-pub use recover::{RecoveredLog, open, open_keeping};
-#[doc(hidden)]
-pub use salvage::ContiguousLogRun as Piece;
-#[doc(hidden)]
-pub use salvage::SalvagedLog as Salvaged;
-pub use salvage::{ContiguousLogRun, SalvagedLog, salvage};
-pub use segment::sealed::{SealedSegment, find};
-#[doc(hidden)]
-pub use usage::{disk_capacity, free_space_for, measure_disk, stored_bytes};
-#[doc(hidden)]
-pub use verify::SegmentRole as Part;
-#[doc(hidden)]
-pub use verify::VerifiedLogFile as Finding;
-#[doc(hidden)]
-pub use verify::verify_checking;
-pub use verify::{
-    DumpLine, SegmentRole, VerifiedDirectorySummary, VerifiedLogFile, VerifiedTableFile, dump, in_use,
-    verify, verify_with_tables,
-};
-#[doc(hidden)]
-pub use wal::WalMaintenanceJob as Chore;
-#[doc(hidden)]
-pub use wal::WalMaintenanceOutcome as ChoreDone;
-pub use wal::{
-    DirGuard, SpaceReclaimOutcome, SpaceReclaimStep, Stats, Wal, WalCounters, WalMaintenanceJob,
-    WalMaintenanceOutcome, WalSyncOutcome,
-};
+pub use error::{Damage, OpenError, StoreError};
+pub use verify::{SegmentRole, VerifiedDirectorySummary, VerifiedLogFile, in_use, verify};
 
-// The names of earlier releases.
+// Internals, public only for raftmap and its tests. They have no stability guarantee.
 #[doc(hidden)]
-pub use self::DataDirIdentity as Identity;
-#[doc(hidden)]
-pub use self::RecoveredLog as Recovered;
-#[doc(hidden)]
-pub use self::VerifiedDirectorySummary as Summary;
-#[doc(hidden)]
-pub use self::WalCounters as Counters;
-#[doc(hidden)]
-pub use self::WalOptions as Options;
-#[doc(hidden)]
-pub use self::WalSyncOutcome as Synced;
+pub use self::{
+    aside::{DAMAGED, clear_aside, quarantine_log},
+    error::{ADVICE, ReadError, is_out_of_file_descriptors},
+    foreign::{find_conflicting_foreign_file, has_log},
+    kind::PathKind,
+    lsn::Lsn,
+    node_file::{DataDirFormat, DataDirIdentity, disk_of, read_data_dir_identity},
+    options::{WalOptions, segment_bytes},
+    recover::{InspectedLog, LogCheck, RecoveredLog, open, open_checking, open_keeping, rebind_if_unused},
+    salvage::{ContiguousLogRun, SalvagedLog, salvage},
+    segment::sealed::{SealedSegment, find},
+    usage::{disk_capacity, free_space_for, measure_disk, stored_bytes},
+    verify::{DumpLine, VerifiedTableFile, dump, verify_checking, verify_with_tables},
+    wal::{
+        DirGuard, SpaceReclaimOutcome, SpaceReclaimStep, Stats, Wal, WalCounters, WalMaintenanceJob,
+        WalMaintenanceOutcome, WalSyncOutcome,
+    },
+};

@@ -239,12 +239,6 @@ impl<F: Fs> Fs for QuotaFs<F> {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::QuotaFile as Bounded;
-#[doc(hidden)]
-pub use self::QuotaFs as Quota;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -229,7 +229,3 @@ impl fmt::Display for DiskId {
         hex(f, &self.0)
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::StaticMembership as Membership;

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::restore::{self, AcceptLostWrites};
-use raftmap::{Clerk, ConnectOptions, Error, Event, Keys, NodeOptions, Transacted, Transaction};
+use raftmap::results::Event;
+use raftmap::{Clerk, ConnectOptions, Error, Keys, NodeOptions, Transacted, Transaction};
 use support::{DEADLINE, Member, eventually, free_addresses, node_config, within_deadline};
 
 fn connect(server: SocketAddr) -> Clerk {

@@ -5,7 +5,9 @@ use std::fs;
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use raftmap::{Clerk, Command, Compared, ConnectOptions, Node, NodeConfig, Scan, StartError};
+use raftmap::errors::StartError;
+use raftmap::results::{Command, Compared, Scan};
+use raftmap::{Clerk, ConnectOptions, Node, NodeConfig};
 use support::{Member, Nodes, WAIT_UNIT, eventually, free_address, within_deadline};
 
 /// A node that listens on port 0 advertises the port that it was given.

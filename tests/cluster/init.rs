@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::admin::{self, InitError, Initialized};
-use raftmap::{Address, BootstrapState, ConnectOptions, NodeOptions};
+use raftmap::cluster::BootstrapState;
+use raftmap::{Address, ConnectOptions, NodeOptions};
 use support::{DEADLINE, Member, eventually, free_address, node_config};
 
 fn free_member_list(count: u64) -> Vec<(u64, Address)> {

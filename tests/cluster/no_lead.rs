@@ -1,6 +1,6 @@
 //! Leadership transfers beside a voter that does not keep leadership.
 
-use raftmap::MemberError;
+use raftmap::errors::MemberError;
 use support::{Nodes, eventually};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftmap::results::Scan;
 use raftmap::server::start::open::open_node;
+use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::names::is_data_dir_file_name;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::random::SplitMix64;
 use raftmap::storage::types::ClusterId;
-use raftmap::{Clerk, MAX_RAFT_STATE_MIN, Node, NodeConfig, NodeOptions, OpenOptions, Scan, restore};
+use raftmap::{Clerk, Node, NodeConfig, NodeOptions, OpenOptions, restore};
 use support::{Nodes, WAIT_UNIT, eventually};
 
 const KEYS: u32 = 200;

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftmap::cluster::{MemberRole, StopReason};
 use raftmap::restore::{self, AcceptLostWrites};
-use raftmap::{Error, MemberRole, NodeOptions, StopReason};
+use raftmap::{Error, NodeOptions};
 use support::{Member, eventually, free_addresses, node_config, within_deadline};
 use tempfile::TempDir;
 

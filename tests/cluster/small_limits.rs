@@ -1,6 +1,7 @@
 //! Calls that build their own transactions, in a cluster whose values are shorter than its keys.
 
-use raftmap::{Error, Keys, Limits};
+use raftmap::settings::Limits;
+use raftmap::{Error, Keys};
 use support::{DEADLINE, Nodes};
 
 async fn start_node_with_small_limits() -> Nodes {

@@ -133,7 +133,10 @@ async fn a_full_disk_ends_writes_that_have_no_deadline() {
         }
     };
     assert!(
-        matches!(refusal, Error::QuotaExceeded { set_by: Some(raftmap::QuotaSource::Merge { .. }), .. }),
+        matches!(
+            refusal,
+            Error::QuotaExceeded { set_by: Some(raftmap::cluster::QuotaSource::Merge { .. }), .. }
+        ),
         "{refusal}"
     );
     assert_eq!(map.len().await.unwrap(), stored);

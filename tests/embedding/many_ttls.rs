@@ -4,8 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
+use raftmap::cluster::QuotaSource;
 use raftmap::errors::StartError;
-use raftmap::{Error, Keys, Node, OpenOptions, QuotaSource, Transaction, restore};
+use raftmap::{Error, Keys, Node, OpenOptions, Transaction, restore};
 use raftmap_storage::model::ModelFs;
 use support::{eventually_blocking, noise, within_deadline};
 

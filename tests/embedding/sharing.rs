@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
-use raftmap::errors::StartError;
-use raftmap::{Error, Limit, Node, NodeOptions, OpenOptions, Transaction};
+use raftmap::errors::{Limit, StartError};
+use raftmap::{Error, Node, NodeOptions, OpenOptions, Transaction};
 use raftmap_storage::model::ModelFs;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use support::{eventually_blocking, free_address, node_config, noise};

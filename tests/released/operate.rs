@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use raftmap::cluster::TableStatus;
+use raftmap::cluster::{MemberRole, Members, TableStatus};
 use raftmap::net::Fingerprint;
+use raftmap::results::Scan;
 use raftmap::storage::os::OsFs;
-use raftmap::{Clerk, Keys, MemberRole, Members, Scan};
+use raftmap::{Clerk, Keys};
 use support::{Cluster, CommandOutput, DEADLINE, Program, TIMEOUT, eventually};
 
 use super::fixtures::contents::{Contents, Value, escape_bytes};

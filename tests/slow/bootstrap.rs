@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use raftmap::BootstrapState::{AwaitsInit, AwaitsLeader, AwaitsPeers, HasLog};
+use raftmap::cluster::BootstrapState::{AwaitsInit, AwaitsLeader, AwaitsPeers, HasLog};
 use support::{
     Cluster, LONGER_THAN_BOOTSTRAP_WAIT, SHORT_WAITS, THREE_IDS, TIMEOUT, eventually, read_data_files,
 };
@@ -93,7 +93,7 @@ async fn a_node_under_repair_does_not_bootstrap_and_keeps_its_quarantined_files(
     cluster.put(&THREE_IDS, "old");
     cluster.wait_equal_digests().await;
     cluster.kill_all();
-    raftmap::storage::set_aside(&raftmap::storage::os::OsFs, &cluster.node_dir(3)).unwrap();
+    raftmap::storage::quarantine_log(&raftmap::storage::os::OsFs, &cluster.node_dir(3)).unwrap();
     let damaged = cluster.node_dir(3).join("damaged");
     let before = read_data_files(&damaged);
     cluster.unmount(2);

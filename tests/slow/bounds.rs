@@ -4,7 +4,8 @@
 use std::error::Error;
 use std::time::Duration;
 
-use raftmap::{Clerk, Error as CallError, Limits, Node};
+use raftmap::settings::Limits;
+use raftmap::{Clerk, Error as CallError, Node};
 use support::{Nodes, free_addresses, node_config, pause, within_deadline};
 
 type TestResult = Result<(), Box<dyn Error>>;

@@ -1,7 +1,8 @@
 //! A data directory of another cluster, and one whose identity was lost.
 
+use raftmap::errors::StartError;
 use raftmap::net::{issue_node, new_cluster};
-use raftmap::{Node, NodeConfig, StartError};
+use raftmap::{Node, NodeConfig};
 use support::{Member, Nodes, THREE_IDS, free_address, node_config, within_deadline};
 
 /// A cluster that has stored its name, and is down.

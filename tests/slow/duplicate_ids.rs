@@ -1,6 +1,7 @@
 //! Two machines that run as one member, each with a directory of its own.
 
-use raftmap::{ConnectOptions, Members, admin};
+use raftmap::cluster::Members;
+use raftmap::{ConnectOptions, admin};
 use support::{DEADLINE, Member, Nodes, WAIT_UNIT, eventually, free_address};
 
 /// The machine that is there first stays the member. When it is gone, the other one takes its place by itself.

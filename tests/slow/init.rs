@@ -1,6 +1,6 @@
 //! `raftmap init` on real processes: killed, and given nodes that must not become a cluster.
 
-use raftmap::BootstrapState::{AwaitsInit, AwaitsPeers, Initializing};
+use raftmap::cluster::BootstrapState::{AwaitsInit, AwaitsPeers, Initializing};
 use support::{
     Cluster, CommandOutput, PeerGate, RunningProcess, THREE_IDS, TIMEOUT, eventually, raftmap_command,
 };

@@ -1,6 +1,6 @@
 //! Clusters whose map is larger than their members' memory, with default settings otherwise.
 
-use raftmap::QuotaSource;
+use raftmap::cluster::QuotaSource;
 use support::{Nodes, eventually, noise};
 
 /// A map of more than 3 MiB moves to tables.

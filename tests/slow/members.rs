@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raftmap::{Clerk, MemberRole, Members};
+use raftmap::Clerk;
+use raftmap::cluster::{MemberRole, Members};
 use tokio::task::JoinHandle;
 
 use support::{
@@ -94,7 +95,7 @@ async fn wait_for_members(clerk: &Clerk, description: &str, holds: impl Fn(&Memb
 fn has_exactly_voters(ids: &[u64]) -> impl Fn(&Members) -> bool {
     let ids: BTreeSet<u64> = ids.iter().copied().collect();
     move |members| {
-        let vote = |member: &&raftmap::MemberStatus| member.role == MemberRole::Voter;
+        let vote = |member: &&raftmap::cluster::MemberStatus| member.role == MemberRole::Voter;
         let voters: BTreeSet<u64> = members.members.iter().filter(vote).map(|member| member.id).collect();
         members.level == 2
             && members.waits_for.is_none()

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use raftmap::Readiness;
+use raftmap::cluster::Readiness;
 use serde_json::Value;
 
 use support::{

@@ -5,9 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use raftmap::Clerk;
+use raftmap::cluster::MemberRole;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::{DumpLine, dump};
-use raftmap::{Clerk, MemberRole};
 use support::{Cluster, TIMEOUT, eventually, read_data_files, run};
 
 /// A byte of one entry's payload turns over.

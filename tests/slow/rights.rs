@@ -3,9 +3,10 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use raftmap::{
-    Clerk, Condition, ConnectOptions, Error, Keys, MemberError, Reads, Scan, Transaction, admin, backup,
-};
+use raftmap::errors::MemberError;
+use raftmap::results::Scan;
+use raftmap::settings::Reads;
+use raftmap::{Clerk, Condition, ConnectOptions, Error, Keys, Transaction, admin, backup};
 
 use support::{Cluster, CommandOutput, DEADLINE, TIMEOUT, raftmap_command, run, within_deadline};
 

@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap::settings::Timing;
 use raftmap::storage::fs::{File, Fs, LockError};
 use raftmap::storage::os::{OsFile, OsFs, OsLock, OsTemp};
-use raftmap::{Clerk, Node, Timing};
+use raftmap::{Clerk, Node};
 use support::{Nodes, pause_blocking};
 use tokio::task::JoinSet;
 

@@ -89,7 +89,7 @@ fn the_import_rule_detects_planted_imports_past_the_public_api() {
             "use crate::clerk::Clerk;",
             "use crate::kv::Keys;",
             "use crate::config::NodeConfig;",
-            "use crate::Follower;",
+            "use crate::Turn;",
             "use crate::blocking::Map;",
             "use crate::storage::Wal;",
             "use crate::*;",
@@ -104,7 +104,7 @@ fn the_import_rule_detects_planted_imports_past_the_public_api() {
             "use crate::{Clerk, Error::Stopped, Scan, free_addresses, results::Pairs};",
         );
     }
-    assert_flagged(find_forbidden_imports, "src/redis/store.rs", "use crate::chain;");
+    assert_flagged(find_forbidden_imports, "src/redis/store.rs", "use crate::allow_short_wait;");
     assert_flagged(find_forbidden_imports, "src/redis/store.rs", "use crate::mapreduce::Job;");
     assert_flagged(find_forbidden_imports, "src/kv/mod.rs", "use crate::Clerk;");
     let lib = "pub mod a; #[doc(hidden)] pub mod b; pub use crate::b::{C, d::E as F,}; #[doc(hidden)] pub use crate::b::G;

@@ -187,7 +187,6 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/gzip.rs", &["crate::gzip"]),
     ("src/source.rs", &["crate::source", "crate::gzip", "crate::progress", "raftmap_storage"]),
     ("src/status.rs", &["crate::wire", "raftmap_net"]),
-    ("src/compat.rs", &["crate"]),
     ("src/signposts.rs", &["crate"]),
     ("src/conversions.rs", &["crate", "raftmap_net"]),
     ("src/lib.rs", &["crate", "raftmap_net", "raftmap_storage"]),

@@ -84,7 +84,7 @@ async fn dials_of_a_silent_address_back_off() {
     let (before, begun) = (dials(), Instant::now());
     eventually("further dials", async || dials() >= before + u64::from(DIALS)).await;
     // Each dial waits for a response, and all but the first few are followed by at least half of the longest backoff.
-    let (limits, took) = (raftmap::net::Limits::default(), begun.elapsed());
+    let (limits, took) = (raftmap::net::TransportLimits::default(), begun.elapsed());
     let least = limits.handshake * DIALS + limits.backoff_max / 2 * (DIALS - 4);
     assert!(took >= least, "{DIALS} dials within {took:?}, not {least:?}");
 }

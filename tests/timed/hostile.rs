@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use raftmap::Timing;
+use raftmap::settings::Timing;
 use tokio::time::sleep;
 
 use self::arena::Arena;

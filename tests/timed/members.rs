@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use raftmap::BootstrapState::Initializing;
+use raftmap::cluster::BootstrapState::Initializing;
 use support::{Cluster, Member, Nodes, PeerGate, SHORT_WAITS, THREE_IDS, free_address, pause};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

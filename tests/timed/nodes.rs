@@ -7,8 +7,9 @@ use std::cell::Cell;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use raftmap::ConnectOptions;
 use raftmap::net::relay::{LinkFaults, Relay};
-use raftmap::{ConnectOptions, Timing};
+use raftmap::settings::Timing;
 use support::{Cluster, DEADLINE, Nodes, TIMING, assert_stays_pending, eventually};
 
 use self::slow_fs::{SlowFs, put_all, start_nodes_on};

@@ -39,11 +39,11 @@ fn plan_with_default_limits(
     listen: SocketAddr,
     peers: &[(u64, SocketAddr)],
 ) -> TransportPlan {
-    TransportPlan { limits: Limits::default(), ..TransportPlan::new(identity, listen, peers) }
+    TransportPlan { limits: TransportLimits::default(), ..TransportPlan::new(identity, listen, peers) }
 }
 
 fn pair_with_default_limits(runtime: &Runtime) -> (RunningTransport, RunningTransport) {
-    connected_pair(runtime, |_, plan| plan.limits = Limits::default())
+    connected_pair(runtime, |_, plan| plan.limits = TransportLimits::default())
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn an_idle_link_stays_open_and_costs_few_datagrams() {
     let (before, time) = (relay.counts(), Duration::from_secs(3));
     sleep(time);
     let after = relay.counts();
-    let most = time.div_duration_f32(Limits::default().keep_alive) as u64 * 2;
+    let most = time.div_duration_f32(TransportLimits::default().keep_alive) as u64 * 2;
     for (before, after) in [(before.0, after.0), (before.1, after.1)] {
         assert!(after.came > before.came && after.came <= before.came + most, "{before:?} {after:?}");
     }
@@ -211,7 +211,9 @@ fn sending_to_a_full_queue_does_not_wait() {
 
 #[test]
 fn silent_clients_are_closed_within_seconds() {
-    let world = ServerFixture::new(|plan| plan.limits = Limits { handshakes: 8, ..Limits::default() });
+    let world = ServerFixture::new(|plan| {
+        plan.limits = TransportLimits { handshakes: 8, ..TransportLimits::default() }
+    });
     assert_duration_between((0, 3_000), || {
         for connection in Vec::from_iter((0..8).map(|_| world.connect_without_hello("eve", CLIENT_ALPN))) {
             let end = world.close_reason(&connection);
@@ -251,7 +253,7 @@ fn a_large_request_crosses_a_high_latency_link_in_time() {
         plan.limits.request_patience = Duration::from_secs(4);
         plan.limits.request_pace = plan.limits.request_frame;
     });
-    let request = [b"hold".as_slice(), &vec![b'x'; Limits::default().request_frame - 4]].concat();
+    let request = [b"hold".as_slice(), &vec![b'x'; TransportLimits::default().request_frame - 4]].concat();
     let asked = [frame(HELLO, b"hi"), frame(REQUEST, &request), frame(REQUEST, b"who am i")].concat();
     let config = bare::quic_config(world.tls_config(world.credentials_of("eve"), CLIENT_ALPN));
     let answer = world.runtime.block_on(async {
@@ -322,7 +324,7 @@ impl SlowReceiver {
     fn pair(&self, runtime: &Runtime, snapshot_stall: Duration) -> (RunningTransport, RunningTransport) {
         connected_pair(runtime, |_, plan| {
             (plan.limits, plan.snapshot) =
-                (Limits { snapshot_stall, ..Limits::default() }, self.accept_callback());
+                (TransportLimits { snapshot_stall, ..TransportLimits::default() }, self.accept_callback());
         })
     }
 }
@@ -343,14 +345,14 @@ impl SnapshotWriter for SlowReceiver {
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts a transfer of so many bytes to node 2. The channel gets its end.
-fn send_snapshot(one: &RunningTransport, length: usize) -> Receiver<Result<(), SnapshotError>> {
+fn send_snapshot(one: &RunningTransport, length: usize) -> Receiver<Result<(), SnapshotSendError>> {
     send_body(one, Bytes::from(vec![0; length]))
 }
 
 fn send_body(
     one: &RunningTransport,
     body: impl SnapshotBody + 'static,
-) -> Receiver<Result<(), SnapshotError>> {
+) -> Receiver<Result<(), SnapshotSendError>> {
     let (report, end) = channel();
     let report = Box::new(move |output| {
         if let SnapshotReport::Ended(ended) = output {

@@ -79,8 +79,6 @@ pub use name::{CertificateName, CertificateRole, ClusterId};
 #[doc(hidden)]
 pub use pem::{find_private_key, hide_private_keys};
 pub use rights::{Rights, RightsError};
-#[doc(hidden)]
-pub use shown::CertificateSummary as Shown;
 pub use shown::{CertificateSummary, show};
 #[doc(hidden)]
 pub use transition::{MemberCertificate, TransitionStep};
@@ -476,13 +474,6 @@ fn unusable_file_error(path: &Path, what: &'static str, why: String) -> Identity
     IdentityError::Malformed { path: path.into(), what, why }
 }
 
+// The documentation of 0.8.0 lists this name.
 #[doc(hidden)]
-pub use self::LoopbackOnlyIdentityError as OutOfReach;
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::CertificateName as Name;
-#[doc(hidden)]
-pub use self::CertificateRole as Role;
-#[doc(no_inline)]
 pub use self::CertifiedPeer as Certified;

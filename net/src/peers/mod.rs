@@ -64,8 +64,6 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use crate::endpoint::{self, BoundSocket};
-#[cfg(doc)]
-use crate::identity::Certified;
 use crate::identity::{CertificateRole, Fingerprint, Identity, MemberCertificate};
 use crate::limits::{TransportLimits, TransportLimitsError};
 use crate::queue::EnqueueError;
@@ -419,12 +417,6 @@ impl PeerTransport {
         }
     }
 
-    /// The released name of [`Self::reconnect_all_peers`].
-    #[doc(hidden)]
-    pub fn meet_again(&self) {
-        self.reconnect_all_peers();
-    }
-
     /// Closes the connection to `peer`, if any, and sends it `reason`. The peer is dialled again, with backoff. Never blocks, may
     /// be called from any thread.
     pub fn disconnect(&self, peer: u64, reason: &str) {
@@ -543,18 +535,6 @@ impl PeerTransport {
     ) -> Result<(), SnapshotSendError> {
         let link = self.shared.links.get(to).ok_or(SnapshotSendError::NotConnected)?;
         snapshot::start_sending_snapshot(&self.shared, &link, announcement, body, report)
-    }
-
-    /// The released name of [`Self::send_streamed_snapshot`].
-    #[doc(hidden)]
-    pub fn send_snapshot_from(
-        &self,
-        to: u64,
-        announcement: Bytes,
-        body: Arc<dyn SnapshotBody>,
-        report: Box<dyn FnMut(SnapshotReport) + Send>,
-    ) -> Result<(), SnapshotSendError> {
-        self.send_streamed_snapshot(to, announcement, body, report)
     }
 
     /// Returns whether `peer` is connected.

@@ -33,10 +33,6 @@ use link::FaultyLink;
 use queue::DelayQueue;
 use route::FaultyRoutes;
 
-#[doc(hidden)]
-pub use link::DatagramCounts as Counts;
-#[doc(hidden)]
-pub use link::LinkFaults as Weather;
 pub use link::{DatagramCounts, LinkFaults};
 
 /// The limit on concurrent sources, each of which has its own socket. A further source evicts the least recently active
@@ -96,21 +92,9 @@ impl Relay {
         self.routes.default_route().there.set_faults(faults);
     }
 
-    /// The released name of [`Self::set_faults_to_target`].
-    #[doc(hidden)]
-    pub fn set_there(&self, faults: LinkFaults) {
-        self.set_faults_to_target(faults);
-    }
-
     /// Sets the default faults from the target back to the sources.
     pub fn set_faults_from_target(&self, faults: LinkFaults) {
         self.routes.default_route().back.set_faults(faults);
-    }
-
-    /// The released name of [`Self::set_faults_from_target`].
-    #[doc(hidden)]
-    pub fn set_back(&self, faults: LinkFaults) {
-        self.set_faults_from_target(faults);
     }
 
     /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.
@@ -120,32 +104,14 @@ impl Relay {
         route.back.set_faults(back);
     }
 
-    /// The released name of [`Self::set_faults_for_source`].
-    #[doc(hidden)]
-    pub fn set_apart(&self, source: SocketAddr, there: LinkFaults, back: LinkFaults) {
-        self.set_faults_for_source(source, there, back);
-    }
-
     /// Returns the default fault settings: first towards the target, then back.
     pub fn default_faults(&self) -> (LinkFaults, LinkFaults) {
         self.routes.default_route().faults()
     }
 
-    /// The released name of [`Self::default_faults`].
-    #[doc(hidden)]
-    pub fn weather(&self) -> (LinkFaults, LinkFaults) {
-        self.default_faults()
-    }
-
     /// Returns the fault settings in effect for one source: first towards the target, then back.
     pub fn faults_for_source(&self, source: SocketAddr) -> (LinkFaults, LinkFaults) {
         self.routes.route_for_source(source).faults()
-    }
-
-    /// The released name of [`Self::faults_for_source`].
-    #[doc(hidden)]
-    pub fn weather_of(&self, source: SocketAddr) -> (LinkFaults, LinkFaults) {
-        self.faults_for_source(source)
     }
 
     /// Returns the datagram counters over all sources: first towards the target, then back.

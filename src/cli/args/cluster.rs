@@ -11,8 +11,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftmap::cluster::ClusterUuid;
 use raftmap::net::identity::{self, Rights};
-use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions, admin};
+use raftmap::{Address, Clerk, ConnectOptions, admin};
 
 use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;

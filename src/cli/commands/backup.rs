@@ -12,9 +12,10 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use raftmap::Clerk;
 use raftmap::backup::{self, Backup, BackupError, Progress, VerifiedBackup};
+use raftmap::cluster::ClusterUuid;
 use raftmap::errors::SourceError;
-use raftmap::{Clerk, ClusterUuid};
 use serde_json::json;
 
 use crate::cli::args::map::{MapArgs, MapUse};

@@ -12,7 +12,9 @@ use std::io::Read;
 use std::os::unix::ffi::OsStringExt;
 use std::time::{Duration, Instant};
 
-use raftmap::{Clerk, Compared, Keys, Reads};
+use raftmap::results::Compared;
+use raftmap::settings::Reads;
+use raftmap::{Clerk, Keys};
 use serde_json::json;
 
 use crate::cli::args::duration;

@@ -18,8 +18,10 @@
 
 use std::time::Duration;
 
+use raftmap::Clerk;
+use raftmap::cluster::{ClusterUuid, MemberStatus, Members};
+use raftmap::errors::MemberError;
 use raftmap::status::membership_role_name;
-use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
@@ -320,7 +322,7 @@ fn members_json(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::MemberRole;
+    use raftmap::cluster::MemberRole;
 
     use super::*;
 

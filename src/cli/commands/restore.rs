@@ -23,11 +23,12 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use raftmap::cluster::ClusterUuid;
 use raftmap::errors::SourceError;
 use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Restored, Source};
 use raftmap::storage::OpenError;
 use raftmap::storage::os::ChownTargetUser;
-use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
+use raftmap::{Address, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
 use crate::cli::args::address::parse_listen_address;

@@ -6,7 +6,8 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
-use raftmap::{Clerk, Keys, Page};
+use raftmap::results::Page;
+use raftmap::{Clerk, Keys};
 
 use super::export;
 use crate::cli::args::map::{MapArgs, MapUse};
@@ -62,7 +63,7 @@ impl ScanArgs {
         let style = if self.json_lines { ListOutputStyle::JsonLines } else { style.into() };
         let mut list = ListPrinter::new(style, "pairs");
 
-        let mut scan = raftmap::Scan {
+        let mut scan = raftmap::results::Scan {
             keys: Keys::Prefix(self.prefix.into_vec().into()),
             after: self.after.map(|key| key.into_vec().into()),
             limit: 0,
@@ -109,7 +110,7 @@ impl ScanArgs {
 /// includes the TTLs, so that `import` can take them.
 async fn read_page(
     clerk: &Clerk,
-    scan: &raftmap::Scan,
+    scan: &raftmap::results::Scan,
     as_json_lines: bool,
 ) -> raftmap::Result<(Page, Option<Vec<serde_json::Value>>)> {
     let page = clerk.scan(scan.clone()).await?;

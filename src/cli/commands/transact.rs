@@ -13,8 +13,9 @@
 
 use std::path::PathBuf;
 
+use raftmap::errors::AbortReason;
 use raftmap::lines::parts::{self, Clause, ClauseLine};
-use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
+use raftmap::{Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
 use super::calls::{call_once, exit_after_effect};

@@ -7,7 +7,8 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
-use raftmap::{Change, Event, Keys};
+use raftmap::Keys;
+use raftmap::results::{Change, Event};
 use serde_json::{Value, json};
 
 use crate::cli::args::map::{MapArgs, MapUse};

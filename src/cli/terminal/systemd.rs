@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-use raftmap::Monitor;
+use raftmap::cluster::Monitor;
 
 /// The environment variable that names the service manager's socket.
 pub(crate) const SYSTEMD_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";

@@ -20,8 +20,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftmap::results::{Command, Written};
+use raftmap::settings::Reads;
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Clerk, Command, Error, Keys, Reads, Written};
+use raftmap::{Clerk, Error, Keys};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -25,7 +25,6 @@ pub(crate) enum FaultKind {
     /// A member's machine is lost permanently, and replaced by a new one
     Replace,
     /// Operator mistakes with volumes, copies, addresses and command lines
-    #[value(alias = "slip")]
     Operator,
     /// Bytes of a member's table are flipped; implies --large
     Damage,
@@ -44,8 +43,7 @@ impl FaultKind {
         Self::Damage,
     ];
 
-    /// Returns the name of this kind in JSON reports and `--tally` files. These keep the names of release 0.3.0, in
-    /// which an operator mistake was called a "slip".
+    /// Returns the name of this kind in JSON reports and `--tally` files, which call an operator mistake a "slip".
     pub(crate) fn json_name(self) -> String {
         if self == Self::Operator { "slip".into() } else { self.to_string() }
     }

@@ -26,8 +26,9 @@ use std::time::{Duration, Instant};
 
 use raftmap::check::{Call, Operation, OperationHistory, Outcome, ValueFingerprint};
 use raftmap::lines;
+use raftmap::results::{Command, Written};
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Clerk, Command, Error, Written};
+use raftmap::{Clerk, Error};
 
 use super::cluster::outcomes;
 use super::ledger::{HistoryLedger, LedgerError};

@@ -375,17 +375,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slip_is_an_alias_of_the_operator_fault() {
-        let command = clap::Command::new("torture");
-        for name in ["slip", "operator"] {
-            assert_eq!(
-                fault_kind_parser().parse_ref(&command, None, name.as_ref()).ok(),
-                Some(Some(FaultKind::Operator))
-            );
-        }
-    }
-
-    #[test]
     fn the_minutes_flag_accepts_fractions_and_refuses_values_out_of_range() {
         assert_eq!(parse_minutes("0.25"), Ok(Duration::from_secs(15)));
         assert_eq!(parse_minutes("30"), Ok(Duration::from_secs(1_800)));

@@ -620,7 +620,7 @@ fn build_workload(
     shared: Arc<TortureSharedState>,
     addresses: &[SocketAddr],
     ledger: HistoryLedger,
-) -> Result<TortureWorkload, raftmap::ConnectError> {
+) -> Result<TortureWorkload, raftmap::errors::ConnectError> {
     let seed = report.seed;
     let clerk = || Clerk::connect(addresses, &ConnectOptions::default());
     let count = u32::try_from(report.clients).unwrap_or(u32::MAX);
@@ -631,7 +631,7 @@ fn build_workload(
         let clerk = if id > count / 2 { common.clone() } else { clerk()? };
         Ok(TortureClient::new(id, seed, clerk, shared.clone(), ledger.clone()))
     };
-    let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
+    let clients = (1..=count).map(client).collect::<Result<_, raftmap::errors::ConnectError>>()?;
 
     let auditor = AuditClient::new(count + 1, clerk()?, shared.clone(), ledger.clone());
     Ok(TortureWorkload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })

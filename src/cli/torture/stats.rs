@@ -20,10 +20,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmap::ClusterUuid;
 use raftmap::check::{
     LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory, Outcome,
 };
+use raftmap::cluster::ClusterUuid;
 
 use super::catalogue::{FaultKind, FaultVariant};
 use super::large::TortureTableActivity;

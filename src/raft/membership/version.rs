@@ -95,7 +95,7 @@ impl Version {
     }
 
     /// Returns the version that clients see in
-    /// [`Members::client_visible_version`](crate::Members::client_visible_version). It is capped at 2, because released
+    /// [`Members::client_visible_version`](crate::cluster::Members::client_visible_version). It is capped at 2, because released
     /// programs wait for it to equal 2, and later versions add nothing for them.
     pub fn client_visible_version(self) -> u16 {
         self.min(Self::V2).to_u16()

@@ -15,7 +15,8 @@ use crate::redis::glob::Glob;
 use crate::redis::reply::{CommandResult, OK_REPLY, RespReply, err_reply, syntax_error};
 use crate::redis::resp::{parse_integer_arg, upper_case_arg};
 use crate::redis::store::partial_delete_error;
-use crate::{Clerk, Keys, Page, Scan};
+use crate::results::{Page, Scan};
+use crate::{Clerk, Keys};
 
 /// The most keys that `KEYS` returns.
 const KEYS_COMMAND_RESULTS_MAX: usize = 10_000;

@@ -45,14 +45,8 @@ pub(crate) use format::{
 };
 #[doc(hidden)]
 pub use read::ArrivingSnapshotVerifier;
-#[doc(hidden)]
-pub use read::SnapshotFileReader as Reader;
 pub(crate) use read::verify_snapshot_with_details;
 pub use read::{SnapshotContentReader, SnapshotFileReader, read_header, verify, verify_file};
-#[doc(hidden)]
-pub use write::SnapshotFileReceiver as Receiver;
-#[doc(hidden)]
-pub use write::SnapshotFileWriter as Writer;
 pub use write::{SYNC_STEP, SnapshotFileReceiver, SnapshotFileWriter};
 
 /// A snapshot's metadata, stored before its content.
@@ -253,9 +247,3 @@ pub fn parse_file_name(name: &str) -> Option<Position> {
     // Reject signs, capitals and other widths, which would give one snapshot several names.
     (file_name(position) == name).then_some(position)
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::SnapshotContentReader as Content;
-#[doc(hidden)]
-pub use self::SnapshotFileHeader as Header;

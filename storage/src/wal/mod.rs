@@ -498,12 +498,6 @@ impl<F: Fs> Wal<F> {
         options.segment_bytes = options.segment_bytes.max(segment::segment_capacity_for(options.payload_max));
     }
 
-    /// An alias of [`Self::raise_payload_limit`], kept for callers of earlier releases.
-    #[doc(hidden)]
-    pub fn allow(&mut self, payload_max: u32) {
-        self.raise_payload_limit(payload_max);
-    }
-
     /// Returns whether any work is waiting for [`Wal::sync`].
     pub fn queued(&self) -> bool {
         !self.queue.is_empty() || self.unfinished.is_some() || self.is_reclaim_rotation_ready()
@@ -555,12 +549,6 @@ impl<F: Fs> Wal<F> {
         Some(free_in_last_segment.saturating_sub(reserve))
     }
 
-    /// An alias of [`Self::preallocated_bytes_if_nearly_full`], kept for callers of earlier releases.
-    #[doc(hidden)]
-    pub fn places(&self) -> Option<u64> {
-        self.preallocated_bytes_if_nearly_full()
-    }
-
     /// Returns whether the log can count on a next segment, so that an entry which does not fit may wait for it. That
     /// is so if a spare is ready, or if the disk is not known to lack the space for a spare.
     pub fn expects_spare(&self) -> bool {
@@ -593,30 +581,6 @@ impl<F: Fs> Wal<F> {
     }
 
     // The next four methods only forward to their successors.
-    /// An alias of [`Self::next_maintenance_job`], kept for callers of earlier releases.
-    #[doc(hidden)]
-    pub fn next_chore(&mut self) -> Option<WalMaintenanceJob<F>> {
-        self.next_maintenance_job()
-    }
-
-    /// An alias of [`Self::finish_maintenance_job`], kept for callers of earlier releases.
-    #[doc(hidden)]
-    pub fn chore_done(&mut self, done: WalMaintenanceOutcome<F>) -> Result<(), StoreError> {
-        self.finish_maintenance_job(done)
-    }
-
-    /// An alias of [`Self::retry_maintenance`], kept for callers of earlier releases.
-    #[doc(hidden)]
-    pub fn retry_chores(&mut self) {
-        self.retry_maintenance();
-    }
-
-    /// An alias of [`Self::has_maintenance_progressed`], kept for callers of earlier releases.
-    #[doc(hidden)]
-    pub fn chore_got_on(&mut self) -> bool {
-        self.has_maintenance_progressed()
-    }
-
     /// Returns how many bytes of frames still fit into the active segment. Queued frames are not subtracted.
     pub fn room(&self) -> u64 {
         self.active.header.frames_end().saturating_sub(self.active.offset)

@@ -188,12 +188,6 @@ impl<F: Fs> Wal<F> {
         self.unsynced_witness = false;
     }
 
-    /// An alias of [`Self::sync_last_witness`], kept for callers of earlier releases.
-    #[doc(hidden)]
-    pub fn idle(&mut self) -> Result<(), StoreError> {
-        self.sync_last_witness()
-    }
-
     /// Encodes as much of the queue as fits into the buffer, followed by SEAL if the segment should end there.
     fn fill_buffer(&mut self) -> PendingWalWrite {
         self.buffer.clear();

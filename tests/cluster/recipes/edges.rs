@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use raftmap::{Error, Event, Keys, Scan, Transaction};
+use raftmap::results::{Event, Scan};
+use raftmap::{Error, Keys, Transaction};
 use support::{Member, Nodes, assert_stays_pending, eventually, within_deadline};
 
 use super::HOUR;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use raftmap::{Clerk, Error, Event, Keys, Reads, Scan, Transaction};
+use raftmap::results::{Event, Scan};
+use raftmap::settings::Reads;
+use raftmap::{Clerk, Error, Keys, Transaction};
 use support::{Nodes, within_deadline};
 
 use super::HOUR;

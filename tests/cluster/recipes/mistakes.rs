@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use raftmap::{Clerk, Error, Keys, Pair, Scan, Transacted, Transaction};
+use raftmap::results::Scan;
+use raftmap::{Clerk, Error, Keys, Pair, Transacted, Transaction};
 use support::{DEADLINE, Nodes, eventually, within_deadline};
 
 use super::HOUR;

@@ -14,7 +14,8 @@ mod typed_parts;
 
 use std::time::Duration;
 
-use raftmap::{Attempt, Clerk, Error, Keys, Scan, Transacted, Transaction, Versioned};
+use raftmap::results::Scan;
+use raftmap::{Attempt, Clerk, Error, Keys, Transacted, Transaction, Versioned};
 use support::{Nodes, assert_stays_pending, pause, within_deadline};
 
 /// A TTL that neither runs out nor is renewed during a test.

@@ -1,6 +1,7 @@
 //! Read snapshots and streams of pairs, over real connections.
 
-use raftmap::{Error, Keys, Pair, Reads};
+use raftmap::settings::Reads;
+use raftmap::{Error, Keys, Pair};
 use support::{Member, Nodes, eventually};
 
 fn keys(pairs: Vec<Pair>) -> Vec<String> {

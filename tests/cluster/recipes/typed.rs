@@ -1,7 +1,7 @@
 //! Maps with types.
 
 use futures_core::Stream;
-use raftmap::TypedError;
+use raftmap::typed::TypedError;
 use serde::{Deserialize, Serialize};
 use support::{Nodes, within_deadline};
 

@@ -70,8 +70,8 @@ const FUNCTIONS: &[&str] = &["redis::listen"];
 /// Where the handles of the async API are defined. Their methods may be anywhere.
 const ASYNC_HANDLE_PLACES: &[&str] = &["clerk", "typed", "backup", "node/mod.rs", "node/monitor"];
 
-/// These have no handles, but types of the same names; and hidden aliases.
-const SKIPPED_PLACES: &[&str] = &["kv", "raft", "cli", "compat.rs"];
+/// These have no handles, but types of the same names.
+const SKIPPED_PLACES: &[&str] = &["kv", "raft", "cli"];
 
 #[test]
 fn every_public_method_has_a_row_or_an_exemption() {

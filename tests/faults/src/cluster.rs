@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, StartError};
+use raftmap::errors::StartError;
+use raftmap::{Clerk, ConnectOptions, Node, NodeConfig};
 use support::RunningProcess;
 
 use crate::device::Mounted;

@@ -102,7 +102,7 @@ async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Res
     };
     // A cluster names the members that lack space.
     let is_for_space = match &refusal {
-        Error::QuotaExceeded { set_by: Some(raftmap::QuotaSource::Merge { .. }), .. } => true,
+        Error::QuotaExceeded { set_by: Some(raftmap::cluster::QuotaSource::Merge { .. }), .. } => true,
         other => count == 1 && matches!(other, Error::NoSpace),
     };
     if !is_for_space {

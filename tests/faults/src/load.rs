@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raftmap::results::Command;
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Command, Error, Node};
+use raftmap::{Error, Node};
 use tokio::sync::Mutex;
 
 use crate::cluster::{MemberLayout, NODES};

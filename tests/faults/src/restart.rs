@@ -6,7 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raftmap::{Clerk, Keys, Node, Pair, Scan};
+use raftmap::results::Scan;
+use raftmap::{Clerk, Keys, Node, Pair};
 
 use crate::check::{Violation, contains};
 use crate::cluster::MemberLayout;

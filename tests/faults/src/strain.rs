@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raftmap::{Clerk, Error, NodeStatus, admin};
+use raftmap::cluster::NodeStatus;
+use raftmap::{Clerk, Error, admin};
 use support::RunningProcess;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -47,7 +48,7 @@ pub(crate) fn run(strain: Strain) -> Result<()> {
     let scratch = tempfile::tempdir().or_broken("making a place")?;
     let mut members = MemberLayout::on_loopback(scratch.path(), 3)?;
     if strain != Strain::Restarts {
-        members.log_bytes = raftmap::MAX_RAFT_STATE_DEFAULT;
+        members.log_bytes = raftmap::settings::MAX_RAFT_STATE_DEFAULT;
     }
     runtime.block_on(async {
         let (processes, clerk) = (members.start_all()?, members.clerk(SCENARIO_TIMEOUT)?);
@@ -84,7 +85,7 @@ async fn check_cpu_starvation(cluster: &mut StrainedCluster) -> Result<()> {
 }
 
 async fn check_thousand_restarts(cluster: &mut StrainedCluster) -> Result<()> {
-    cluster.clerk = cluster.clerk.with_deadline(raftmap::DEFAULT_DEADLINE);
+    cluster.clerk = cluster.clerk.with_deadline(raftmap::settings::DEFAULT_DEADLINE);
     for id in (1..=3).cycle().take(1_000) {
         let mut process =
             cluster.processes.remove(&id).ok_or(ScriptError::SetupFailed("no such member".into()))?;
@@ -102,7 +103,8 @@ async fn check_thousand_restarts(cluster: &mut StrainedCluster) -> Result<()> {
 }
 
 async fn check_write_overload(cluster: &StrainedCluster) -> Result<()> {
-    let (clerks, leader) = (cluster.clerks(100, raftmap::DEFAULT_DEADLINE)?, cluster.members.leader().await?);
+    let (clerks, leader) =
+        (cluster.clerks(100, raftmap::settings::DEFAULT_DEADLINE)?, cluster.members.leader().await?);
     let (before, _) = measure_put_rate(&clerks, 200, 5 * SECOND).await?;
     let ((during, reported), memory) =
         cluster.with_peak_memory(leader, measure_put_rate(&clerks, 10_000, 15 * SECOND)).await?;

@@ -15,9 +15,10 @@ use raftmap::raft::{PersistedRaftState, Raft};
 use raftmap::replica::membership::{
     LocalHandshake, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
 };
+use raftmap::settings::{Limits, Timing};
 use raftmap::wire::handshake::{Handshake, NodeProcess};
 use raftmap::wire::hello::MemberHello;
-use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
+use raftmap::{NodeConfig, NodeOptions};
 use raftmap_net::identity::read_certificate;
 use raftmap_net::{CertificateName, CertificateRole};
 use raftmap_storage::types::{ClusterId, DiskId, Index, NodeId};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use raftmap::{Clerk, Error, Pending};
+use raftmap::errors::Pending;
+use raftmap::{Clerk, Error};
 
 /// The longest that one write may take.
 pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);

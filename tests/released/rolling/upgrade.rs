@@ -4,7 +4,8 @@
 use std::io::Read;
 use std::process::{Child, Stdio};
 
-use raftmap::{Clerk, Error, Scan};
+use raftmap::results::Scan;
+use raftmap::{Clerk, Error};
 use support::{
     Cluster, CommandOutput, Program, SHORT_WAITS, TIMEOUT, TIMING, eventually, pause, within_deadline,
 };

@@ -5,8 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use raftmap::blocking::Map;
-use raftmap::wire::client::Answer;
-use raftmap::{Clerk, Compared, Event, Keys, OpenOptions, Reply};
+use raftmap::results::{Compared, Event, Reply};
+use raftmap::wire::client::ResponseBody;
+use raftmap::{Clerk, Keys, OpenOptions};
 use serde_json::Value as Json;
 use support::{Cluster, CommandOutput, DEADLINE, Program, eventually, raftmap_command, run, within_deadline};
 
@@ -58,7 +59,7 @@ pub(super) async fn assert_sessions_are_kept(cluster: &Cluster, written: &Conten
         let answer = asker.append(append, 2).await;
         let reply = Reply::Append { version, length };
         assert!(
-            matches!(&answer, Ok(Answer::Written { index, reply: found }) if index.0 == version && *found == reply),
+            matches!(&answer, Ok(ResponseBody::Written { index, reply: found }) if index.0 == version && *found == reply),
             "{append:?}: {answer:?}"
         );
     }

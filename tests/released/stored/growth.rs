@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use raftmap::blocking::Map;
-use raftmap::{Clerk, Keys, OpenOptions, Scan};
+use raftmap::results::Scan;
+use raftmap::{Clerk, Keys, OpenOptions};
 use support::{Cluster, DEADLINE, Program, eventually};
 
 use super::checks::{assert_sessions_are_kept, verify_all_directories, verify_directory};

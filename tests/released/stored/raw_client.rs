@@ -3,10 +3,14 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use raftmap::errors::Aborted;
 use raftmap::kv::{RequestId, SessionId, Transact, Write};
-use raftmap::net::{ClientConnection, ClientEndpoint, Identity, Limits, ReplyHandler};
-use raftmap::wire::client::{Answer, Ask, ClientHello, Refusal, Request, decode_response, encode_request};
-use raftmap::{Aborted, Command, Condition, Transacted, Transaction};
+use raftmap::net::{ClientConnection, ClientEndpoint, Identity, ReplyHandler, TransportLimits};
+use raftmap::results::Command;
+use raftmap::wire::client::{
+    ClientHello, Refusal, Request, RequestBody, ResponseBody, decode_response, encode_request,
+};
+use raftmap::{Condition, Transacted, Transaction};
 use support::{Cluster, DEADLINE, eventually, within_deadline};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -42,17 +46,21 @@ impl<'a> RawClient<'a> {
 
     /// A session, by its number.
     pub(crate) async fn open_session(&mut self) -> u64 {
-        match self.request_from_leader(Ask::Open).await {
-            Ok(Answer::Opened { session }) => session.0,
+        match self.request_from_leader(RequestBody::Open).await {
+            Ok(ResponseBody::Opened { session }) => session.0,
             other => panic!("{other:?}"),
         }
     }
 
     /// Executed now or before; numbers below `acked_below` were answered.
-    pub(crate) async fn append(&mut self, append: &Append, acked_below: u64) -> Result<Answer, Refusal> {
+    pub(crate) async fn append(
+        &mut self,
+        append: &Append,
+        acked_below: u64,
+    ) -> Result<ResponseBody, Refusal> {
         let Append { session, sequence, key, value, version: _, length: _ } = append.clone();
         let command = Command::Append { key: key.into(), value: value.into() };
-        self.request_from_leader(Ask::Write(Write {
+        self.request_from_leader(RequestBody::Write(Write {
             id: RequestId { session: SessionId(session), sequence, acked_below },
             command,
         }))
@@ -65,8 +73,8 @@ impl<'a> RawClient<'a> {
         let transaction = Transaction::new().when(Condition::present(present)).add(counter, 7);
         let transact =
             Transact { id: RequestId { session: SessionId(session), sequence, acked_below }, transaction };
-        let answer = self.request_from_leader(Ask::Transact(transact)).await;
-        let Ok(Answer::Transacted { index, result }) = answer else { panic!("{commit:?}: {answer:?}") };
+        let answer = self.request_from_leader(RequestBody::Transact(transact)).await;
+        let Ok(ResponseBody::Transacted { index, result }) = answer else { panic!("{commit:?}: {answer:?}") };
         let reply = match result {
             Ok(Transacted::Done { version, number }) => format!("done {version} {number}"),
             Ok(Transacted::Unmet { condition, current }) => format!("unmet {condition} {current}"),
@@ -76,7 +84,7 @@ impl<'a> RawClient<'a> {
     }
 
     /// Asks the leader, until there is an answer that stands.
-    async fn request_from_leader(&mut self, body: Ask) -> Result<Answer, Refusal> {
+    async fn request_from_leader(&mut self, body: RequestBody) -> Result<ResponseBody, Refusal> {
         let answer = async || match self.try_request(body.clone()).await {
             refused @ (None | Some(Err(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Busy))) => {
                 self.link = None;
@@ -88,7 +96,7 @@ impl<'a> RawClient<'a> {
     }
 
     /// `None`: the connection did not stand, or not for long enough.
-    async fn try_request(&mut self, body: Ask) -> Option<Result<Answer, Refusal>> {
+    async fn try_request(&mut self, body: RequestBody) -> Option<Result<ResponseBody, Refusal>> {
         if self.link.is_none() {
             self.link = self.connect(self.cluster.addresses[&self.cluster.leader().await]).await;
         }
@@ -101,7 +109,7 @@ impl<'a> RawClient<'a> {
 
     async fn connect(&self, server: SocketAddr) -> Option<RawConnection> {
         let identity = Identity::load(&self.cluster.options().identity.unwrap()).unwrap();
-        let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
+        let endpoint = ClientEndpoint::new(identity, TransportLimits::default(), &Handle::current()).unwrap();
         let (sender, replies) = mpsc::unbounded_channel();
         // As a client of 0.2.0, which gets responses and no notices.
         let hello = ClientHello { protocol_min: 1, protocol_max: 2 }.encode().unwrap();

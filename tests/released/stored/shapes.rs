@@ -31,7 +31,7 @@ pub(super) fn check_directory(dir: &Path, format: u8, written: &Contents, has_ta
 
     let span = span_entries(dir).pop().expect("a span");
     let last = span.position.index.0;
-    let indexes = last + 1 - entry::span(&span.payload)..=last;
+    let indexes = last + 1 - entry::log_indexes_spanned(&span.payload)..=last;
     let sums = written.pairs.iter().filter(|(key, _)| key.starts_with("span/"));
     assert!(sums.filter(|(_, sum)| indexes.contains(&sum.version)).count() > 1, "{dir:?}: {indexes:?}");
 

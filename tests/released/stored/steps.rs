@@ -6,8 +6,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use raftmap::wire::client::Answer;
-use raftmap::{Clerk, Compared, Reply};
+use raftmap::Clerk;
+use raftmap::results::{Compared, Reply};
+use raftmap::wire::client::ResponseBody;
 use support::{Cluster, Program};
 
 use super::fixtures::contents::{Append, Commit, Contents, parse_contents};
@@ -47,7 +48,7 @@ pub(super) async fn write_in_new_session(asker: &mut RawClient<'_>, appends: &mu
     for sequence in 1..=3 {
         let (key, value) = (format!("session/{session}"), format!("{sequence};"));
         let mut append = Append { session, sequence, key, value, version: 0, length: 0 };
-        let Ok(Answer::Written { reply: Reply::Append { version, length }, .. }) =
+        let Ok(ResponseBody::Written { reply: Reply::Append { version, length }, .. }) =
             asker.append(&append, sequence.min(2)).await
         else {
             panic!("not appended: {append:?}")

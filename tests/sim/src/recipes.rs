@@ -9,8 +9,9 @@ use raftmap::clerk::lease::queue::{LeasedKey, LockContenderState, LockWaitQueue,
 use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::clerk::watch::cursor::{MirrorState, WatchCursor};
 use raftmap::kv::{ApplyOutcome, ConditionalSelect, SelectResult, SelectTarget, SelectedKey, WatchRequest};
+use raftmap::settings::Reads;
 use raftmap::wire::client::{Query, ResponseBody};
-use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
+use raftmap::{Condition, Keys, Transacted, Transaction, Versioned};
 
 use crate::features::Feature;
 use crate::hot_key::{HotKeyTasks, TASKS_PER_CLIENT};
@@ -227,15 +228,15 @@ fn fill_cache_transaction(expires: bool) -> Transaction {
 }
 
 /// Checks that the events equal the log's changes between two indexes, except for a reported gap.
-fn check_watch_events(model: &Model, before: &WatchCursor, until: u64, events: Vec<raftmap::Event>) {
+fn check_watch_events(model: &Model, before: &WatchCursor, until: u64, events: Vec<raftmap::results::Event>) {
     let (mut after, mut reported) = (before.after, Vec::new());
     for event in events {
         match event {
-            raftmap::Event::Gap { until, .. } => {
+            raftmap::results::Event::Gap { until, .. } => {
                 assert!(after < until, "a gap goes back");
                 after = until;
             }
-            raftmap::Event::Changes { index, changes } => {
+            raftmap::results::Event::Changes { index, changes } => {
                 reported.push((index, changes.into_iter().map(|change| (change.key, change.now)).collect()));
             }
         }

@@ -3,13 +3,14 @@
 
 use std::path::{Path, PathBuf};
 
+use raftmap::NodeConfig;
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::server::io::snapshot::save;
+use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
-use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
 
 use crate::damage::damage_random_file;
 use crate::node::CLUSTER;

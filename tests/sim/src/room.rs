@@ -15,7 +15,7 @@ mod taken;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raftmap::QuotaSource;
+use raftmap::cluster::QuotaSource;
 use raftmap::replica::machine::Replica;
 use raftmap::replica::tables::sizes::TableSizeLimits;
 use raftmap::server::start::sizes::NodeSizeLimits;

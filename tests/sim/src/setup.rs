@@ -24,9 +24,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftmap::NodeConfig;
 use raftmap::server::io::inbox::InboxLimits;
 use raftmap::server::start::sizes::NodeSizeLimits;
-use raftmap::{Limits, NodeConfig, Timing};
+use raftmap::settings::{Limits, Timing};
 
 pub use self::conditions::{EnabledFaults, Load, NetworkConditions};
 use crate::features::Feature;

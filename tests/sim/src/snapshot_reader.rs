@@ -3,8 +3,9 @@
 use raftmap::kv::{
     ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection, SelectedKey,
 };
+use raftmap::results::{Page, Scan};
 use raftmap::storage::types::Index;
-use raftmap::{Keys, Page, Pair, Scan};
+use raftmap::{Keys, Pair};
 
 use crate::model::Model;
 use crate::rng::SimRng;
@@ -72,7 +73,7 @@ fn expected_response(model: &Model, read: &ReadSnapshotSelection, index: u64) ->
         if is_back {
             pairs.reverse();
         }
-        let pair = |(key, found): &(&raftmap::Bytes, &raftmap::Versioned)| Pair {
+        let pair = |(key, found): &(&raftmap::results::Bytes, &raftmap::Versioned)| Pair {
             key: (*key).clone(),
             value: found.value.clone(),
             version: found.version,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use raftmap::Timing;
 use raftmap::server::io::inbox::InboxLimits;
 use raftmap::server::start::sizes::NodeSizeLimits;
+use raftmap::settings::Timing;
 
 use crate::setup::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX};
 use crate::world::{World, WorldReport};

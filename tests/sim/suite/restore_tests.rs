@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::ClusterUuid;
+use raftmap::cluster::ClusterUuid;
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::operator::{BootstrapLayout, RestoreSource};
 use raftmap_sim::setup::{EnabledFaults, Setup};

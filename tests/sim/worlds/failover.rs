@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::Timing;
+use raftmap::settings::Timing;
 
 use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 use raftmap_sim::lifecycle::Crash;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use raftmap_net::{Authority, Limits};
+use raftmap_net::{Authority, TransportLimits};
 use support::free_address;
 
 use super::endpoints::{TransportPlan, node_identity, runtime};
@@ -29,7 +29,7 @@ fn a_host_name_that_resolves_to_a_new_address_is_followed() {
     let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_address().port());
     let mut plan = TransportPlan::new(node_identity(&authority, 1), free_address(), &[]);
     // A dial to the old address must end.
-    plan.limits.handshake = Limits::default().handshake;
+    plan.limits.handshake = TransportLimits::default().handshake;
     let one = plan.start(&runtime);
     for host in [2, 3] {
         let addr = SocketAddr::from(([127, 0, 0, host], port));

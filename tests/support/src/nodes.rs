@@ -6,7 +6,9 @@ use std::ops::{Deref, Index};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap::{Clerk, ConnectOptions, Members, Node, NodeConfig, NodeOptions, Timing};
+use raftmap::cluster::Members;
+use raftmap::settings::Timing;
+use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, NodeOptions};
 use tempfile::TempDir;
 
 use crate::{DEADLINE, eventually, free_addresses};

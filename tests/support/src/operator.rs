@@ -8,7 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raftmap::{BootstrapState, ClusterInfo, Members, admin};
+use raftmap::admin;
+use raftmap::cluster::{BootstrapState, ClusterInfo, Members};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use raftmap::{Clerk, ConnectOptions, NodeStatus};
+use raftmap::cluster::NodeStatus;
+use raftmap::{Clerk, ConnectOptions};
 use tempfile::TempDir;
 
 use crate::nodes::check_digests_at_same_index;

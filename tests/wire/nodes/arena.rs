@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use quinn::{Connection, Endpoint};
 use raftmap::net::{issue_client, issue_node, new_cluster};
+use raftmap::settings::Timing;
 use raftmap::storage::model::ModelFs;
-use raftmap::{Clerk, Node, NodeOptions, Timing};
+use raftmap::{Clerk, Node, NodeOptions};
 use support::{DEADLINE, Member, Nodes, WAIT_UNIT, pause};
 
 use crate::bare::{self, load_credentials};
@@ -62,7 +63,7 @@ impl Arena {
     }
 
     /// The counters of a node's transport.
-    pub(crate) fn stats(&self, id: u64) -> raftmap::net::Stats {
+    pub(crate) fn stats(&self, id: u64) -> raftmap::net::TransportStats {
         self.nodes[id].node.net_stats().expect("it runs")
     }
 

@@ -13,7 +13,7 @@ use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::MemberHello;
 use raftmap::wire::{FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 use raftmap_storage::snapshot::file_name;
-use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 use support::{eventually, pause};
 
 use super::arena::Arena;
@@ -49,7 +49,7 @@ async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
 fn valid_hello(arena: &Arena) -> MemberHello {
     let cluster = raftmap::net::Identity::load(&arena.path("n1")).unwrap().cluster();
     let members = (1..=3).map(NodeId).collect();
-    let limits = Bytes::from(raftmap::Limits::default().encode().unwrap());
+    let limits = Bytes::from(raftmap::settings::Limits::default().encode().unwrap());
     let bootstrap =
         raftmap::raft::entry::BootstrapEntry { cluster: ClusterId(cluster.0), voters: members, limits };
     MemberHello {
@@ -377,7 +377,7 @@ fn messages_with_false_length_fields_close_their_connection() {
 /// Snapshots of absurd lengths, and truncated offers: none is installed, and none leaves a file.
 #[test]
 fn snapshots_with_invalid_metadata_are_not_installed() {
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     // The stream's length, the announced length, the bytes that are sent, and the expected refusal.
     let cases = [
         (u64::MAX, u64::MAX, 100_000, "18446744073709551615 bytes"),

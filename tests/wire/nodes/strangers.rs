@@ -6,8 +6,8 @@ use std::task::Poll;
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use raftmap::kv::{Command, Keys, RequestId, Scan, SessionId, Write};
-use raftmap::net::frame::{Decoder, Frame};
-use raftmap::net::{Limits, identity};
+use raftmap::net::frame::{Frame, FrameDecoder};
+use raftmap::net::{TransportLimits, identity};
 use raftmap::wire::client::{
     ClientHello, Query, Refusal, Request, RequestBody, Response, decode_response, encode_request,
 };
@@ -102,7 +102,7 @@ fn a_flood_of_handshakes_is_turned_away() {
             // A slow machine gives handshakes up as fast as they begin, so the flood goes on until it has reached the bound.
             let flood = async || {
                 if polls.is_multiple_of(50) {
-                    begun = (0..2 * Limits::default().handshakes).map(begin).collect();
+                    begun = (0..2 * TransportLimits::default().handshakes).map(begin).collect();
                 }
                 polls += 1;
                 arena.stats(leader).handshakes_turned_away > before.handshakes_turned_away
@@ -150,7 +150,7 @@ fn unfinished_requests_block_no_other_client() {
     run_under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
         // The largest request, without its last byte. The clients share the buffer, so the heap measures only the node.
-        let request = Bytes::from(frame(REQUEST, &vec![7; Limits::default().request_frame]));
+        let request = Bytes::from(frame(REQUEST, &vec![7; TransportLimits::default().request_frame]));
         let hoard = async |connection: &Connection| {
             let (mut send, _recv) = open_stream_with_hello(connection).await?;
             let begun = send.write_chunk(request.slice(..request.len() - 1));
@@ -220,7 +220,7 @@ fn requests_with_extreme_values_get_a_response() {
 
 /// Reads `count` responses after the server's hello.
 async fn read_responses(mut recv: RecvStream, count: usize) -> Option<Vec<Response>> {
-    let (mut decoder, mut answers) = (Decoder::new(0..=u8::MAX, 4 << 20), Vec::new());
+    let (mut decoder, mut answers) = (FrameDecoder::new(0..=u8::MAX, 4 << 20), Vec::new());
     while answers.len() < count {
         let chunk = recv.read_chunk(65_536, true).await.ok()??;
         decoder.extend(&chunk.bytes);

@@ -5,9 +5,11 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use raftmap_storage::os::OsFs;
-use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
-use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, Membership, NodeId, Position, SnapshotMark, Term};
-use raftmap_storage::{WalMaintenanceJob, DataDirIdentity, WalOptions, open};
+use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter};
+use raftmap_storage::types::{
+    Batch, ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, StaticMembership, Term,
+};
+use raftmap_storage::{DataDirIdentity, WalMaintenanceJob, WalOptions, open};
 
 type Failed = Box<dyn std::error::Error>;
 
@@ -32,14 +34,19 @@ fn main() -> Result<(), Failed> {
     let mut compacted_at = 0;
     let warm_at = 2 * (LOG_BYTES_MAX / (batch * bytes as u64)).max(1) * batch;
     while last <= warm_at || start.elapsed() < Duration::from_secs(seconds) {
-        let entries: Vec<Entry> =
-            (last + 1..=last + batch).map(|at| Entry::new(Position::new(at, 1), value(bytes, at).into())).collect();
+        let entries: Vec<Entry> = (last + 1..=last + batch)
+            .map(|at| Entry::new(Position::new(at, 1), value(bytes, at).into()))
+            .collect();
         last += batch;
         let mut snapshot = None;
         if wal.stats().bytes - compacted_at >= LOG_BYTES_MAX {
             compacted_at = wal.stats().bytes;
-            let membership = Membership { voters: [identity.node].into() };
-            let header = Header { position: Position::new(last, 1), cluster: identity.cluster, membership };
+            let membership = StaticMembership { voters: [identity.node].into() };
+            let header = SnapshotFileHeader {
+                position: Position::new(last, 1),
+                cluster: identity.cluster,
+                membership,
+            };
             let published = SnapshotFileWriter::create(OsFs, Path::new(dir), header)?.publish()?;
             snapshot = Some(SnapshotMark { snapshot: published, reset: false });
         }
@@ -58,7 +65,8 @@ fn main() -> Result<(), Failed> {
     }
     let per_s = (last - warm_at) as f64 / start.elapsed().as_secs_f64();
     micros.sort_unstable();
-    let at = |percent: usize| micros.get(micros.len().saturating_sub(1) * percent / 100).copied().unwrap_or(0);
+    let at =
+        |percent: usize| micros.get(micros.len().saturating_sub(1) * percent / 100).copied().unwrap_or(0);
     println!(
         "{{\"op\":\"append\",\"batch\":{batch},\"value_bytes\":{bytes},\"entries_per_s\":{per_s:.0},\"p50_us\":{},\"p99_us\":{}}}",
         at(50),

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use raftmap::{Clerk, Error, Event, Keys, Lease, Versioned, Watch};
+use raftmap::results::Event;
+use raftmap::{Clerk, Error, Keys, Lease, Versioned, Watch};
 
 use super::BenchOperation;
 use crate::cli::exit::CliFailure;

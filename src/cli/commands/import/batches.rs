@@ -5,8 +5,10 @@
 //! its own. Any of the writes may fail, so the caller is told the earliest line that failed, from which the user can
 //! resume.
 
+use raftmap::errors::PutManyError;
 use raftmap::lines::pairs::ImportedPair;
-use raftmap::{Clerk, Compared, Condition, PutManyError, Transacted, Transaction};
+use raftmap::results::Compared;
+use raftmap::{Clerk, Condition, Transacted, Transaction};
 use tokio::task::JoinSet;
 
 use super::{ImportBatch, ImportCounts};

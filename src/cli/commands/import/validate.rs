@@ -27,8 +27,9 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
+use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
-use raftmap::{Clerk, Limits};
+use raftmap::settings::Limits;
 
 use super::duplicates::DuplicateKeyDetector;
 use super::formats::{self, ImportFileSummary, ImportFormat};

@@ -16,8 +16,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use raftmap::cluster::ClusterUuid;
 use raftmap::mapreduce::{self, Error, Job, Program, Progress, Workers};
-use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions};
+use raftmap::{Address, Clerk, ConnectOptions};
 use tokio::sync::watch;
 
 use self::node::EmbeddedJobNode;
@@ -126,7 +127,7 @@ pub(crate) struct MapReduceRunArgs {
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse_size_with_unit::<1_024>)]
     split: u64,
     /// Reassign a task if its worker is silent for this long
-    #[arg(long, alias = "patience", value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive_duration)]
     task_timeout: Duration,
     #[command(flatten)]
     resources: WorkerResourceArgs,

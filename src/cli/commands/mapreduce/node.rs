@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
+use raftmap::errors::StartError;
 use raftmap::mapreduce::{FOLDER, Job, NODE};
-use raftmap::{Clerk, Node, NodeConfig, StartError, free_addresses};
+use raftmap::{Clerk, Node, NodeConfig, free_addresses};
 
 use crate::cli::exit::{CliExitCode, CliFailure, chain};
 

@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::net::listen::{ListenAddress, all_interfaces};
-use raftmap::{Address, NodeConfig, NodeOptions, Repair, redis};
+use raftmap::settings::Repair;
+use raftmap::{Address, NodeConfig, NodeOptions, redis};
 
 use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
@@ -120,7 +121,7 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = CLUSTER_FLAGS)]
     advertise: Option<Address>,
     /// Replace the member with this id: that member is removed when this node becomes a voter
-    #[arg(long, env = "RAFTMAP_REPLACE", alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
+    #[arg(long, env = "RAFTMAP_REPLACE", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
     #[arg(help_heading = CLUSTER_FLAGS)]
     replace: Option<u64>,
     /// Join as a learner: hold a replica for reads, and never vote
@@ -204,7 +205,7 @@ pub(crate) struct ServeArgs {
     election_max: Option<Duration>,
     /// How long the startup check waits for voters that are down: they may know that this data directory is stale. A restored
     /// node waits as long for its --join addresses. Default and minimum: twice --election-max
-    #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
+    #[arg(long, env = "RAFTMAP_STARTUP_WAIT", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     #[arg(help_heading = TIMING_FLAGS)]
     startup_wait: Option<Duration>,
 
@@ -231,7 +232,7 @@ pub(crate) struct ServeArgs {
     scrub_period: Option<Duration>,
     /// Hold the cluster at this version, so that you can downgrade. Use 5 to be able to return to release 0.5.0 or 0.6.0. The
     /// upgrade guide lists the other versions
-    #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", alias = "speak", value_name = "VERSION")]
+    #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", value_name = "VERSION")]
     #[arg(help_heading = MAINTENANCE_FLAGS)]
     max_protocol: Option<u32>,
 

@@ -18,10 +18,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use raftmap::cluster::{Fault, StopReason};
+use raftmap::errors::StartError;
 use raftmap::net::listen::ListenAddress;
 use raftmap::net::{IdentityError, RenewError};
 use raftmap::storage::os::OsFs;
-use raftmap::{Fault, Node, NodeOptions, StartError, StopReason, http, redis};
+use raftmap::{Node, NodeOptions, http, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::args::warn_of_small_sizes;

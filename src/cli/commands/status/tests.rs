@@ -1,8 +1,8 @@
 //! The text and JSON of `raftmap status`, from made-up reports.
 
+use raftmap::cluster::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use raftmap::status::find_leader;
 use raftmap::storage::types::{DiskId, Index, NodeId, Term};
-use raftmap::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use serde_json::json;
 
 use super::text::cluster_version_1_explanation;
@@ -62,7 +62,7 @@ fn the_failure_tolerance_comes_from_the_leader_of_the_highest_term() {
     let mut rows = rows();
     for (row, (term, tolerates)) in rows.iter_mut().zip([(5, 0), (4, 1)]) {
         row.answer = Ok(node(term, "leader", term, 9));
-        row.members.members.push(raftmap::MemberStatus::default());
+        row.members.members.push(raftmap::cluster::MemberStatus::default());
         row.members.tolerates = Some(tolerates);
     }
     assert_eq!(newest_members(&rows).tolerates, Some(0));
@@ -137,7 +137,7 @@ fn without_a_leader_status_takes_the_map_size_from_the_highest_applied_index() {
 
 #[test]
 fn status_rows_show_the_no_lead_flag_free_space_and_time_unreachable() {
-    let (mut rows, mut dead) = (rows(), raftmap::MemberStatus::default());
+    let (mut rows, mut dead) = (rows(), raftmap::cluster::MemberStatus::default());
     (dead.id, dead.heard_ms, dead.address) = (3, Some(42_500), Some(rows[2].server.clone()));
     rows[0].members.members.push(dead);
     rows[1].counters.extend([("node_no_lead".into(), 1), ("node_disk_free_bytes_now".into(), 5 << 30)]);
@@ -162,7 +162,7 @@ fn status_shows_the_progress_of_a_snapshot_transfer() {
 
 #[test]
 fn status_finds_the_id_of_an_unreachable_joiner_by_its_address() {
-    let (mut rows, mut joiner) = (rows(), raftmap::MemberStatus::default());
+    let (mut rows, mut joiner) = (rows(), raftmap::cluster::MemberStatus::default());
     (joiner.id, joiner.role, joiner.address) = (3, MemberRole::Joining, Some(rows[2].server.clone()));
     rows[0].members.members.push(joiner);
     assert!(status_json(&rows)["change"].is_null());
@@ -177,7 +177,7 @@ fn status_finds_the_id_of_an_unreachable_joiner_by_its_address() {
 
 #[test]
 fn status_queries_a_moved_member_at_its_new_address() {
-    let (mut rows, mut member) = (rows(), raftmap::MemberStatus::default());
+    let (mut rows, mut member) = (rows(), raftmap::cluster::MemberStatus::default());
     let new: Address = "elsewhere:7003".parse().unwrap();
     (member.id, member.address) = (3, Some(new.clone()));
     rows[0].members.members.push(member);
@@ -187,7 +187,8 @@ fn status_queries_a_moved_member_at_its_new_address() {
 
 #[test]
 fn status_shows_a_node_as_retired_if_another_disk_id_holds_its_vote() {
-    let (mut rows, mut seated, mut about) = (rows(), raftmap::MemberStatus::default(), NodeInfo::default());
+    let (mut rows, mut seated, mut about) =
+        (rows(), raftmap::cluster::MemberStatus::default(), NodeInfo::default());
     (seated.id, seated.role, seated.disk) = (2, MemberRole::Voter, Some(DiskId([1; 16])));
     rows[0].members.members.push(seated);
     for (disk, seat) in [(1, "voter"), (2, "retired")] {
@@ -253,7 +254,7 @@ fn the_status_json_has_the_leader_lag_counters_and_reachability() {
 fn rows_at_version_4(counters: [&[(&str, u64)]; 2]) -> Vec<NodeStatusRow> {
     let mut rows = rows();
     for (id, heard_ms) in [(1, 0), (2, 10), (3, 9_000)] {
-        let mut member = raftmap::MemberStatus::default();
+        let mut member = raftmap::cluster::MemberStatus::default();
         (member.id, member.heard_ms) = (id, Some(heard_ms));
         rows[0].members.members.push(member);
     }

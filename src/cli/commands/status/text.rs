@@ -14,12 +14,11 @@
 //! The *cluster version* is the set of features that all members have agreed on. At version 1 the membership cannot
 //! change. [`Members::level`] is 1 for that version, 2 for all later ones, and 0 if no node has reported the members.
 
-use raftmap::cluster::BootstrapState;
+use raftmap::cluster::{BootstrapState, Members, NodeStatus};
 use raftmap::status::{
     NodeStatusRow, bootstrap_state_labels, cluster_version, entries_behind_leader, find_leader,
     map_bytes_and_quota, newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
 };
-use raftmap::{Members, NodeStatus};
 
 use super::{software, tables};
 use crate::cli::args::size;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Once;
 use std::time::Duration;
 
-use raftmap::NodeStatus;
+use raftmap::cluster::NodeStatus;
 use tokio::time::{Instant, sleep};
 
 use super::AUDIT_POLL_INTERVAL;

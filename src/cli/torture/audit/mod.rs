@@ -20,9 +20,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftmap::Clerk;
 use raftmap::check::{self, Call, LinearizabilityVerdict, Operation, OperationHistory, Outcome};
 use raftmap::lines;
-use raftmap::{Clerk, Command};
+use raftmap::results::Command;
 
 use super::clients::TortureSharedState;
 use super::cluster::outcomes;

@@ -20,9 +20,10 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use raftmap::admin::{InitError, Initialized};
+use raftmap::cluster::{ClusterUuid, NodeStatus};
 use raftmap::storage::os::lock_holder;
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Address, ClusterUuid, ConnectOptions, NodeStatus};
+use raftmap::{Address, ConnectOptions};
 use tokio::process::{Child, Command};
 
 use crate::cli::random::random_seed;

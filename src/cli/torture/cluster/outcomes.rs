@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::check::{Outcome, Reply, ValueFingerprint};
-use raftmap::{Command, Error, Pending, Reply as Answer, Versioned, Written};
+use raftmap::errors::Pending;
+use raftmap::results::{Command, Reply as Answer, Written};
+use raftmap::{Error, Versioned};
 
 /// Returns the value that a command writes, or `None` for a delete.
 pub(crate) fn written_value(command: &Command) -> Option<Bytes> {

@@ -13,7 +13,8 @@ use std::fs;
 use std::io;
 use std::time::Duration;
 
-use raftmap::{Clerk, ConnectOptions, MemberRole, Members};
+use raftmap::cluster::{MemberRole, Members};
+use raftmap::{Clerk, ConnectOptions};
 use tokio::time::{Instant, sleep};
 
 use super::{FaultInjector, FaultStep};

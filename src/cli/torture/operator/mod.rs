@@ -24,8 +24,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftmap::cluster::ClusterUuid;
 use raftmap::restore::{self, AcceptLostWrites};
-use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
+use raftmap::{Clerk, ConnectOptions, NodeConfig, NodeOptions};
 
 pub(super) use self::runner::OperatorMistakeRunner;
 use self::runner::{error_context, remove_directory, start_nodes};

@@ -20,7 +20,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, io};
 
-use raftmap::{Address, Clerk, ConnectOptions, MemberRole, Members};
+use raftmap::cluster::{MemberRole, Members};
+use raftmap::{Address, Clerk, ConnectOptions};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::FOREIGN_CLUSTER_MARKER_KEY;

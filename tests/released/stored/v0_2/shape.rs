@@ -1,9 +1,9 @@
 //! The fixture of 0.2.0 has what its tests are meant to cover. A fixture that is made again must pass this too.
 
-use raftmap::Limits;
 use raftmap::kv::{Proposal, Request};
+use raftmap::settings::Limits;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::snapshot::Reader;
+use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::types::{Entry, Index};
 
 use super::super::fixtures::v0_2::{self, IDS};
@@ -22,7 +22,7 @@ fn each_member_has_ttls_and_replies_in_its_snapshot_and_in_its_log_tail() {
     for id in IDS {
         let directory = cluster.node_dir(id);
         let summary = raftmap::storage::verify(OsFs, &directory, |_| {}).unwrap();
-        let snapshot = Reader::open(&OsFs, &directory, &summary.snapshot.unwrap()).unwrap();
+        let snapshot = SnapshotFileReader::open(&OsFs, &directory, &summary.snapshot.unwrap()).unwrap();
         let in_snapshot = |index: u64| index <= snapshot.header().position.index.0;
 
         let content = snapshot.content().next().unwrap().unwrap();

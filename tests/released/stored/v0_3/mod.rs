@@ -5,8 +5,10 @@ mod shape;
 
 use std::path::{Path, PathBuf};
 
+use raftmap::Keys;
 use raftmap::blocking::Map;
-use raftmap::{Event, Keys, Reads};
+use raftmap::results::Event;
+use raftmap::settings::Reads;
 use support::{Cluster, DEADLINE, Program, within_deadline};
 
 use super::checks::{
@@ -118,6 +120,6 @@ async fn the_released_export_file_is_imported_with_its_ttls() {
     let clerk = cluster.clerk();
     assert!(read_ttls(&clerk).await.keys().eq(written.ttls.keys()));
     // The import has advanced the log past the index in the inserted key.
-    let inserted = escape_bytes(&clerk.insert("inserted/", "second").await.unwrap());
+    let inserted = escape_bytes(&clerk.push("inserted/", "second").await.unwrap());
     assert!(written.pairs.keys().filter(|key| key.starts_with("inserted/")).all(|key| *key < inserted));
 }

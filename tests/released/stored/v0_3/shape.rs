@@ -6,9 +6,9 @@ use std::path::Path;
 use raftmap::raft::entry::{self, CONFIGURATION};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::snapshot::Reader;
+use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::types::NodeId;
-use raftmap::storage::{DumpLine, Finding, Part};
+use raftmap::storage::{DumpLine, SegmentRole, VerifiedLogFile};
 
 use super::super::fixtures::contents::Contents;
 use super::super::fixtures::v0_3::{self, LEARNER, MEMBERS, PRIVATE_MAP_DIR, VOTERS};
@@ -33,7 +33,7 @@ fn the_fixture_of_each_member_has_spans_in_a_recycled_segment_a_quota_and_a_lear
         };
         raftmap::storage::dump(OsFs, &dir, note).unwrap();
         let summary = raftmap::storage::verify(OsFs, &dir, |finding| {
-            if let Finding::Segment { path, part: Part::Tail } = finding {
+            if let VerifiedLogFile::Segment { path, part: SegmentRole::Tail } = finding {
                 tail = Some(path);
             }
         });
@@ -44,7 +44,7 @@ fn the_fixture_of_each_member_has_spans_in_a_recycled_segment_a_quota_and_a_lear
         assert!(after_the_log[newest..].windows(6).any(|key| key == b"large/"), "node {id}: no old frames");
 
         // The snapshot has one quota, and a configuration entry after it has the next.
-        let snapshot = Reader::open(&OsFs, &dir, &summary.unwrap().snapshot.unwrap()).unwrap();
+        let snapshot = SnapshotFileReader::open(&OsFs, &dir, &summary.unwrap().snapshot.unwrap()).unwrap();
         assert!(written.pairs["span/snapshot/11"].version <= snapshot.header().position.index.0, "node {id}");
         let log = raftmap::storage::salvage(OsFs, &dir, CONFIGURATION).unwrap();
         let payloads = [snapshot.roster(), &log.kept().last().unwrap().payload];
@@ -72,7 +72,7 @@ fn has_spans_of(dir: &Path, written: &Contents, prefix: &str) -> u64 {
     assert_eq!(fs::read(dir.join("NODE")).unwrap()[..12], *b"RAFTNODE\x03\0\0\0", "{dir:?}");
     let span = v0_3::span_entries(dir).pop().expect("a span");
     let last = span.position.index.0;
-    let indexes = last + 1 - entry::span(&span.payload)..=last;
+    let indexes = last + 1 - entry::log_indexes_spanned(&span.payload)..=last;
     let keys = written
         .pairs
         .iter()

@@ -31,7 +31,9 @@ fn the_shared_maps_have_the_file_of_their_host_and_that_of_python_has_the_longer
     let dir = folder.path().join(PYTHON_KILLED);
     let clock = fs::read(dir.join("CLOCK")).unwrap();
     assert!(clock.len() == 288 && clock[84..].starts_with(b"RAFTCLCK\x02"));
-    let locks =
-        raftmap::restore::look(&[dir]).unwrap().scan(&raftmap::Scan::prefix(b"\xffnightly/")).unwrap();
+    let locks = raftmap::restore::look(&[dir])
+        .unwrap()
+        .scan(&raftmap::results::Scan::prefix(b"\xffnightly/"))
+        .unwrap();
     assert_eq!(locks.pairs.len(), 1);
 }

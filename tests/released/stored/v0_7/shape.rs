@@ -6,7 +6,7 @@ use std::fs;
 use raftmap::raft::entry;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::snapshot::Reader;
+use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::types::Index;
 
 use super::super::fixtures::v0_5::{BACKUP_OF_SHARED, IN_MEMORY, IN_TABLES, SHARED_KILLED};
@@ -29,7 +29,7 @@ fn the_fixtures_have_snapshots_logs_and_tables_and_each_members_snapshot_lists_l
             check_directory(&dir, MEMBERS_FORMAT, &v0_7::contents_of(kind.name), has_tables);
 
             let id = raftmap::storage::verify(OsFs, &dir, |_| {}).unwrap().snapshot.unwrap();
-            let snapshot = Reader::open(&OsFs, &dir, &id).unwrap();
+            let snapshot = SnapshotFileReader::open(&OsFs, &dir, &id).unwrap();
             assert!(Configuration::decode(snapshot.roster()).unwrap().leaderships.is_some(), "{dir:?}");
         }
     }

@@ -5,15 +5,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap::errors::StartError;
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::server::io::inbox::Inbox;
 use raftmap::server::io::snapshot::receive::SnapshotReceiver;
 use raftmap::server::io::ticker::Ticker;
 use raftmap::server::start::open;
 use raftmap::server::start::open::OpenedNode;
+use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{NodeId, Term};
-use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig, NodeOptions, StartError};
+use raftmap::{NodeConfig, NodeOptions};
 
 use super::{CLUSTER, SimNode, SimProcess};
 use crate::disk_threads::DiskCallStarts;

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftmap::NodeConfig;
 use raftmap::admin::init_plan::{self, InitStep};
 use raftmap::restore::{AcceptLostWrites, read_sources_on};
+use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{RequestBody, Response, ResponseBody};
-use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
 
 use super::mistakes::PeerFlagChoice;
 use super::{OperatorStep, Volume};
@@ -270,7 +271,7 @@ impl World {
         until: Duration,
         leader: usize,
         existing: &[raftmap::raft::Incarnation],
-        members: &raftmap::Members,
+        members: &raftmap::cluster::Members,
     ) {
         let Some(tolerates) =
             members.tolerates.filter(|_| members.level > 1 && self.fault_schedule.is_running())
@@ -280,16 +281,16 @@ impl World {
         // A member that is being promoted is listed as joining, and counts towards `tolerates` already.
         let newest =
             self.nodes[leader].process.as_ref().map(|process| process.replica.raft().configuration().clone());
-        let is_promoted = |member: &raftmap::MemberStatus| {
+        let is_promoted = |member: &raftmap::cluster::MemberStatus| {
             let mut voters = newest.iter().flat_map(|newest| newest.voters());
             voters.any(|voter| (voter.id.0, Some(voter.disk)) == (member.id, member.disk))
         };
-        let has_vote = |member: &&raftmap::MemberStatus| {
-            member.role == raftmap::MemberRole::Voter
-                || member.role == raftmap::MemberRole::Joining && is_promoted(member)
+        let has_vote = |member: &&raftmap::cluster::MemberStatus| {
+            member.role == raftmap::cluster::MemberRole::Voter
+                || member.role == raftmap::cluster::MemberRole::Joining && is_promoted(member)
         };
         let voters = || members.members.iter().filter(has_vote);
-        let is_there = |member: &raftmap::MemberStatus| {
+        let is_there = |member: &raftmap::cluster::MemberStatus| {
             let now = self.nodes.iter().filter(|node| node.volume.has_log).map(|node| node.incarnation());
             existing
                 .iter()

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raftmap::ClusterUuid;
+use raftmap::cluster::ClusterUuid;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{AppendOutcome, MessageBody, Outbound};
 use raftmap::replica::membership::files::decode_commit_file;

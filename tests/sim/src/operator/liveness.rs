@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use raftmap::ClusterUuid;
+use raftmap::cluster::ClusterUuid;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::replica::membership::SiblingWait;

@@ -23,7 +23,7 @@ mod stops;
 
 use std::time::Duration;
 
-use raftmap::Timing;
+use raftmap::settings::Timing;
 
 pub use self::commands::OperatorCommand;
 pub use self::ledger::{ClusterLedger, Volume};

@@ -11,12 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftmap::NodeConfig;
+use raftmap::cluster::ClusterUuid;
 use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::server::io::snapshot::save;
+use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
-use raftmap::{ClusterUuid, MAX_RAFT_STATE_MIN, NodeConfig};
 
 use super::mistakes::PeerFlagChoice;
 use super::{Mistake, Volume};

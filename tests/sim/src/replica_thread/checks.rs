@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::QuotaSource;
+use raftmap::cluster::QuotaSource;
 use raftmap::raft::{FollowerLogRegression, RoleKind};
 use raftmap::replica::disk::DiskState;
 use raftmap::replica::tables::sizes::automatic_quota;

@@ -9,8 +9,8 @@
 
 use raftmap::server::io::inbox::InboxLimits;
 use raftmap::server::start::sizes::NodeSizeLimits;
+use raftmap::settings::{Limits, Timing};
 use raftmap::storage::WalOptions;
-use raftmap::{Limits, Timing};
 
 use super::{EnabledFaults, Load, NetworkConditions, Protocols, Setup, WAKE_DELAY_MAX, millis};
 use crate::faults::enabled_fault_names;

@@ -1,8 +1,8 @@
 //! 2B: commands commit only with a majority and with few messages, and members that were disconnected catch up.
 
 use bytes::Bytes;
-use raftmap::Timing;
 use raftmap::kv::Command;
+use raftmap::settings::Timing;
 use raftmap_sim::script_observer::Traffic;
 
 use super::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};

@@ -6,7 +6,8 @@
 use std::time::{Duration, Instant};
 
 use raftmap::blocking::Map;
-use raftmap::{Condition, Keys, Scan, Transaction};
+use raftmap::results::Scan;
+use raftmap::{Condition, Keys, Transaction};
 
 use crate::engines::{BATCH, Engine};
 use crate::loads::{TASKS, runtime};
