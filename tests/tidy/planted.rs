@@ -89,7 +89,7 @@ fn the_import_rule_detects_planted_imports_past_the_public_api() {
             "use crate::clerk::Clerk;",
             "use crate::kv::Keys;",
             "use crate::config::NodeConfig;",
-            "use crate::Turn;",
+            "use crate::MemberNote;",
             "use crate::blocking::Map;",
             "use crate::storage::Wal;",
             "use crate::*;",
