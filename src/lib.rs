@@ -162,8 +162,6 @@ pub mod check;
 #[doc(hidden)]
 pub mod codec;
 #[doc(hidden)]
-pub mod gzip;
-#[doc(hidden)]
 pub mod hosting;
 #[doc(hidden)]
 pub mod kv;

@@ -13,13 +13,13 @@
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
+use flate2::read::MultiGzDecoder;
 use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::PathKind;
 use raftmap_storage::fs::{Fs, write_all_at};
 use raftmap_storage::os::{OsFile, OsFs, open_file_pipe_or_stdin, unnamed_file};
 use raftmap_storage::snapshot::{ArrivingSnapshotVerifier, SnapshotError, SnapshotFileReader};
 
-use crate::gzip::GzipReader;
 use crate::progress::{ProgressReporter, Step};
 
 /// How many bytes the verification of a stream stays behind the copy. A shorter stream is thus copied completely before
@@ -53,8 +53,12 @@ pub enum SourceError {
         /// The source.
         path: PathBuf,
     },
-    /// The source's gzip data is cut short or invalid.
-    #[error("cannot decompress {}: its gzip data is cut short or invalid; use another copy", path.display())]
+    /// The source's gzip data is cut short, invalid, or followed by other bytes.
+    #[error(
+        "cannot decompress {}: its gzip data is cut short or invalid; use another copy, or pipe it through `gzip -dc` if it is \
+         only padded with zeros",
+        path.display()
+    )]
     #[non_exhaustive]
     Gzip {
         /// The source.
@@ -170,7 +174,7 @@ impl<'a> BackupInputStream<'a> {
 
         // For gzip data, start again: decompress the piece that was already read, and then the rest.
         if PathKind::detect_from_first_bytes(&stream.piece) == PathKind::Gzip {
-            let input = Box::new(GzipReader::new(io::Cursor::new(stream.piece).chain(stream.input)));
+            let input = Box::new(MultiGzDecoder::new(io::Cursor::new(stream.piece).chain(stream.input)));
             stream = Self { path, input, gzipped: true, piece: Vec::new() };
             stream.read_piece()?;
         }

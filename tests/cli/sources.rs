@@ -98,6 +98,7 @@ fn a_backup_is_read_through_pipes_and_gzip() {
         }
     }
     assert_fails_with(folder.run_on_file(CHECK_ARGS, &packed[..packed.len() - 1]), 1, "gzip");
+    assert_fails_with(folder.run_on_file(CHECK_ARGS, &[&packed[..], &[0; 512]].concat()), 1, "`gzip -dc`");
 }
 
 #[test]

@@ -115,17 +115,13 @@ const DECOMPRESSING_PACKAGES: [(&str, &str); 5] = [
 ];
 
 /// The readers of backups and of the files that the command is given.
-const GZIP_READERS: &[&str] =
-    &["tests/tidy/", "src/gzip.rs", "src/source.rs", "src/cli/args/", "src/cli/commands/import/"];
+const GZIP_READERS: &[&str] = &["tests/tidy/", "src/source.rs", "src/cli/args/", "src/cli/commands/import/"];
 
 pub(crate) fn find_gzip_uses(source: &Source) -> Vec<String> {
     if GZIP_READERS.iter().any(|place| source.path.starts_with(place)) {
         return Vec::new();
     }
-    let uses = source
-        .paths
-        .iter()
-        .filter(|path| path.first_segment() == "flate2" || path.name.split("::").any(|part| part == "gzip"));
+    let uses = source.paths.iter().filter(|path| path.first_segment() == "flate2");
     uses.map(|path| format_violation(source, path.line, &path.name)).collect()
 }
 

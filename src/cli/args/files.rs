@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use raftmap::gzip::GzipReader;
+use flate2::read::MultiGzDecoder;
 
 use super::utf16::Utf16Reader;
 
@@ -33,7 +33,7 @@ pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Re
 
     let bytes = io::Cursor::new(head).chain(bytes);
     if is_gzip {
-        decode_utf16_if_marked(Box::new(GzipReader::new(bytes)))
+        decode_utf16_if_marked(Box::new(MultiGzDecoder::new(bytes)))
     } else {
         decode_utf16_if_marked(Box::new(bytes))
     }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gzip_input_is_decompressed_and_truncated_gzip_is_an_error() {
+    fn gzip_input_is_decompressed_unless_it_is_truncated_or_other_bytes_follow() {
         let mut packed = Vec::new();
         flate2::read::GzEncoder::new(&b"one\n"[..], flate2::Compression::fast())
             .read_to_end(&mut packed)
@@ -70,6 +70,7 @@ mod tests {
         let read =
             |bytes: Vec<u8>| io::read_to_string(decompress_and_decode(io::Cursor::new(bytes)).unwrap());
         assert_eq!(read(packed.repeat(2)).unwrap(), "one\none\n");
+        assert!(read([&packed[..], b"text"].concat()).is_err());
         packed.pop();
         assert!(read(packed).is_err());
     }
