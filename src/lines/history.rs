@@ -31,7 +31,7 @@ use std::io::BufRead;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, decode_bytes_field, insert_bytes_field, next_line, strip_byte_order_mark};
+use super::{LineError, decode_bytes_field, insert_bytes_field, next_line};
 use crate::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
 
 /// The maximum number of operations read from one file, at about 100 bytes of memory each.
@@ -131,8 +131,8 @@ pub fn read_partitioned_history(
             continue;
         }
 
-        let raw: UnvalidatedHistoryLine = serde_json::from_slice(strip_byte_order_mark(line, &bytes))
-            .map_err(|cause| error(describe_json_error(&cause, &bytes)))?;
+        let raw: UnvalidatedHistoryLine =
+            serde_json::from_slice(&bytes).map_err(|cause| error(describe_json_error(&cause, &bytes)))?;
         let key = decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref()).map_err(error)?;
 
         let part = part(&key);
@@ -490,9 +490,9 @@ mod tests {
     }
 
     #[test]
-    fn a_history_file_may_have_a_byte_order_mark_and_reports_a_truncated_line() {
+    fn a_history_file_may_have_crlf_and_reports_a_truncated_line() {
         let good = operation_to_json_line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
-        assert_eq!(read_history(format!("\u{feff}{good}\r\n").as_bytes()).expect("a history").len(), 1);
+        assert_eq!(read_history(format!("{good}\r\n").as_bytes()).expect("a history").len(), 1);
         let error =
             read_history(format!("{good}\n{}", &good[..40]).as_bytes()).map(|_| ()).expect_err("cut off");
         assert!(error.to_string().starts_with("line 2: is cut off"), "{error}");

@@ -6,9 +6,9 @@
 //! - `parts`: the conditions and steps of one transaction.
 //! - `history`: the operations that clients have performed, for the linearizability checker.
 //!
-//! This module has what they share. The readers tolerate what editors and other systems introduce: a byte order mark,
-//! CRLF and empty lines. Keys and values are arbitrary bytes, but JSON strings are Unicode. Bytes that are not UTF-8
-//! are therefore written as base64, under a field name with the suffix `_base64`.
+//! This module has what they share. The readers take UTF-8 without a byte order mark, and tolerate CRLF and empty
+//! lines. Keys and values are arbitrary bytes, but JSON strings are Unicode. Bytes that are not UTF-8 are therefore
+//! written as base64, under a field name with the suffix `_base64`.
 
 #[cfg(feature = "checker")]
 mod history;
@@ -61,14 +61,6 @@ fn next_line(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<bool, Stri
         return Err(format!("is longer than {LINE_BYTES_MAX} bytes"));
     }
     Ok(!bytes.is_empty())
-}
-
-/// Strips the byte order mark that some editors put at the start of a file. Only line number 1 can have it.
-fn strip_byte_order_mark(line: usize, bytes: &[u8]) -> &[u8] {
-    if line != 1 {
-        return bytes;
-    }
-    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
 }
 
 /// Returns the bytes of the field `name`. A line must give exactly one of the field's two forms: `text` is the value of

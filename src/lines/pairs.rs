@@ -34,7 +34,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, decode_bytes_field, insert_bytes_field, next_line, strip_byte_order_mark};
+use super::{LineError, decode_bytes_field, insert_bytes_field, next_line};
 
 /// The hint shown after a malformed line.
 const EXAMPLE_PAIR_LINE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
@@ -85,7 +85,7 @@ pub struct ImportedPair {
 /// taken for a single JSON object, and imported as one pair per field.
 pub fn starts_like_export(head: &[u8]) -> bool {
     // `members` is all the text after the opening brace, and `line` is the part of it in the same line.
-    let head = String::from_utf8_lossy(strip_byte_order_mark(1, head));
+    let head = String::from_utf8_lossy(head);
     let Some(members) = head.trim_start().strip_prefix('{') else { return false };
     let line = members.lines().next().unwrap_or_default();
 
@@ -351,7 +351,7 @@ impl<R: BufRead> ExportReader<R> {
     /// the line `self.line`.
     fn read(&mut self) -> Result<Option<ImportedPair>, String> {
         while self.advance_line()? {
-            let text = strip_byte_order_mark(self.line, &self.bytes);
+            let text = self.bytes.as_slice();
             if text.trim_ascii().is_empty() {
                 continue;
             }
@@ -502,11 +502,11 @@ mod tests {
     }
 
     #[test]
-    fn an_export_resaved_with_crlf_a_bom_or_other_number_formats_is_read() {
+    fn an_export_resaved_with_crlf_or_other_number_formats_is_read() {
         let expected = (vec![(b"a".to_vec(), b"x".to_vec())], true);
         for text in [
             "{\"key\":\"a\",\"value\":\"x\",\"version\":3}\n{\"pairs\":1,\"index\":3}\n",
-            "\u{feff}{\"key\":\"a\",\"value\":\"x\"}\r\n\r\n{\"pairs\":1}\r\n \r\n",
+            "{\"key\":\"a\",\"value\":\"x\"}\r\n\r\n{\"pairs\":1}\r\n \r\n",
             "{\"value\":\"x\",\"key\":\"a\",\"version\":\"3\"}\n{\"index\":3.0,\"pairs\":1.0}",
             "{\"key\":\"a\",\"value\":\"x\"}\n{\"pairs\":\"1\"}",
         ] {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{LineError, decode_bytes_field, next_line, strip_byte_order_mark};
+use super::{LineError, decode_bytes_field, next_line};
 
 /// The hint shown after a malformed line.
 const EXAMPLE_TRANSACTION_LINE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
@@ -184,11 +184,10 @@ pub fn read_transaction_lines(
             return Ok(lines);
         }
 
-        let text = strip_byte_order_mark(number, &bytes);
-        if text.trim_ascii().is_empty() {
+        if bytes.trim_ascii().is_empty() {
             continue;
         }
-        let line = parse_transaction_line(number, text).map_err(line_error)?;
+        let line = parse_transaction_line(number, &bytes).map_err(line_error)?;
 
         let count = if line.is_condition() { &mut conditions } else { &mut steps };
         *count += 1;

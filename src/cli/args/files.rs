@@ -1,20 +1,22 @@
 //! Opens the text files that commands read, which may be gzipped or in UTF-16.
 //!
-//! The format is detected from the first two bytes and not from the file's name, so it also works for a pipe. A pipe
+//! The format is detected from the first bytes and not from the file's name, so it also works for a pipe. A pipe
 //! cannot seek, so the bytes that were inspected are chained back in front of the remaining input.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_rw::{DecodingReader, MalformedError};
 use flate2::read::MultiGzDecoder;
-
-use super::utf16::Utf16Reader;
 
 /// The two bytes with which every gzip file begins.
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+/// The length of the longest byte order mark, which is that of UTF-8.
+const BYTE_ORDER_MARK_BYTES_MAX: usize = 3;
 
-/// A reader of a file's text, after decompression and conversion to UTF-8.
+/// A reader of a file's text, after decompression and conversion to UTF-8, and without its byte order mark.
 pub(crate) type TextReader = Box<dyn BufRead + Send>;
 
 /// Opens a text file; `-` is stdin. Decompresses gzip, and converts UTF-16 (which PowerShell's `>` writes) to UTF-8.
@@ -26,35 +28,50 @@ pub(crate) fn open_text_file(file: &Path) -> io::Result<TextReader> {
     }
 }
 
-/// Returns the text in `bytes`: decompressed if it is gzip, and then converted to UTF-8 if it is UTF-16.
-pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
-    let (head, bytes) = read_first_two_bytes::<Box<dyn Read + Send>>(Box::new(bytes))?;
+/// Returns the text in `bytes`: decompressed if it is gzip, and then decoded as its byte order mark says.
+pub(crate) fn decompress_and_decode(mut bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
+    let head = read_head(&mut bytes, GZIP_MAGIC.len())?;
     let is_gzip = head == GZIP_MAGIC;
 
     let bytes = io::Cursor::new(head).chain(bytes);
-    if is_gzip {
-        decode_utf16_if_marked(Box::new(MultiGzDecoder::new(bytes)))
-    } else {
-        decode_utf16_if_marked(Box::new(bytes))
+    if is_gzip { decode(MultiGzDecoder::new(bytes)) } else { decode(bytes) }
+}
+
+/// Drops the byte order mark of `bytes`, and converts them to UTF-8 if the mark is that of UTF-16.
+fn decode(mut bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
+    let mut head = read_head(&mut bytes, BYTE_ORDER_MARK_BYTES_MAX)?;
+    let (encoding, mark_length) = Encoding::for_bom(&head).unwrap_or((UTF_8, 0));
+    let bytes = BufReader::new(io::Cursor::new(head.split_off(mark_length)).chain(bytes));
+
+    // Each parser checks UTF-8 itself, because Java writes the comments of a properties file in Latin-1.
+    if encoding == UTF_8 {
+        return Ok(Box::new(bytes));
     }
+
+    // The decoder removes a second mark, which `iconv` leaves when it converts UTF-8 that has one.
+    let text = DecodingReader::new(bytes, encoding.new_decoder_with_bom_removal());
+    Ok(Box::new(BufReader::new(Utf16Text(text))))
 }
 
-/// Converts the input to UTF-8 if it begins with a byte order mark of UTF-16, and drops that mark. Any other input
-/// passes through unchanged.
-fn decode_utf16_if_marked(bytes: Box<dyn Read + Send>) -> io::Result<TextReader> {
-    let (head, bytes) = read_first_two_bytes(BufReader::new(bytes))?;
-    Ok(match head[..] {
-        [0xff, 0xfe] => Box::new(BufReader::new(Utf16Reader::new(bytes, u16::from_le_bytes))),
-        [0xfe, 0xff] => Box::new(BufReader::new(Utf16Reader::new(bytes, u16::from_be_bytes))),
-        _ => Box::new(BufReader::new(io::Cursor::new(head).chain(bytes))),
-    })
-}
-
-/// Returns the first two bytes, or fewer if the input is shorter, and the reader of the remaining input.
-fn read_first_two_bytes<R: Read>(mut bytes: R) -> io::Result<(Vec<u8>, R)> {
+/// Reads the first `length` bytes, or fewer if the input is shorter.
+fn read_head(bytes: impl Read, length: usize) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
-    bytes.by_ref().take(2).read_to_end(&mut head)?;
-    Ok((head, bytes))
+    bytes.take(length as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// A decoder of UTF-16 whose error for malformed text names the encoding.
+struct Utf16Text<R>(DecodingReader<R>);
+
+impl<R: BufRead> Read for Utf16Text<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|error| match MalformedError::wrapped_in(&error) {
+            Some(_) => {
+                io::Error::other("its UTF-16 has half of a character: correct it, or save the file again")
+            }
+            None => error,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -75,22 +92,41 @@ mod tests {
         assert!(read(packed).is_err());
     }
 
-    #[test]
-    fn input_with_a_utf_16_byte_order_mark_is_converted_to_utf_8() {
-        let sample = "{\"key\":\"größe €\"}\r\n";
-        let read = |bytes: Vec<u8>| {
-            let mut found = Vec::new();
-            decode_utf16_if_marked(Box::new(io::Cursor::new(bytes)))
-                .unwrap()
-                .read_to_end(&mut found)
-                .map(|_| found)
-                .unwrap()
-        };
-        let marked = format!("\u{feff}{sample}");
-        let encoded = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect();
-        for bytes in [encoded(u16::to_le_bytes), encoded(u16::to_be_bytes), marked.clone().into()] {
-            assert_eq!(String::from_utf8(read(bytes)).unwrap().trim_start_matches('\u{feff}'), sample);
+    /// Decodes `bytes`, which arrive in pieces of `piece` bytes as they may through a pipe.
+    fn decode_in_pieces(bytes: &[u8], piece: usize) -> io::Result<Vec<u8>> {
+        let mut input: Box<dyn Read + Send> = Box::new(io::empty());
+        for piece in bytes.chunks(piece) {
+            input = Box::new(input.chain(io::Cursor::new(piece.to_vec())));
         }
-        assert_eq!(read(b"\xff\x00 no text".into()), b"\xff\x00 no text");
+
+        let mut found = Vec::new();
+        decompress_and_decode(input)?.read_to_end(&mut found)?;
+        Ok(found)
+    }
+
+    #[test]
+    fn input_with_a_byte_order_mark_becomes_utf_8_without_the_mark() {
+        for sample in ["", "😀größe \u{fffd}\u{feff}€\r\n😀"] {
+            let marked = format!("\u{feff}{sample}");
+            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [[b"\xff\xfe", &little[..]].concat(), little, big, marked.into()] {
+                for piece in 1..=12 {
+                    assert_eq!(decode_in_pieces(&bytes, piece).unwrap(), sample.as_bytes(), "{bytes:x?}");
+                }
+            }
+        }
+        assert_eq!(decode_in_pieces(b"\xff\x00 no text", 1).unwrap(), b"\xff\x00 no text");
+        assert_eq!(decode_in_pieces(b"\xef\xbb\xbf\xfc", 1).unwrap(), b"\xfc");
+    }
+
+    #[test]
+    fn utf_16_with_half_of_a_character_is_an_error() {
+        for end in [&b"\xd8\x3d\0b"[..], b"\xde\x00", b"\xd8\x3d", b"\0"] {
+            for piece in 1..=8 {
+                let error = decode_in_pieces(&[b"\xfe\xff\0a", end].concat(), piece).unwrap_err();
+                assert!(error.to_string().contains("UTF-16"), "{error}");
+            }
+        }
     }
 }

@@ -3,7 +3,7 @@
 //! - `cluster`, `map` and `standalone` determine which map a command talks to.
 //! - `address`, `members`, `commas`, `duration` and `size` parse single values, with errors that show the right
 //!   spelling.
-//! - `files`, `utf16` and `spool` handle arguments that name a file or a standard stream.
+//! - `files` and `spool` handle arguments that name a file or a standard stream.
 //! - `occupied` advises a user whose directory another process runs in.
 //! - `private_keys` keeps a private key that was passed by mistake out of paths and messages.
 
@@ -19,4 +19,3 @@ pub(super) mod private_keys;
 pub(super) mod size;
 pub(super) mod spool;
 pub(super) mod standalone;
-mod utf16;

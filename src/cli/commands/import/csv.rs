@@ -447,12 +447,11 @@ pub(super) fn read_csv_pairs(
     let mut head = Vec::new();
     let read = input.by_ref().take(FORMAT_DETECTION_BYTES).read_to_end(&mut head);
     read.map_err(|error| format!("cannot be read: {error}"))?;
-    let head = head.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&head);
-    let text = String::from_utf8_lossy(head);
+    let text = String::from_utf8_lossy(&head);
     let CsvDialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
 
     // Read the rows from the start, with the head put back in front of the input.
-    let mut rows = CsvRowReader::new(io::BufReader::new(head.chain(input)), delimiter, is_padded);
+    let mut rows = CsvRowReader::new(io::BufReader::new(head.as_slice().chain(input)), delimiter, is_padded);
     if declared_delimiter(&text).is_some() {
         rows.next_row()?;
     }

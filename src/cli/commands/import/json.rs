@@ -18,7 +18,7 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 
 use raftmap::lines::pairs::{ForeignExportDecoder, ForeignPair, ImportedPair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -46,20 +46,10 @@ struct JsonPairReader<'a, 'b> {
 /// Reads a JSON document in `format` from `input`, and passes each pair to `sink`. Returns the number of pairs.
 pub(super) fn read_json_pairs(
     format: ImportFormat,
-    mut input: impl BufRead,
+    input: impl BufRead,
     options: &ImportOptions,
     sink: PairSink<'_>,
 ) -> Result<usize, String> {
-    // Skip a byte order mark.
-    let mut head = Vec::new();
-    let mark = "\u{feff}".as_bytes();
-    input
-        .by_ref()
-        .take(mark.len() as u64)
-        .read_to_end(&mut head)
-        .map_err(|error| format!("cannot be read: {error}"))?;
-    let input = head.strip_prefix(mark).unwrap_or(&head).chain(input);
-
     let read = Cell::new(0);
     let mut document =
         serde_json::Deserializer::from_reader(BufReader::new(LimitedReader { input, read: &read }));

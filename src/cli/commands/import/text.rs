@@ -63,12 +63,7 @@ impl<R: BufRead> RecordLineReader<R> {
         } else {
             String::from_utf8(line).map_err(|_| not_utf8_message(number))?
         };
-
-        // Drop a byte order mark at the start of the file.
-        match line.strip_prefix('\u{feff}') {
-            Some(rest) if number == 1 => record.push_str(rest),
-            _ => record.push_str(&line),
-        }
+        record.push_str(&line);
         Ok(true)
     }
 }

@@ -46,7 +46,7 @@ fn advice_by_kind(kind: &PathKind) -> Option<String> {
 /// readers would take the lines of a key for names, and reveal them in their errors.
 fn is_key_file(head: &[u8]) -> bool {
     let text = String::from_utf8_lossy(head);
-    let text = text.trim_start_matches(|next: char| next.is_whitespace() || "\u{feff}\"'".contains(next));
+    let text = text.trim_start_matches(|next: char| next.is_whitespace() || "\"'".contains(next));
     let Some(start) = find_private_key(text) else { return false };
 
     // The key is either in PEM, or bare base64 at the very start.

@@ -81,7 +81,7 @@ impl ImportArgs {
         let given = self.given_format()?;
         let unreadable = |error: io::Error| self.invalid_input(format!("cannot be opened: {error}"));
         let mut input = files::open_text_file(&self.file).map_err(unreadable)?;
-        let head = formats::read_file_head(&mut input).map_err(unreadable)?;
+        let head = formats::read_file_head(&mut input).map_err(|why| self.invalid_input(why))?;
         let format = ImportFormat::given_or_detected(given, &self.file, &head)
             .map_err(|why| self.invalid_input(why))?;
 

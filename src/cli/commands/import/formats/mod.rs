@@ -166,7 +166,7 @@ impl ImportFormat {
         }
 
         let text = String::from_utf8_lossy(head);
-        let text = text.trim_start_matches('\u{feff}').trim_start();
+        let text = text.trim_start();
         if text.starts_with('{') {
             return Ok(if starts_like_etcd_export(text) { Self::Etcd } else { Self::Json });
         }
@@ -245,12 +245,17 @@ fn with_json_string(pair: ImportedPair) -> Result<ImportedPair, String> {
 }
 
 /// Reads the head of a file, for [`ImportFormat::given_or_detected`].
-pub(super) fn read_file_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
+pub(super) fn read_file_head(mut input: impl BufRead) -> Result<Vec<u8>, String> {
     let mut head = Vec::new();
     // An export is recognized by its first line. Stop there, so that a slow pipe does not delay the import.
     while (head.len() as u64) < FORMAT_DETECTION_BYTES && !pairs::starts_like_export(&head) {
-        if input.by_ref().take(FORMAT_DETECTION_BYTES).read_until(b'\n', &mut head)? == 0 {
-            break;
+        match input.by_ref().take(FORMAT_DETECTION_BYTES).read_until(b'\n', &mut head) {
+            Ok(0) => break,
+            Ok(_) => {}
+            Err(error) => {
+                let line = head.split(|byte| *byte == b'\n').count();
+                return Err(format!("line {line}: cannot be read: {error}"));
+            }
         }
     }
     Ok(head)

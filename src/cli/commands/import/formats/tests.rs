@@ -12,7 +12,7 @@ pub(super) fn read_pairs(
 ) -> Result<(Vec<ImportedPair>, Vec<String>), String> {
     let open = || files::decompress_and_decode(io::Cursor::new(bytes.to_vec())).unwrap();
     let given = options.layout.is_given().then_some(ImportFormat::Csv);
-    let format = ImportFormat::given_or_detected(given, name.as_ref(), &read_file_head(open()).unwrap())?;
+    let format = ImportFormat::given_or_detected(given, name.as_ref(), &read_file_head(open())?)?;
     let (mut pairs, mut duplicates) = (Vec::new(), DuplicateKeyDetector::default());
     let end = format
         .read(open(), options, &mut |pair| duplicates.check(format, &pair).map(|()| pairs.push(pair)))?;
@@ -201,7 +201,7 @@ fn an_env_line_on_which_dotenv_parsers_disagree_is_refused_with_advice_that_work
         read(".env", file(corrected), &ImportOptions::default()).expect(corrected);
     }
     assert_refused(".env", b"A=1\n# gr\xf6\xdfe\n", "line 2: is not UTF-8");
-    assert_refused(".env", b"\xff\xfeA\0=\0x\0\n\0B\0=\0\x3d\xd8", "line 2: is not UTF-8");
+    assert_refused(".env", b"\xff\xfeA\0=\0x\0\n\0B\0=\0\x3d\xd8", "line 2: cannot be read: its UTF-16");
 }
 
 #[test]
