@@ -309,17 +309,16 @@ fn a_password_stays_out_of_all_output_and_a_key_file_is_no_password() {
 }
 
 #[test]
-fn files_that_have_lost_their_line_breaks_are_read() {
+fn a_file_that_has_lost_its_line_breaks_is_refused_with_that_cause() {
     let folder = Folder::new();
-    let intact = Identity::load(&folder.path("node")).unwrap();
-    let files = ["node/key.pem", "node/cert.pem", "node/ca.pem", "secret/ca.pem", "secret/ca-key.pem"];
-    let texts = files.map(|file| folder.read(file));
-    for line_break in [" ", "", "\\n", "\\r\\n"] {
-        for (file, text) in files.iter().zip(&texts) {
-            folder.write(file, text.replace('\n', line_break));
+    for file in ["node/key.pem", "node/cert.pem", "node/ca.pem"] {
+        let intact = folder.read(file);
+        for line_break in [" ", "", "\\n", "\\r\\n", "\n  "] {
+            folder.write(file, intact.replace('\n', line_break));
+            let why = Identity::load(&folder.path("node")).unwrap_err().to_string();
+            assert!(why.contains(file) && why.contains("line breaks are lost"), "{why}");
         }
-        assert_eq!(Identity::load(&folder.path("node")).unwrap().fingerprint(), intact.fingerprint());
-        assert_eq!(Identity::load(&folder.path("secret")).unwrap().cluster(), intact.cluster());
+        folder.write(file, intact);
     }
 }
 

@@ -299,6 +299,7 @@ fn pem_files_from_other_tools_are_loaded_or_refused_with_the_cause() {
     {
         assert_eq!(with("cert.pem", content.as_bytes()), Ok(first.fingerprint()));
     }
+    assert!(with("key.pem", &key.as_bytes()[..100]).unwrap_err().contains("cut off"));
     let locked = key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
     assert!(with("key.pem", locked.as_bytes()).unwrap_err().contains("passphrase"));
     with("key.pem", key.as_bytes()).unwrap();

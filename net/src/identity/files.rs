@@ -278,8 +278,7 @@ fn open_error(path: &Path, source: std::io::Error) -> IdentityError {
     identity_io_error("open", path, std::io::Error::new(source.kind(), why))
 }
 
-/// Reads the text of a PEM file. Removes the byte order mark that some editors add, and restores line breaks that were
-/// lost in copying.
+/// Reads the text of a PEM file. Removes the byte order mark that some editors add, from each of several joined files.
 pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
     let mut content = Vec::new();
     // The file may be a named pipe, whose open waits for its writer.
@@ -294,8 +293,7 @@ pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
         return Err(unusable_file_error(path, "PEM text", why.into()));
     }
 
-    let text = String::from_utf8_lossy(&content).replace('\u{feff}', "");
-    Ok(pem::restore_line_breaks(text))
+    Ok(String::from_utf8_lossy(&content).replace('\u{feff}', ""))
 }
 
 #[cfg(test)]

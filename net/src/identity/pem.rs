@@ -8,11 +8,9 @@
 
 use std::borrow::Cow;
 
-use rustls::pki_types::pem::{Error, PemObject, SectionKind};
+use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The dashes on both sides of a BEGIN or END marker.
-const MARKER_DASHES: &str = "-----";
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
@@ -67,6 +65,11 @@ pub(super) fn select_certificates(text: &str, is_wanted: impl Fn(&CertificateDer
 
 /// Returns a fixed sentence that says why `text` could not be parsed, and quotes nothing of it.
 fn describe_parse_error(error: &Error, text: &str) -> &'static str {
+    if text.split(['\r', '\n']).any(has_text_beside_marker) {
+        return "its line breaks are lost or its lines are indented; copy the original file, in which BEGIN and END have lines \
+                of their own";
+    }
+
     match error {
         Error::MissingSectionEnd { .. } => "its END line is missing, so it may have been cut off",
         Error::IllegalSectionStart { .. } => "its BEGIN line is damaged",
@@ -83,23 +86,10 @@ fn describe_parse_error(error: &Error, text: &str) -> &'static str {
     }
 }
 
-/// Repairs PEM text that has passed through a shell variable or a JSON string, where its line breaks became spaces
-/// or the two characters `\n`. Text that parses is returned as it is.
-pub(super) fn restore_line_breaks(text: String) -> String {
-    let sections = <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
-    if sections.is_ok_and(|sections| !sections.is_empty()) {
-        return text;
-    }
-
-    // The parser skips whitespace within base64, so only the markers need lines of their own.
-    let unescaped = text.replace("\\r", "\n").replace("\\n", "\n");
-    let mut restored = String::new();
-    for part in unescaped.split(MARKER_DASHES).map(str::trim).filter(|part| !part.is_empty()) {
-        let is_marker = part.starts_with("BEGIN ") || part.starts_with("END ");
-        let dashes = if is_marker { MARKER_DASHES } else { "" };
-        restored.extend([dashes, part, dashes, "\n"]);
-    }
-    restored
+/// Returns whether `line` has a BEGIN or END marker and other text, as after a shell or JSON has replaced line breaks.
+fn has_text_beside_marker(line: &str) -> bool {
+    let has_marker = line.contains("-----BEGIN ") || line.contains("-----END ");
+    has_marker && !matches!(line.trim_end().split("-----").collect::<Vec<_>>()[..], ["", _, ""] | ["", _])
 }
 
 /// Replaces each private key in a message by a note. The result is borrowed if the message holds no key.
