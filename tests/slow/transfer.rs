@@ -82,7 +82,8 @@ fn importing_a_file_with_an_invalid_line_changes_nothing() {
         (format!("{good}\n{{\"pairs\":2}}\n"), "line 2: the count in this line is 2 pairs"),
         (format!("{good}\n{{\"key\":\"\",\"value\":\"\"}}\n{{\"pairs\":2}}\n"), "line 2: "),
         (format!("[{good}]"), "line 1: "),
-        (String::new(), "has no last line"),
+        (format!("{good}\n"), "has no last line"),
+        (String::new(), "is empty"),
     ] {
         fs::write(&file, text).unwrap();
         let refused = import(&node, &file, &[]).expect_code(2);

@@ -1,4 +1,5 @@
-//! Refuses a private key that is given in place of a path, as in `RAFTMAP_IDENTITY="$(cat key.pem)"`.
+//! Refuses a private key that is given in place of a path, as in `RAFTMAP_IDENTITY="$(cat key.pem)"`, and recognizes
+//! one that is given as a file to import.
 //!
 //! Hiding the key in error messages would not be enough, because a command may create a file with that path and report
 //! the path as its result.
@@ -47,4 +48,22 @@ pub(crate) fn usage_error_without_keys(error: &clap::Error) -> String {
     }
 
     error.to_string()
+}
+
+/// Returns whether the file that starts with `head` is a private key, as opposed to a file of pairs in which some value
+/// is one. The readers of `import` would take the lines of a key for names, and reveal them in their errors.
+pub(crate) fn is_key_file(head: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(head);
+    let text = text.trim_start_matches(|next: char| next.is_whitespace() || "\"'".contains(next));
+    let Some(start) = find_private_key(text) else { return false };
+
+    // The key is either in PEM, or bare base64 at the very start.
+    text.starts_with("-----BEGIN") || (start == 0 && !is_assignment(text))
+}
+
+/// Returns whether the first word of `text` has a value after an equals sign. That tells an assignment from base64,
+/// which has equals signs only at its end.
+fn is_assignment(text: &str) -> bool {
+    let first_word = text.split([' ', '\r', '\n', '\\']).next().unwrap_or_default();
+    first_word.trim_end_matches(['=', '"', '\'']).contains('=')
 }

@@ -27,7 +27,6 @@ mod json;
 mod properties;
 mod rows;
 mod text;
-mod unsupported;
 mod validate;
 mod versions;
 
@@ -72,7 +71,7 @@ Exit codes: 0 all pairs were imported, 2 the file is invalid or lacks its last l
 
 The format is detected from the file's name and first bytes. Input may be gzipped, have CRLF line endings, and be UTF-8, or \
 UTF-16 with a byte order mark. Spreadsheets, archives, backups, and YAML, TOML or INI with more than `KEY=VALUE` lines are \
-refused, with a way to convert them. `KEY=VALUE` lines under another name than `.env` are read as `env`; a backslash that Java \
+refused. `KEY=VALUE` lines under another name than `.env` are read as `env`; a backslash that Java \
 or TOML would read otherwise then needs `--format`, and quotes or a comment give a warning.
 
 Of two values for one key, the last wins in `env` and `properties`, with a warning, and in JSON lines. The other formats refuse \

@@ -2,8 +2,7 @@
 //! share.
 //!
 //! Unless `--format` is given, [`ImportFormat::given_or_detected`] decides by the file's name and its *head*, the first
-//! 64 KiB or so. A file that is recognizably of an unsupported kind is refused, with advice on converting it
-//! (`unsupported`).
+//! 64 KiB or so. Any other file is refused, with a list of the formats.
 //!
 //! Two kinds of files show their format only weakly. `GuessedEnv` is a file of `KEY=VALUE` lines whose name does not
 //! say `.env`, and which is therefore read with more caution. `GuessedList` is a JSON list that may come from Consul or
@@ -18,8 +17,10 @@ use std::io::{self, BufRead, Read};
 use std::path::Path;
 
 use raftmap::lines::pairs::{self, ExportReader, ImportedPair};
+use raftmap::storage::PathKind;
 
-use super::{csv, env, json, properties, unsupported};
+use super::{csv, env, json, properties};
+use crate::cli::args::private_keys::is_key_file;
 
 /// The size of a file's head, in bytes: the part from which its format is detected.
 pub(super) const FORMAT_DETECTION_BYTES: u64 = 64 << 10;
@@ -28,6 +29,10 @@ pub(super) const FORMAT_DETECTION_BYTES: u64 = 64 << 10;
 pub(super) const IMPORT_RECORD_BYTES_MAX: usize = 8 << 20;
 /// The number of characters, without white space, that are searched for the first fields of etcd's export.
 const ETCD_DETECTION_CHARS: usize = 100;
+/// The end of the error for a file in which no format is found.
+const IMPORT_FORMATS_ADVICE: &str = "import reads a JSON object without comments, CSV, KEY=VALUE lines, Java properties, and \
+    exports of raftmap, etcd and Consul, in UTF-8 or in UTF-16 with a byte order mark: convert the file to one of these, or \
+    name its --format; `raftmap export --from` converts a backup";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum ImportFormat {
@@ -134,24 +139,28 @@ impl ImportFormat {
     }
 
     /// Returns the format of the file `name` that starts with `head`: the `given` format, or else the detected one.
-    /// Fails with advice if the file is of a kind that cannot be imported.
+    /// Fails if the file is a private key, is encrypted, is not text, or is in no known format.
     pub(super) fn given_or_detected(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, String> {
-        // An assignment may begin like the signature of an unsupported file: `REDIS00_HOST=…` is no Redis dump.
-        if !starts_with_assignment(head)
-            && let Some(advice) = unsupported::import_advice_by_content(head)
-        {
-            return Err(advice);
+        if is_key_file(head) {
+            return Err(
+                "is a private key, not a file of pairs: `raftmap put` stores a file as one value".into()
+            );
+        }
+        // Encrypted data may be text, and almost any text is valid as Java properties.
+        if let kind @ PathKind::Encrypted(_) = PathKind::detect_from_first_bytes(head) {
+            return Err(format!("is {kind}: {}", kind.advice()));
+        }
+        if is_binary(head) {
+            return Err(format!("is not text; {IMPORT_FORMATS_ADVICE}"));
         }
 
-        match given {
-            Some(format) => Ok(format),
-            None => Ok(Self::detect(name, head)?),
-        }
+        let format = given.or_else(|| Self::detect(name, head));
+        format.ok_or_else(|| format!("is in no known format; {IMPORT_FORMATS_ADVICE}"))
     }
 
-    /// Detects the format of a file from its `name` and its `head`. The tests run from the strongest evidence to the
-    /// weakest, and JSON lines are the default. An error is advice on converting the file.
-    fn detect(name: &Path, head: &[u8]) -> Result<Self, &'static str> {
+    /// Detects the format of a file from its `name` and its `head`, or returns `None` if none fits. The tests run from
+    /// the strongest evidence to the weakest.
+    fn detect(name: &Path, head: &[u8]) -> Option<Self> {
         let name = name.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let name = name.trim_end_matches(".gz");
         let has_extension =
@@ -159,61 +168,57 @@ impl ImportFormat {
 
         // These extensions, and the first line of raftmap's own export, leave no doubt.
         if has_extension(&[".csv", ".tsv"]) {
-            return Ok(Self::Csv);
+            return Some(Self::Csv);
         }
         if has_extension(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) {
-            return Ok(Self::Jsonl);
+            return Some(Self::Jsonl);
         }
 
         let text = String::from_utf8_lossy(head);
         let text = text.trim_start();
         if text.starts_with('{') {
-            return Ok(if starts_like_etcd_export(text) { Self::Etcd } else { Self::Json });
+            return Some(if starts_like_etcd_export(text) { Self::Etcd } else { Self::Json });
         }
 
         let first_line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         let first_line = first_line.unwrap_or_default();
-        let first_line_advice = unsupported::advice_by_first_line(first_line);
 
         // A bracket begins a JSON list, unless it begins a section of TOML or INI, or a key of Java properties.
-        if text.starts_with('[') && first_line_advice.is_none() {
-            return Ok(if has_extension(&[".properties"]) { Self::Properties } else { Self::GuessedList });
+        if text.starts_with('[') && !text.trim_start_matches('[').starts_with(char::is_alphabetic) {
+            return Some(if has_extension(&[".properties"]) { Self::Properties } else { Self::GuessedList });
         }
 
-        // A file that is named like YAML, TOML or INI is accepted only if it begins with a plain assignment.
-        if let Some(advice) = unsupported::advice_by_extension(name)
-            && !env::is_unambiguous_dotenv_assignment(first_line)
-        {
-            return Err(advice);
+        // A file that is named like another format is accepted only if it begins with a plain assignment.
+        let has_other_name = has_extension(&[".json", ".yaml", ".yml", ".toml", ".ini"]);
+        if has_other_name && !text.is_empty() && !env::is_unambiguous_dotenv_assignment(first_line) {
+            return None;
         }
 
         // The formats of `KEY=VALUE` lines.
         if has_extension(&[".env"]) || name.starts_with(".env") {
-            return Ok(Self::Env);
+            return Some(Self::Env);
         }
         if name.contains(".properties") || properties::has_java_date(text) {
-            return Ok(Self::Properties);
+            return Some(Self::Properties);
         }
         if env::looks_like_dotenv_assignment(first_line) && !csv::has_declared_header(text) {
-            return Ok(Self::GuessedEnv);
+            return Some(Self::GuessedEnv);
         }
 
-        // A table's title may look like another format, so a header below it counts for more than the first line.
-        if csv::has_csv_header(text) {
-            return Ok(Self::Csv);
+        if csv::has_csv_header(text) || csv::may_be_csv_row(first_line) {
+            return Some(Self::Csv);
         }
-        if let Some(advice) = first_line_advice {
-            return Err(advice);
-        }
-        Ok(if csv::may_be_csv_row(first_line) { Self::Csv } else { Self::Jsonl })
+
+        // A scan that finds no key prints no JSON lines.
+        text.is_empty().then_some(Self::Jsonl)
     }
 }
 
-/// Returns whether `head` is text whose first line assigns a value, as in a `.env` file.
-fn starts_with_assignment(head: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(head) else { return false };
-    let Some(line) = text.lines().next() else { return false };
-    !text.contains('\0') && env::is_unambiguous_dotenv_assignment(line) && !line.ends_with('=')
+/// Returns whether the file that starts with `head` is binary, or text in a wide encoding without a byte order mark.
+fn is_binary(head: &[u8]) -> bool {
+    let line = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let has_control_codes = line.iter().any(|byte| *byte < b'\t');
+    line.contains(&0) || (has_control_codes && str::from_utf8(line).is_err())
 }
 
 /// Returns whether the JSON object that starts with `text` is etcd's export, which begins like
@@ -286,12 +291,17 @@ fn read_json_lines(
 ) -> Result<ImportFileSummary, String> {
     let mut pairs =
         ExportReader::new(input).allow_count_mismatch(options.partial).allow_dropping_metadata(options.lossy);
+    let mut is_empty = true;
     for pair in &mut pairs {
+        is_empty = false;
         sink(pair.map_err(|error| error.to_string())?)?;
     }
 
     options.reject_keys_only_export(pairs.is_keys_only_export())?;
     if !pairs.has_read_trailer() && !options.partial {
+        if is_empty {
+            return Err(format!("is empty, which only --partial accepts; {IMPORT_FORMATS_ADVICE}"));
+        }
         return Err(
             "has no last line that says how many pairs there are, so some may be missing; --partial takes it as it is".into()
         );

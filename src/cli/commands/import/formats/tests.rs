@@ -257,27 +257,41 @@ fn key_value_lines_are_read_despite_a_misleading_file_name_or_first_key() {
 }
 
 #[test]
-fn an_unsupported_file_is_refused_with_the_name_of_its_format() {
+fn an_unsupported_file_is_refused_with_the_list_of_formats() {
+    let tar = [&b"a.csv"[..], &[0; 252], b"ustar\0key,value\n"].concat();
     for name in ["-", "a.csv", ".env"] {
-        assert_refused(name, b"PK\x03\x04\x14\0\xff xl/workbook.xml", "is a spreadsheet");
-        assert_refused(
-            name,
-            b"PK\x03\x04\x14\0mimetypeapplication/vnd.oasis.opendocument.spreadsheet",
-            "is a spreadsheet",
-        );
-        assert_refused(name, b"PK\x03\x04\x14\0a.csv\nkey,value\n", "is a zip archive");
-        assert_refused(name, b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", ".xls");
-        assert_refused(name, b"RAFTSNP\x01\xff", "is a backup");
-        assert_refused(name, b"\x28\xb5\x2f\xfd\x04", "zstd");
-        assert_refused(name, [&b"a.csv"[..], &[0; 252], b"ustar\0"].concat(), "is a tar archive");
-        assert_refused(name, b"PAR1\x15\x04\xa0", "is binary");
-        assert_refused(name, b"A\0=\x001\0", "UTF-16 without a byte order mark");
+        for bytes in [&b"PK\x03\x04\x14\0a.csv\nkey,value\n"[..], b"RAFTSNP\x01\xff", b"A\0=\x001\0", &tar] {
+            assert_refused(name, bytes, "is not text; import reads");
+        }
     }
-    assert_refused("a.toml", "a = \"C:\\temp\"\n", "is TOML or INI");
-    assert_refused("-", "# c\n[server]\nport=1\n", "is TOML or INI");
-    assert_refused("a.yml.gz", "- A=1\n", "is YAML");
-    assert_refused("-", "url: http://a/?b=c\n", "is YAML");
-    assert_refused("-", "<?xml version=\"1.0\"?>\n", "is XML");
+    assert_refused("a.properties.asc", "-----BEGIN PGP MESSAGE-----\n\nabc=\n", "is encrypted");
+    for (name, text) in [
+        ("a.toml", "a = \"C:\\temp\"\n"),
+        ("-", "[server]\nport=1\n"),
+        ("a.yml.gz", "- A=1\n"),
+        ("-", "url: http://a/?b=c\n"),
+        ("-", "<?xml version=\"1.0\"?>\n"),
+    ] {
+        assert_refused(name, text, "is in no known format; import reads");
+    }
+}
+
+#[test]
+fn a_json_file_that_is_empty_or_begins_with_a_comment_is_told_so() {
+    for comment in ["// shop", "// a=b", "/* shop, city */", "# shop"] {
+        assert_refused(
+            "a.json",
+            format!("{comment}\n{{\"a\":1,\"b\":2}}\n"),
+            "a JSON object without comments",
+        );
+    }
+    for name in ["a.json", "-"] {
+        assert_refused(name, "\n", "is empty");
+        assert_eq!(
+            read(name, "", &ImportOptions { partial: true, ..ImportOptions::default() }).as_deref(),
+            Ok("")
+        );
+    }
 }
 
 #[test]
