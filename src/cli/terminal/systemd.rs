@@ -3,6 +3,8 @@
 //! The service manager names a Unix socket in the environment, and the service sends datagrams such as `READY=1` to it.
 //! A node reports that it has started, its readiness as a line for `systemctl status`, signs of life for the watchdog,
 //! and that it is stopping. Without the socket nothing is sent, and the node's state is not polled.
+//!
+//! The crate `sd-notify` does not serve here: its send has no timeout, and it does not know abstract sockets.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;

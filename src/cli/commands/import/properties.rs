@@ -6,6 +6,9 @@
 //!
 //! The reader refuses only text that Java's own writer never produces, and that Java would read against its author's
 //! intent. In `C:\temp`, for example, Java reads a tab, and in `\d` it drops the backslash.
+//!
+//! The crate `java-properties` does not serve here: it refuses the surrogate pairs that Java writes, and replaces
+//! malformed text with U+FFFD.
 
 use std::io::BufRead;
 use std::str::Chars;
