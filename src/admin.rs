@@ -49,7 +49,7 @@ fn into_status(answer: ResponseBody) -> Result<NodeStatus> {
 /// Returns the metrics of the node at `server`, counted since it started.
 ///
 /// # Errors
-/// As [`status`]; [`Error::Unsupported`] if the node runs version 0.1.0, which does not support this request.
+/// As [`status`].
 pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Metrics> {
     match request_once(server, options, timeout, RequestBody::Metrics).await? {
         ResponseBody::Metrics(metrics) => Ok(metrics),
@@ -61,7 +61,7 @@ pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// which knows more.
 ///
 /// # Errors
-/// As [`metrics`].
+/// As [`status`].
 pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Members> {
     match request_once(server, options, timeout, RequestBody::Members).await? {
         ResponseBody::Members(members) => Ok(*members),
@@ -72,7 +72,7 @@ pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// Returns what the node at `server` is waiting for, why it is being rebuilt, and which peers it refuses.
 ///
 /// # Errors
-/// As [`metrics`].
+/// As [`status`].
 pub async fn node_info(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeInfo> {
     match request_once(server, options, timeout, RequestBody::NodeInfo).await? {
         ResponseBody::NodeInfo(node_info) => Ok(*node_info),
@@ -83,7 +83,7 @@ pub async fn node_info(server: SocketAddr, options: &ConnectOptions, timeout: Du
 /// Returns which cluster the node at `server` belongs to.
 ///
 /// # Errors
-/// As [`status`]; [`Error::Unsupported`] if the node runs version 0.2.0 or earlier.
+/// As [`status`].
 pub async fn cluster_info(
     server: SocketAddr,
     options: &ConnectOptions,
@@ -202,11 +202,9 @@ async fn request_report_parts(
 /// # Errors
 /// As [`status`].
 pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Readiness> {
-    // Accept a partial report only from an older release, which does not support all requests. A part that was lost for
-    // another reason is an error.
     let whole_report = || async move {
         match request_report_parts(options.new_endpoint(&[server.into()])?, server, timeout).await {
-            PartialReport { report: Some(report), error: None | Some(Error::Unsupported(_)) } => Ok(report),
+            PartialReport { report: Some(report), error: None } => Ok(report),
             PartialReport { error, .. } => Err(error.unwrap_or(Error::NoAnswer { deadline: timeout })),
         }
     };

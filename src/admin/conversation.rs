@@ -15,7 +15,7 @@ use crate::clerk::connection::names::{Unreached, reach_by_name};
 use crate::clerk::error::{Error, Result, chain};
 use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::wire::WireError;
-use crate::wire::client::{ReportedClusterId, Request, RequestBody, Response, ResponseBody};
+use crate::wire::client::{Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::Address;
 
 /// The number of refused handshakes after which the refusal counts as final. One refusal proves little, because a busy
@@ -86,12 +86,6 @@ impl AdminConnection {
     /// Returns the id of the node that has answered.
     pub(crate) fn node(&self) -> Option<u64> {
         self.link.remote_node().map(|node| node.0)
-    }
-
-    /// Returns whether the server can decode the requests that release 0.3.0 added. That release also began to report
-    /// its cluster id to each new connection, which is how it is recognized.
-    pub(crate) fn server_supports_0_3(&self) -> bool {
-        self.link.cluster_info().cluster != ReportedClusterId::NotReported
     }
 
     /// Sends a request, and waits for the response. A refusal by the server is returned as an error.

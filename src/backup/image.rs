@@ -13,14 +13,8 @@
 //! 2. It ranks the servers, with followers before the leader.
 //! 3. It asks one server after another for an image, and accepts the first image that belongs to the cluster.
 //!
-//! How a server proves in step 3 that it belongs to the cluster depends on the *cluster version*, the format of the
-//! cluster's log, and on the server's release:
-//!
-//! | cluster version | release        | proof                                                     |
-//! |-----------------|----------------|-----------------------------------------------------------|
-//! | 2 or later      | any            | the Raft configuration in the image has the cluster id    |
-//! | 1               | 0.3.0 or later | the server reports the cluster id on request              |
-//! | 1               | earlier        | the leader lists the server's address among the members   |
+//! An image belongs to the cluster if its Raft configuration has the cluster's id. A cluster that has started on stored
+//! data of *cluster version* 1, and has not risen yet, has no id there. Its server reports the id on request instead.
 //!
 //! A [`Clerk`] is the ordinary client, which sends its requests to the leader. An [`AdminConnection`] talks to one
 //! particular server.
@@ -56,12 +50,10 @@ const BACKUP_MEMBER_STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The cluster that a client talks to, as its leader describes it.
 #[derive(Default)]
 struct SourceCluster {
-    /// The cluster id. `None` if the cluster version is 1 and the leader runs release 0.2.0 or earlier, or knows no id.
+    /// The cluster id. `None` if the cluster version is 1 and the leader knows no id.
     id: Option<ClusterUuid>,
     /// The log index of the cluster's newest configuration.
     configured_at: u64,
-    /// The addresses of the cluster's members, as far as they are known.
-    members: Vec<SocketAddr>,
     /// The leader's address, if it is known.
     leader: Option<SocketAddr>,
 }
@@ -69,11 +61,7 @@ struct SourceCluster {
 impl SourceCluster {
     /// Asks the leader of `clerk` to describe its cluster.
     async fn discover(clerk: &Clerk) -> Result<Self, Error> {
-        let members = match clerk.members().await {
-            // Release 0.1.0 cannot list the members.
-            Err(Error::Unsupported(_)) => return Ok(Self::default()),
-            members => members?,
-        };
+        let members = clerk.members().await?;
 
         // From cluster version 2 on, the id is part of the configuration, as the start of its `origin`. Before that,
         // the leader may report it.
@@ -84,27 +72,18 @@ impl SourceCluster {
         };
 
         // The leader has answered, so `members.node` is its id.
-        let address = |id| members.get(id)?.address.as_ref()?.socket();
-        let addresses = members.members.iter().filter_map(|member| address(member.id)).collect();
-        Ok(Self { id, configured_at: members.index, members: addresses, leader: address(members.node) })
+        let leader = members.get(members.node).and_then(|leader| leader.address.as_ref()?.socket());
+        Ok(Self { id, configured_at: members.index, leader })
     }
 
     /// Returns the servers to ask for an image, in order, given the ranked `servers` that have responded.
     fn order_servers(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
-        if self.id.is_some() {
-            // Add the leader as a last resort. At cluster version 1, a follower of release 0.2.0 or earlier cannot
-            // report the id, and it may be the only listed server.
-            if let Some(leader) = self.leader
-                && !servers.contains(&leader)
-            {
-                servers.push(leader);
-            }
-        } else if servers.iter().any(|server| self.members.contains(server)) {
-            // Without an id, only its address shows that a server is a member. If no address matches, as behind a
-            // forwarded port, keep all servers.
-            servers.retain(|server| self.members.contains(server));
+        // Add the leader as a last resort, because the only listed server may lag.
+        if let Some(leader) = self.leader
+            && !servers.contains(&leader)
+        {
+            servers.push(leader);
         }
-
         servers
     }
 
@@ -291,7 +270,7 @@ async fn hold_member_image(
     for server in cluster.order_servers(ranked) {
         match hold_image_on_server(cluster, server, endpoints, timeout, at_least).await {
             Ok(held) => return Ok(held),
-            // This member may run an old release, or lag. Try the next member.
+            // This member may lag. Try the next member.
             Err(error) => failed = error,
         }
     }
@@ -309,16 +288,9 @@ async fn hold_image_on_server(
     let mut member = AdminConnection::connect(server, endpoints(server)?, timeout).await?;
 
     // Ask for the server's cluster id, which an image at cluster version 1 lacks.
-    let answer = member.request(RequestBody::ClusterInfo).await;
-    let reported = match answer {
-        Ok(ResponseBody::ClusterInfo(info)) => info.cluster_id,
-        Ok(other) => return Err(unexpected_response(&other)),
-        // Releases up to 0.2.0 may close the connection after a request that they cannot decode.
-        Err(Error::Unsupported(_)) => {
-            member = AdminConnection::connect(server, endpoints(server)?, timeout).await?;
-            None
-        }
-        Err(error) => return Err(error),
+    let reported = match member.request(RequestBody::ClusterInfo).await? {
+        ResponseBody::ClusterInfo(info) => info.cluster_id,
+        other => return Err(unexpected_response(&other)),
     };
 
     // Refuse a node of another cluster before asking for its image, because it may never reach `at_least`.
@@ -432,16 +404,10 @@ mod tests {
     }
 
     #[test]
-    fn without_a_cluster_id_a_backup_asks_only_servers_listed_as_members() {
-        let [leader, follower, stranger] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let cluster = SourceCluster {
-            members: vec![leader, follower],
-            leader: Some(leader),
-            ..SourceCluster::default()
-        };
-        assert_eq!(cluster.order_servers(vec![stranger, follower]), [follower]);
-        assert_eq!(cluster.order_servers(vec![stranger]), [stranger], "a forwarded port");
-        let cluster = SourceCluster { id: Some(ClusterUuid::from_bytes([1; 16])), ..cluster };
-        assert_eq!(cluster.order_servers(vec![stranger, follower]), [stranger, follower, leader]);
+    fn a_backup_asks_an_unlisted_leader_last() {
+        let [leader, follower] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let cluster = SourceCluster { leader: Some(leader), ..SourceCluster::default() };
+        assert_eq!(cluster.order_servers(vec![follower]), [follower, leader]);
+        assert_eq!(cluster.order_servers(vec![follower, leader]), [follower, leader]);
     }
 }

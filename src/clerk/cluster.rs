@@ -15,7 +15,7 @@ use crate::wire::cluster::ClusterUuid;
 /// # The cluster id
 impl Clerk {
     /// Returns the id of this client's current cluster. Returns `None` before the first call, and if the servers have
-    /// no id or run version 0.2.0 or earlier.
+    /// no id.
     ///
     /// A client stays with its cluster while any server of that cluster responds, unless it finds a server of a later
     /// restore. When it changes cluster, calls sent to the old cluster fail, locks are lost, watches get a gap and

@@ -115,8 +115,7 @@ pub enum Error {
     /// The server rejected the request as invalid: a bug, or a server of another version.
     #[error("refused: {0}")]
     Protocol(String),
-    /// Some members do not support the request, a transaction for example. Upgrade them, or wait until the upgrade is
-    /// final.
+    /// Some members are too old for the request. Upgrade them, or wait until the upgrade is final.
     #[error("this cluster cannot do that yet: {0}")]
     Unsupported(String),
     /// The transaction was aborted: its conditions were met, but a step failed. Nothing has changed.
@@ -199,7 +198,7 @@ pub enum Error {
     /// remaining data fits in the free space. They may take twice the size of map that the node can keep in memory, and at
     /// most 768 MiB. After that, deletes are refused too.
     ///
-    /// The error names up to three members that lack space. A client of release 0.7.0 or older learns of at most one.
+    /// The error names up to three members that lack space.
     #[error("{}", quota_message(*used, *quota, *set_by))]
     #[non_exhaustive]
     QuotaExceeded {
@@ -207,7 +206,7 @@ pub enum Error {
         used: u64,
         /// Its quota in bytes.
         quota: u64,
-        /// What determines the quota. `None` if the leader runs version 0.3.0, which does not report it.
+        /// What determines the quota. This is always `Some`.
         set_by: Option<QuotaSource>,
     },
     /// The [rights](crate::net::identity::Rights) in this client's certificate do not cover a key of the call. The call
@@ -481,8 +480,8 @@ fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
     let memory = match set_by {
         Some(QuotaSource::Ttls) => {
             return format!(
-                "{usage} by TTLs, which stay in memory below cluster version 5: run all members with release 0.5.0 or later and \
-                 without `max_protocol`, delete keys that have one, or add memory"
+                "{usage} by TTLs, which stay in memory below cluster version 5: upgrade all members, \
+                 delete keys that have one, or add memory"
             );
         }
         Some(source @ QuotaSource::Merge { id: None, .. }) => {
@@ -515,8 +514,6 @@ fn limit_from_message(text: &str) -> Option<Limit> {
         (LimitError::VALUE_TOO_LONG_MESSAGE_PREFIX, Limit::ValueLength),
     ];
 
-    // Servers up to 0.2.0 start the refusal of a read with an article.
-    let text = text.strip_prefix("a ").unwrap_or(text);
     prefixes.into_iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, limit)| limit)
 }
 
@@ -538,18 +535,18 @@ impl From<Refusal> for Error {
                 Self::Unsupported(format!("waiting for {waits_for}"))
             }
             Refusal::AdminRequest(AdminError::Older { ids }) if ids.is_empty() => {
-                Self::Unsupported("the leader is too old, upgrade all members".into())
+                Self::Unsupported("a member is too old, upgrade all members".into())
             }
             Refusal::AdminRequest(AdminError::Older { ids }) => {
                 let ids = ids.iter().map(|id| id.0).collect::<Vec<_>>();
-                Self::Unsupported(format!("nodes {ids:?} support only protocol version 1, upgrade them"))
+                Self::Unsupported(format!("nodes {ids:?} are too old, upgrade them"))
             }
             Refusal::AdminRequest(error) => Self::Protocol(error.to_string()),
             Refusal::NotAllowed => Self::NotAllowed,
             Refusal::PermissionDenied { key, is_range, is_write } => {
                 Self::PermissionDenied { key, is_range, is_write }
             }
-            Refusal::QuotaExceeded { used, quota } => Self::QuotaExceeded { used, quota, set_by: None },
+            Refusal::Unused => Self::Protocol("the server gave no reason".into()),
             Refusal::AtQuota { used, quota, set_by } => {
                 Self::QuotaExceeded { used, quota, set_by: Some(set_by) }
             }

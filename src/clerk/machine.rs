@@ -37,8 +37,6 @@
 //!   runs.
 //! - A *change of cluster* happens when the client's addresses lead to a cluster that was restored or bootstrapped
 //!   again. It ends the calls that are *bound* to the old cluster, for example by having been sent there.
-//! - A *release* is a version of this crate. Later releases have added requests, and a cluster may mix releases, so the
-//!   client tracks which requests each server can decode.
 //!
 //! # Submodules
 //!
@@ -122,7 +120,7 @@ pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, Serve
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
-use crate::wire::members::{Address, AdminError};
+use crate::wire::members::Address;
 
 /// The first pause of the exponential backoff while a server is busy.
 const BUSY_BACKOFF_MIN: Duration = Duration::from_millis(5);
@@ -649,22 +647,12 @@ impl ClientMachine {
 
     /// Sends the next attempt of a ready call. Afterwards the call is sent, blocked or finished, but never ready.
     ///
-    /// It adapts the request to the chosen server, records the attempt so that the response finds its call, and starts
-    /// the timer that detects a silent server.
+    /// It records the attempt so that the response finds its call, and starts the timer that detects a silent server.
     fn send_call(&mut self, id: CallId) {
         let Some(body) = self.request_body_for(id) else { return };
         self.reconnect_own_member_for(id);
         let server = self.choose_server(id);
         let request = self.next_request_id();
-
-        // If the server is too old for a newer kind of read, send a plain linearizable read. If it cannot decode the
-        // request even then, fail the call: the server's refusal would not name the request, and so would put other
-        // calls in doubt.
-        let body = self.downgrade_request(server, body);
-        if self.is_too_old_for(server, &body) {
-            let refusal = Refusal::AdminRequest(AdminError::Older { ids: Vec::new() });
-            return self.finish_call(id, CallOutcome::NotDone(refusal));
-        }
 
         // A server that has no cluster id yet may turn out to belong to another cluster. Do not trust a read of its
         // local state, but make the read linearizable.
@@ -681,9 +669,8 @@ impl ClientMachine {
         self.requests.insert(request, id);
 
         // In a *turn*, the leader holds back other writes to a transaction's keys. The commit names the turn that it
-        // ends, if the server is of release 0.4.0 or later and so has turns.
-        let turn = if self.servers.supports_0_4(server) { call.turn } else { None };
-        let body = turns::attach_turn(body, turn);
+        // ends.
+        let body = turns::attach_turn(body, call.turn);
 
         // Start the silence timer. Most responses are due at once. The response to a long poll, which the server may
         // hold back, is due only when its wait is over, so the server does not owe that response yet.
@@ -697,14 +684,6 @@ impl ClientMachine {
         }
 
         self.outputs.push(ClientAction::Send(server, Request { id: request, body }));
-    }
-
-    /// Returns whether the release of `server` is too old to decode `body`.
-    #[inline]
-    fn is_too_old_for(&self, server: ServerId, body: &RequestBody) -> bool {
-        (body.needs_release_0_3() && !self.servers.supports_0_3(server))
-            || (body.needs_release_0_4() && !self.servers.supports_0_4(server))
-            || (body.needs_release_0_5() && !self.servers.supports_0_5(server))
     }
 
     /// Returns the request for a call's next attempt, or `None` if the call waits for a sequence number or has ended.

@@ -134,7 +134,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). [`Error::Unsupported`]: the leader runs version 0.1.0.
+    /// As [`get`](Self::get).
     pub async fn members(&self) -> Result<Members> {
         let countdown = DeadlineCountdown::start(self.deadline);
         loop {
@@ -248,7 +248,7 @@ impl Clerk {
     /// See [`MemberError`].
     pub async fn remove_member(&self, id: u64) -> Result<Members, MemberError> {
         let countdown = DeadlineCountdown::start(self.deadline);
-        // The question serves only a warning, so it gets a part of the time. An old server may not know it.
+        // The question serves only a warning, so it gets a part of the time.
         let is_unknown =
             self.is_unknown_id(id, DeadlineCountdown::start(self.deadline / 4)).await.unwrap_or(false);
 
@@ -415,12 +415,6 @@ impl Clerk {
                     unfinished = Some(error);
                     tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await;
                 }
-                // `Older` without ids means that the server itself is of release 0.1.0. It cannot decode the request,
-                // and so cannot name the leader. Listing the members directs the client to the leader, or fails if the
-                // leader is as old.
-                Ok(Some(AdminError::Older { ids })) if ids.is_empty() => {
-                    clerk.members().await?;
-                }
                 Ok(Some(refusal)) => return Ok(AdminVerdict::Refused(refusal)),
                 Ok(None) => return Ok(AdminVerdict::Granted),
                 // An earlier "in progress" response is more informative than the timeout.
@@ -434,13 +428,11 @@ impl Clerk {
         }
     }
 
-    /// Returns the cluster id that the client's current server reports. Servers up to version 0.2.0 report none.
+    /// Returns the cluster id that the client's current server reports. `None` if it has none yet.
     pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
-        match self.run_node_call(RequestBody::ClusterInfo).await {
-            Ok(ResponseBody::ClusterInfo(info)) => Ok(info.cluster_id),
-            Ok(other) => Err(unexpected_response(&other)),
-            Err(Error::Unsupported(_)) => Ok(None),
-            Err(error) => Err(error),
+        match self.run_node_call(RequestBody::ClusterInfo).await? {
+            ResponseBody::ClusterInfo(info) => Ok(info.cluster_id),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -484,15 +476,9 @@ enum AdminVerdict {
 /// Returns a description of what must still happen before the member `id` is a voter and that change is final. Returns
 /// `None` if nothing is missing.
 fn missing_step_to_voter(members: &Members, id: u64) -> Option<String> {
-    // `waits_for` describes the change that the leader is working on. Up to release 0.3.0, a leader lists a voter
-    // before its change is final, so check that there is no such change. If some member is still joining, the change is
-    // that member's, and does not concern `id`.
-    let is_any_joining = members.members.iter().any(|member| member.role == MemberRole::Joining);
-    let is_final = members.waits_for.is_none() || is_any_joining;
-
     let role = members.get(id).map(|member| member.role);
     match (role, &members.waits_for) {
-        (Some(MemberRole::Voter), _) if is_final => None,
+        (Some(MemberRole::Voter), _) => None,
         (None, _) => Some(format!("node {id} to join")),
         (Some(_), Some(change)) => Some(change.clone()),
         (Some(_), None) => Some(format!("node {id} to ask for a vote")),

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 
-use super::error::{Error, Result};
+use super::error::Result;
 use super::{Clerk, Snapshot, unexpected_response};
 use crate::kv::{
     ConditionalSelect, Direction, Keys, Page, Pair, ReadSnapshotSelection, SCAN_PAGE_PAIRS_MAX, Scan,
@@ -82,8 +82,7 @@ impl Clerk {
         self.pairs(keys)
     }
 
-    /// As [`pairs`](Self::pairs), in descending key order: each page is linearizable by itself. A server must be of
-    /// version 0.3.0 or later.
+    /// As [`pairs`](Self::pairs), in descending key order: each page is linearizable by itself.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -98,24 +97,14 @@ impl Clerk {
         Pairs::new(ScanPageSource::Map(self.with_one_cluster(), Direction::Descending), keys)
     }
 
-    /// Reads a page of which only the keys are needed. A server of version 0.4.0 or earlier cannot leave out the
-    /// values, and sends them too.
+    /// Reads a page of which only the keys are needed.
     pub(in crate::clerk) async fn scan_keys(&self, scan: Scan) -> Result<Page> {
-        match self.select_page(SelectTarget::KeyPage(scan.clone())).await {
-            Err(Error::Unsupported(_)) => self.scan(scan).await,
-            page => page,
-        }
+        self.select_page(SelectTarget::KeyPage(scan)).await
     }
 
-    /// Reads a page in descending key order. A server of version 0.4.0 or earlier reads backwards only in a read
-    /// snapshot, so one is opened for the page.
+    /// Reads a page in descending key order.
     async fn scan_back(&self, scan: Scan) -> Result<Page> {
-        match self.select_page(SelectTarget::PageBack(scan.clone())).await {
-            Err(Error::Unsupported(_)) => {
-                self.snapshot().await?.read_page(ReadSnapshotSelection::PageBack(scan)).await
-            }
-            page => page,
-        }
+        self.select_page(SelectTarget::PageBack(scan)).await
     }
 
     /// Reads a page in a single request. The request leaves no state on its server, and so can be resent to any other

@@ -68,11 +68,11 @@ impl Clerk {
 
     /// Returns the number of pairs under the prefix.
     ///
-    /// A member counts the pairs in a read snapshot. If the member is too old for snapshots, holds too many, or loses
-    /// this one, the client fetches the pairs and counts them itself.
+    /// A member counts the pairs in a read snapshot. If the member holds too many snapshots, or loses this one, the
+    /// client fetches the pairs and counts them itself.
     pub(super) async fn count_within_prefix(&self) -> Result<u64> {
         match self.count(Keys::prefix("")).await {
-            Err(Error::Unsupported(_) | Error::SnapshotExpired) => self.count_by_scan().await,
+            Err(Error::SnapshotExpired) => self.count_by_scan().await,
             Err(error) if error.limit() == Some(Limit::Snapshots) => self.count_by_scan().await,
             counted => counted,
         }

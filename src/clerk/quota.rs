@@ -21,8 +21,7 @@ impl Clerk {
     /// [`Error::QuotaExceeded`](crate::Error::QuotaExceeded).
     ///
     /// # Errors
-    /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota:
-    /// [`Error::Unsupported`](crate::Error::Unsupported).
+    /// As [`get`](Self::get).
     pub async fn quota(&self) -> Result<Quota> {
         let countdown = DeadlineCountdown::start(self.deadline);
 
@@ -73,9 +72,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`MemberError`]. The call needs a member's or an operator's identity. It fails if a member runs version
-    /// 0.2.0 or earlier, or keeps a downgrade to that version possible with
-    /// [`NodeOptions::max_protocol`](crate::NodeOptions::max_protocol).
+    /// See [`MemberError`]. The call needs a member's or an operator's identity.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
         if let Some(bytes) = bytes
             && bytes < QUOTA_BYTES_MIN
@@ -86,10 +83,6 @@ impl Clerk {
             )));
         }
 
-        // Read the quota first, which fails if the leader is too old to have one. Such a leader would not understand
-        // the admin request, and would not report that.
-        let countdown = DeadlineCountdown::start(self.deadline);
-        self.quota().await?;
-        self.with_deadline(countdown.remaining()).admin_request(AdminRequest::Quota(bytes)).await
+        self.admin_request(AdminRequest::Quota(bytes)).await
     }
 }

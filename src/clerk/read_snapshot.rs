@@ -84,8 +84,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: the member is
-    /// too old.
+    /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let clerk = self.with_one_cluster();
         let token = random_u64();
@@ -241,10 +240,10 @@ impl Snapshot {
         check_read_size(keys, request.memory_bytes() + keys * clerk.prefix.len())?;
 
         match clerk.run_query(Query::Snapshot(request.into()), clerk.reads).await {
-            // If the holder is disconnected, the read goes to another member. That member reports the snapshot as gone,
-            // or is too old to know read snapshots at all.
-            Ok(ResponseBody::Snapshot { response: ReadSnapshotResponse::Gone, .. })
-            | Err(Error::Unsupported(_)) => Err(Error::SnapshotExpired),
+            // If the holder is disconnected, the read goes to another member. That member reports the snapshot as gone.
+            Ok(ResponseBody::Snapshot { response: ReadSnapshotResponse::Gone, .. }) => {
+                Err(Error::SnapshotExpired)
+            }
             result => result,
         }
     }

@@ -51,7 +51,6 @@ impl Clerk {
             other.read_index().await?;
         }
 
-        // The releases up to 0.2.0 report no id.
         match (self.cluster_id(), other.cluster_id()) {
             (Some(ours), Some(theirs)) if ours != theirs => Err(Error::OtherMap),
             _ => Ok(()),

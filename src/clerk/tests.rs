@@ -33,6 +33,7 @@ use super::machine::{
 use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::AdminError;
+use crate::wire::quota::QuotaSource;
 use crate::wire::turn::HELD_WRITE_SEQUENCE_LAG_MAX;
 
 const A: ServerId = ServerId(0);
@@ -204,7 +205,7 @@ fn a_write_stays_unknown_if_its_retry_is_refused_while_an_earlier_attempt_is_in_
 /// A slow server refuses a write after the client has sent it again.
 #[test]
 fn a_write_whose_every_attempt_was_refused_is_not_in_doubt() {
-    for refusal in [Refusal::NoSpace, Refusal::QuotaExceeded { used: 2, quota: 1 }] {
+    for refusal in [Refusal::NoSpace, Refusal::AtQuota { used: 2, quota: 1, set_by: QuotaSource::Setting }] {
         let mut machine = client_with_session();
         let call = machine.start_write(ms(10), ms(60_000), put_command("x"));
         let first = take_only_request(&mut machine, A);
@@ -213,7 +214,8 @@ fn a_write_whose_every_attempt_was_refused_is_not_in_doubt() {
         machine.on_link_up(ms(401), B);
         let second = take_only_request(&mut machine, B);
         respond(&mut machine, 402, B, second.id, Err(refusal.clone()));
-        assert!(machine.take_outputs().is_empty(), "the first attempt may still be executed");
+        let cancellation = take_only_request(&mut machine, B).body;
+        assert!(matches!(cancellation, RequestBody::Transact(_)), "the first attempt may still be executed");
         respond(&mut machine, 403, A, first.id, Err(refusal.clone()));
         assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
     }
@@ -305,17 +307,6 @@ fn a_response_is_cheap_to_handle_while_many_writes_wait_for_a_sequence_number() 
         let first = asked.pop_front().expect("there are four");
         respond_written(&mut machine, 20, A, first);
     }
-}
-
-/// Servers of 0.1.0 cannot decode a transaction, and refuse it with request id 0.
-#[test]
-fn a_transaction_that_an_old_server_cannot_decode_fails_at_once() {
-    let mut machine = client_with_session();
-    let call = machine.start_transaction(ms(10), ms(1_000), Transaction::new().add("k", 1));
-    assert!(matches!(take_only_request(&mut machine, A).body, RequestBody::Transact(_)));
-    let older = Refusal::AdminRequest(AdminError::Older { ids: Vec::new() });
-    respond(&mut machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
-    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(older));
 }
 
 #[test]

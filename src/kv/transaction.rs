@@ -65,8 +65,8 @@ pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 /// ```
 ///
 /// All conditions are tested first. Steps run in the order in which they were added, and each sees the effects of
-/// earlier ones. A transaction holds up to 4,096 conditions and 4,096 steps (1,024 together while a member runs 0.4.0),
-/// and as many bytes as the longest key plus the longest value.
+/// earlier ones. A transaction holds up to 4,096 conditions and 4,096 steps, and as many bytes as
+/// the longest key plus the longest value.
 ///
 /// With the feature `json`, `put_in`, `when_absent` and their like take the keys and values
 /// of typed maps.
@@ -537,12 +537,6 @@ impl Transaction {
     #[doc(hidden)]
     pub fn parts(&self) -> (&[Condition], &[TransactionWriteStep]) {
         (&self.conditions, &self.steps)
-    }
-
-    /// Returns whether the transaction has more than [`NARROW_TRANSACTION_PARTS_MAX`] parts, and so needs cluster
-    /// version 5.
-    pub(crate) fn is_wide(&self) -> bool {
-        self.conditions.len() + self.steps.len() > NARROW_TRANSACTION_PARTS_MAX
     }
 
     pub(crate) fn conditions_mut(&mut self) -> &mut [Condition] {

@@ -16,8 +16,8 @@
 //! - An *image* is a point-in-time copy of the map, which a backup downloads in parts.
 //! - "Thesis" refers to Diego Ongaro's dissertation on Raft.
 //!
-//! Variants are encoded by their position, so they appear in the order in which releases added them. A client must not
-//! send a variant to a node that is too old for it: see [`RequestBody::needs_release_0_3`] and its siblings.
+//! Variants are encoded by their position, so a new one goes last, and needs a new version of the
+//! [client protocol](super::welcome).
 
 use std::net::SocketAddr;
 
@@ -32,7 +32,7 @@ use super::members::{Members, NodeInfo};
 use super::quota::{NAMED_MEMBERS_MAX, Quota, QuotaSource};
 pub use super::status::{Metrics, NodeStatus};
 use super::turn::TransactionTurnRequest;
-pub use super::welcome::{ClientHello, ReportedClusterId, ServerHello, ServerTiming, ServerWelcome};
+pub use super::welcome::{ClientHello, ServerTiming, ServerWelcome};
 use crate::codec::{self, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
@@ -144,7 +144,7 @@ pub enum RequestBody {
     Status,
     /// Asks for a BLAKE3 hash of the node's map and sessions at its applied index.
     Digest,
-    /// Asks for the node's metrics. Nodes of release 0.1.0 reject this and all later variants as not understood.
+    /// Asks for the node's metrics.
     Metrics,
     /// Takes a point-in-time image of the map, for a backup.
     Image {
@@ -174,15 +174,14 @@ pub enum RequestBody {
     },
     /// Asks for the node's [`NodeInfo`].
     NodeInfo,
-    /// Asks which cluster the node belongs to. Nodes of release 0.2.0 reject this and all later variants as not
-    /// understood.
+    /// Asks which cluster the node belongs to.
     ClusterInfo,
     /// Bootstraps a cluster on the node.
     Init(ClusterInitRequest),
     /// Asks for the map's quota and its current size.
     Quota,
     /// The same as one [`RequestBody::Write`] or [`RequestBody::Transact`] for each write of the batch, with
-    /// consecutive ids that start at this request's id. Transactions in a batch need client protocol 4 (release 0.4.0).
+    /// consecutive ids that start at this request's id.
     WriteBatch(WriteBatch),
     /// Asks for the node's [`NodeAddresses`]. Only a node whose metrics include
     /// [`WRONG_ADDRESSES_GAUGE`](super::addresses::WRONG_ADDRESSES_GAUGE) understands this request.
@@ -197,7 +196,7 @@ pub enum RequestBody {
     /// Takes or ends a [turn](super::turn), during which a transaction has some keys to itself.
     Turn(Box<TransactionTurnRequest>),
     /// A [`RequestBody::Read`] from a client in a follower's process. Its *stamp* is that follower's statement that it
-    /// follows the leader, which can save the leader a round of heartbeats. Needs client protocol 5 (release 0.5.0).
+    /// follows the leader, which can save the leader a round of heartbeats.
     StampedRead {
         /// The follower's stamp at a moment after the call began.
         stamp: ReadStamp,
@@ -230,43 +229,6 @@ impl RequestBody {
             Self::WriteBatch(batch) => Some(batch.request_id_at(0)),
             _ => None,
         }
-    }
-
-    /// Returns whether the request uses a feature of release 0.5.0, which earlier servers cannot decode.
-    pub fn needs_release_0_5(&self) -> bool {
-        match self {
-            Self::Transact(transact) => transact.transaction.is_wide(),
-            Self::StampedRead { .. } => true,
-            Self::Read(query)
-            | Self::Stale(query)
-            | Self::ReadAt { query, .. }
-            | Self::ReadAtLeader { query, .. } => {
-                matches!(query, Query::Select(select) if select.needs_client_protocol_5())
-            }
-            _ => false,
-        }
-    }
-
-    /// Returns whether the request uses a feature of release 0.4.0, which earlier servers cannot decode.
-    pub fn needs_release_0_4(&self) -> bool {
-        matches!(self, Self::ReadAtLeader { .. } | Self::Turn(_))
-    }
-
-    /// Returns whether the request uses a feature of release 0.3.0, which earlier servers cannot decode.
-    pub fn needs_release_0_3(&self) -> bool {
-        if let Self::Read(query) | Self::Stale(query) | Self::ReadAt { query, .. } = self {
-            return matches!(query, Query::Entry { .. } | Query::Snapshot(_));
-        }
-
-        matches!(
-            self,
-            Self::ClusterInfo
-                | Self::Init(_)
-                | Self::Quota
-                | Self::Addresses
-                | Self::WriteBatch(_)
-                | Self::AdminRequest(AdminRequest::Quota(_))
-        )
     }
 }
 
@@ -569,8 +531,7 @@ pub enum Refusal {
         what: String,
     },
     /// The client's session is unknown. It has expired or was closed, or its id belongs to another client, as can
-    /// happen after a cluster was bootstrapped again. Nodes of release 0.1.0 respond with `BadRequest` in the last
-    /// case.
+    /// happen after a cluster was bootstrapped again.
     SessionExpired,
     /// The cluster has as many sessions as it allows.
     SessionTableFull,
@@ -588,15 +549,9 @@ pub enum Refusal {
     AdminRequest(AdminError),
     /// The request needs the identity of a member, or of a client named `operator`.
     NotAllowed,
-    /// The older form of [`AtQuota`](Self::AtQuota), which is used if the node or the client is of release 0.3.0.
-    QuotaExceeded {
-        /// The map's size in bytes.
-        used: u64,
-        /// The map's quota in bytes.
-        quota: u64,
-    },
-    /// The client's certificate does not permit access to a key of the request. Clients of release 0.2.0 and earlier
-    /// never get this refusal, because they cannot load a certificate that restricts keys.
+    /// Never sent. It keeps the positions of the later variants.
+    Unused,
+    /// The client's certificate does not permit access to a key of the request.
     PermissionDenied {
         /// The key, or where the range starts.
         #[serde(with = "octets")]
@@ -606,8 +561,7 @@ pub enum Refusal {
         /// Whether the access was a write.
         is_write: bool,
     },
-    /// The write would grow the map beyond its quota. Clients of release 0.3.0 get `QuotaExceeded` instead, and earlier
-    /// clients get `NoSpace`.
+    /// The write would grow the map beyond its quota.
     AtQuota {
         /// The map's size in bytes.
         used: u64,
@@ -616,11 +570,9 @@ pub enum Refusal {
         /// What determines the quota.
         set_by: QuotaSource,
     },
-    /// The node has been out of file descriptors for its log or its tables for a long time. Clients of release 0.4.0
-    /// and earlier get `Busy` instead.
+    /// The node has been out of file descriptors for its log or its tables for a long time.
     NoDescriptors,
-    /// Like [`NotLeader`](Self::NotLeader), but from a node that currently serves no requests. Clients of release 0.4.0
-    /// and earlier get `NotLeader` instead.
+    /// Like [`NotLeader`](Self::NotLeader), but from a node that currently serves no requests.
     NotServing {
         /// The leader and its address, if known.
         leader: Option<(NodeId, SocketAddr)>,
@@ -628,8 +580,7 @@ pub enum Refusal {
         #[serde(with = "text")]
         why: String,
     },
-    /// No quorum has the disk space for a write that stores a value. Clients of release 0.7.0 and earlier get `NoSpace`
-    /// if `is_full`, and otherwise `AtQuota` with the first member.
+    /// No quorum has the disk space for a write that stores a value.
     ShortOfSpace {
         /// The ids of the voters that lack space, filled up with zeros.
         members: [u64; NAMED_MEMBERS_MAX],
@@ -640,8 +591,7 @@ pub enum Refusal {
         /// Whether deletes are refused too.
         is_full: bool,
     },
-    /// Like [`NotLeader`](Self::NotLeader) without a leader, from a node that can tell why it has none. Clients of release
-    /// 0.7.0 and earlier get `NotLeader` instead.
+    /// Like [`NotLeader`](Self::NotLeader) without a leader, from a node that can tell why it has none.
     Leaderless {
         /// What the node waits for.
         #[serde(with = "text")]

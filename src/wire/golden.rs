@@ -11,8 +11,8 @@ use raftmap_storage::types::{
 
 use super::WireError;
 use super::client::{
-    ClientHello, NodeStatus, Query, Refusal, ReportedClusterId, Request, RequestBody, Response, ResponseBody,
-    ServerWelcome, decode_request, decode_response, encode_request, encode_response,
+    ClientHello, NodeStatus, Query, Refusal, Request, RequestBody, Response, ResponseBody, ServerWelcome,
+    decode_request, decode_response, encode_request, encode_response,
 };
 use super::cluster::{
     BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommittedEntryFingerprint, InitialMember,
@@ -347,13 +347,12 @@ fn address_requests_and_responses_have_their_golden_bytes() {
 }
 
 #[test]
-fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients() {
+fn quota_messages_have_their_golden_bytes() {
     check_request(RequestBody::Quota, "0511");
     check_request(RequestBody::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");
     check_request(RequestBody::AdminRequest(AdminRequest::Quota(None)), "050b0500");
     let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8), set_by: None };
     check_response(Ok(ResponseBody::Quota(quota)), "050012070108000108");
-    check_response(Err(Refusal::QuotaExceeded { used: 7, quota: 8 }), "05010b0708");
     let at_quota = |set_by| Refusal::AtQuota { used: 7, quota: 8, set_by };
     check_response(Err(at_quota(super::quota::QuotaSource::Setting)), "05010d070800");
     check_response(Err(at_quota(super::quota::QuotaSource::Member { id: 3, memory: 9 })), "05010d0708010309");
@@ -363,50 +362,12 @@ fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients()
         "05010d070803010209",
     );
     check_response(Err(at_quota(super::quota::QuotaSource::Ttls)), "05010d070804");
-
-    let named = at_quota(super::quota::QuotaSource::Setting);
-    for (protocol_max, expected) in
-        [(2, Refusal::NoSpace), (3, Refusal::QuotaExceeded { used: 7, quota: 8 }), (4, named.clone())]
-    {
-        let mut refusal = named.clone();
-        ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
-        assert_eq!(refusal, expected);
-    }
-    let no_room = at_quota(super::quota::QuotaSource::merge(Some(2), 8, 7));
-    check_response(Err(no_room.clone()), "05010d07080501020807");
+    check_response(Err(at_quota(super::quota::QuotaSource::merge(Some(2), 8, 7))), "05010d07080501020807");
     check_response(Err(Refusal::NoDescriptors), "05010e");
-    let not_serving = Refusal::NotServing { leader: None, why: "w".into() };
-    check_response(Err(not_serving.clone()), "05010f000177");
-    for (named, earlier) in [
-        (no_room, Refusal::NoSpace),
-        (Refusal::NoDescriptors, Refusal::Busy),
-        (not_serving, Refusal::NotLeader { leader: None }),
-    ] {
-        for (protocol_max, expected) in [(4, earlier), (5, named.clone())] {
-            let mut refusal = named.clone();
-            ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
-            assert_eq!(refusal, expected);
-        }
-    }
-    let leaderless = Refusal::Leaderless { why: "w".into() };
-    check_response(Err(leaderless.clone()), "0501110177");
-    for (protocol_max, expected) in [(5, Refusal::NotLeader { leader: None }), (6, leaderless.clone())] {
-        let mut refusal = leaderless.clone();
-        ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
-        assert_eq!(refusal, expected);
-    }
-    let short = |is_full| Refusal::ShortOfSpace { members: [2, 3, 0], space: 8, needed: 7, is_full };
-    check_response(Err(short(true)), "050110020300080701");
-    for (protocol_max, is_full, expected) in [
-        (4, false, Refusal::NoSpace),
-        (5, false, at_quota(super::quota::QuotaSource::merge(Some(2), 8, 7))),
-        (5, true, Refusal::NoSpace),
-        (6, true, short(true)),
-    ] {
-        let mut refusal = short(is_full);
-        ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
-        assert_eq!(refusal, expected);
-    }
+    check_response(Err(Refusal::NotServing { leader: None, why: "w".into() }), "05010f000177");
+    check_response(Err(Refusal::Leaderless { why: "w".into() }), "0501110177");
+    let short = Refusal::ShortOfSpace { members: [2, 3, 0], space: 8, needed: 7, is_full: true };
+    check_response(Err(short), "050110020300080701");
     let key = Bytes::from_static(b"k");
     check_response(Err(Refusal::PermissionDenied { key, is_range: false, is_write: true }), "05010c016b0001");
 }
@@ -485,44 +446,24 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
 }
 
 #[test]
-fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
-    let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
-    let welcome =
-        |era, cluster| ServerWelcome { node: NodeId(7), era, cluster, timing: None, is_since_0_5: false };
-    let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
-    let newest = |cluster| ServerWelcome { timing, is_since_0_5: true, ..welcome(3, cluster) };
-    let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
-    let with_id = format!("03070301{}", "ab".repeat(16));
-    let of_fourth = format!("04{}0a32", &with_id[2..]);
-    let of_newest = format!("05{}", &of_fourth[2..]);
-    for (hello, cluster, client_hello, response, read) in [
-        (up_to(1), id, "0101", "0107", welcome(0, ReportedClusterId::NotReported)),
-        (up_to(2), id, "0102", "020703", welcome(3, ReportedClusterId::NotReported)),
-        (
-            ClientHello::CURRENT,
-            ReportedClusterId::NoId,
-            "0106",
-            "050703000a32",
-            newest(ReportedClusterId::NoId),
-        ),
-        (up_to(3), id, "0103", &with_id, welcome(3, id)),
-        (up_to(4), id, "0104", &of_fourth, ServerWelcome { is_since_0_5: false, ..newest(id) }),
-        (up_to(5), id, "0105", &of_newest, newest(id)),
-        (ClientHello::CURRENT, id, "0106", &of_newest, newest(id)),
-    ] {
-        let bytes = newest(cluster).encode(&hello).expect("encodes");
-        assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [client_hello, response]);
-        assert_eq!(ServerWelcome::decode(&bytes), Ok(read));
+fn client_hellos_and_welcomes_have_their_golden_bytes() {
+    assert_eq!(hex(&ClientHello::CURRENT.encode().expect("encodes")), "0106");
+
+    let timing = super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 };
+    let with_id = format!("05070301{}0a32", "ab".repeat(16));
+    for (cluster, golden) in [(None, "050703000a32"), (Some(ClusterUuid::from_bytes([0xab; 16])), &with_id)] {
+        let welcome = ServerWelcome { node: NodeId(7), era: 3, cluster, timing };
+        let bytes = welcome.encode().expect("encodes");
+        assert_eq!(hex(&bytes), golden);
+        assert_eq!(ServerWelcome::check_protocol(&bytes), Ok(()));
+        assert_eq!(ServerWelcome::decode(&bytes), Ok(welcome));
+
+        let notice = welcome.encode_notice().expect("encodes");
+        assert_eq!(hex(&notice), format!("0002{golden}"));
+        assert_eq!(ServerWelcome::decode_notice(&notice), Some(welcome));
+        assert!(decode_response(&notice).is_err());
     }
-    assert_eq!(
-        hex(&newest(id).encode_notice(&ClientHello::CURRENT).expect("encodes")),
-        format!("0002{of_newest}")
-    );
-    let notice = newest(id).encode_notice(&up_to(3)).expect("encodes");
-    assert_eq!(hex(&notice), format!("0002{with_id}"));
-    assert_eq!(ServerWelcome::decode_notice(&notice), Some(welcome(3, id)));
-    assert!(decode_response(&notice).is_err());
-    assert!(ServerWelcome::decode(&[1, 7, 3]).is_err());
+    assert!(ServerWelcome::decode(&[6, 7, 3, 0, 10, 50]).is_err());
 }
 
 #[test]
@@ -809,7 +750,6 @@ fn read_snapshot_messages_have_their_golden_bytes() {
         (ReadSnapshotRequest::Close(id), "020607"),
     ] {
         let body = RequestBody::Read(Query::Snapshot(request.into()));
-        assert!(body.needs_release_0_3());
         check_request(body, &format!("050306{golden}"));
     }
     for (response, golden) in [

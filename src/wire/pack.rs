@@ -8,7 +8,7 @@
 //! then for each message: its length (u16 LE), and its bytes as if it had a frame of its own
 //! ```
 //!
-//! A client sends packs to servers that support client protocol 3 (release 0.3.0). A server sends packs only to clients
+//! A server sends packs only to clients
 //! that have sent one.
 
 use serde::Serialize;

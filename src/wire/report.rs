@@ -90,8 +90,7 @@ impl fmt::Display for Readiness {
 }
 
 impl NodeReport {
-    /// The requests for the optional parts, in the order in which releases added them. An older node may close the
-    /// connection at the first request that it cannot decode, and has by then received all that it knows.
+    /// The requests for the optional parts.
     pub(crate) const OPTIONAL_REQUESTS: [RequestBody; 4] =
         [RequestBody::Metrics, RequestBody::Members, RequestBody::NodeInfo, RequestBody::ClusterInfo];
 
@@ -135,7 +134,6 @@ impl NodeReport {
             return Readiness::NotAMember { waits_for };
         }
 
-        // A node of release 0.1.0 lists no members. It counts as a member, because that release has only voters.
         if let Some(members) = &self.members
             && !self.is_voter_or_learner(members)
         {

@@ -8,7 +8,7 @@
 //! 3. The client sends [`TransactionTurnRequest::Commit`] or [`TransactionTurnRequest::End`]. If neither arrives in
 //!    time, the turn expires.
 //!
-//! Turns need client protocol 4 (release 0.4.0). The leader's side is in `replica/machine/turns.rs`.
+//! The leader's side is in `replica/machine/turns.rs`.
 
 use std::time::Duration;
 

@@ -216,29 +216,20 @@ fn a_typed_load_returns_typed_rows() {
     assert_eq!((failed.stored, failed.unstored), (1, vec![half(5_000), half(5_001)]));
 }
 
-/// Protocol 1 is that of release 0.1.0, which has no transactions.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_loads_a_cluster_of_any_version_and_with_small_limits() {
-    for protocol in [1, 3] {
-        let mut nodes = Nodes::prepare(3);
-        for config in nodes.configs.values_mut() {
-            config.limits = Limits { key_bytes: 100, value_bytes: 2_000, ..Limits::default() };
-        }
-        for id in 1..=3 {
-            nodes.spawn_with(id, |options| options.max_protocol(protocol)).await;
-        }
-        let clerk = Clerk::connect(&[nodes.address(2)], &ConnectOptions::default()).unwrap();
-        let clerk = clerk.with_deadline(DEADLINE);
-        let spawned = clerk.clone();
-        let rows = rows(1_500).chain([("row/00000".into(), "again".into())]);
-        assert_eq!(tokio::spawn(async move { spawned.load(rows).await }).await.unwrap().unwrap(), 1_501);
-        assert_eq!(clerk.len().await.unwrap(), 1_500);
-        assert_eq!(clerk.get("row/00000").await.unwrap().unwrap().value, "again");
+async fn a_client_loads_a_cluster_with_small_limits() {
+    let limits = Limits { key_bytes: 100, value_bytes: 2_000, ..Limits::default() };
+    let nodes = Nodes::start_with(3, |config| config.limits = limits).await;
+    let clerk = Clerk::connect(&[nodes.address(2)], &ConnectOptions::default()).unwrap();
+    let clerk = clerk.with_deadline(DEADLINE);
+    let spawned = clerk.clone();
+    let rows = rows(1_500).chain([("row/00000".into(), "again".into())]);
+    assert_eq!(tokio::spawn(async move { spawned.load(rows).await }).await.unwrap().unwrap(), 1_501);
+    assert_eq!(clerk.len().await.unwrap(), 1_500);
+    assert_eq!(clerk.get("row/00000").await.unwrap().unwrap().value, "again");
 
-        let failed = clerk.load([("a", vec![]), ("b", vec![0; 2_001]), ("c", vec![])]).await.unwrap_err();
-        let in_doubt = if protocol == 1 { 2 } else { 0 };
-        assert_eq!((failed.stored, failed.unstored.len(), failed.in_doubt), (1, 2, in_doubt), "{failed:?}");
-    }
+    let failed = clerk.load([("a", vec![]), ("b", vec![0; 2_001]), ("c", vec![])]).await.unwrap_err();
+    assert_eq!((failed.stored, failed.unstored.len(), failed.in_doubt), (1, 2, 0), "{failed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

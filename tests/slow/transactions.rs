@@ -73,9 +73,6 @@ fn a_ttl_is_set_and_extended_until_the_key_expires() {
 fn members_limited_to_protocol_1_refuse_transactions_with_an_explanation() {
     let node = SingleNode::start(&["--max-protocol", "1"]);
     let refused = node.call(&["add", "visits"]).expect_code(4);
-    assert!(
-        refused.stderr.contains("protocol version 1") && refused.stderr.contains("upgrade"),
-        "{refused:?}"
-    );
+    assert!(refused.stderr.contains("too old") && refused.stderr.contains("upgrade"), "{refused:?}");
     node.call(&["get", "visits"]).expect_code(1);
 }

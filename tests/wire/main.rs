@@ -19,6 +19,7 @@ mod links;
 mod nodes;
 mod peers;
 mod ports;
+mod protocols;
 mod relay;
 mod snapshots;
 mod world;

@@ -8,9 +8,6 @@
 //!
 //! Only one transaction is in flight at a time, so the stored rows are always the first ones, and a failed load can be
 //! resumed.
-//!
-//! A cluster at *cluster version 1*, the feature set of release 0.1.0, has no transactions. There the load uses
-//! independent puts.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -250,8 +247,6 @@ struct BulkLoad {
     block: BytesMut,
     /// The maximum size of the next transaction in bytes. A refusal lowers the budget, and each commit raises it again.
     budget: usize,
-    /// Whether the cluster supports transactions. This is assumed until the cluster refuses one as unsupported.
-    has_transactions: bool,
     /// The TTL of every key in milliseconds, or `None` if the keys do not expire.
     ttl_ms: Option<u64>,
     /// The number of rows stored so far.
@@ -269,7 +264,6 @@ impl BulkLoad {
             queued_bytes: 0,
             block: BytesMut::new(),
             budget: BULK_LOAD_TRANSACTION_BYTES_MAX,
-            has_transactions: true,
             ttl_ms: ttl.map(ttl_as_millis),
             stored: 0,
             in_doubt: 0,
@@ -319,16 +313,12 @@ impl BulkLoad {
                 return Ok(());
             }
 
-            if self.has_transactions {
-                self.commit_next().await?;
-            } else {
-                self.store_by_puts().await?;
-            }
+            self.commit_next().await?;
         }
     }
 
     /// Tries to commit the front of the queue as one transaction. `Ok` means that the load can go on: either the pairs
-    /// are stored, or the next attempt will be made differently.
+    /// are stored, or the next attempt will be smaller.
     async fn commit_next(&mut self) -> Result<()> {
         // Take as many pairs as fit the budget, and at least one.
         let mut count = 0;
@@ -349,7 +339,6 @@ impl BulkLoad {
                 let raised = self.budget + self.budget.div_ceil(BUDGET_GROWTH_DIVISOR);
                 self.budget = BULK_LOAD_TRANSACTION_BYTES_MAX.min(raised);
             }
-            Err(Error::Unsupported(_)) if self.ttl_ms.is_none() => self.has_transactions = false,
             // The refusal may be due to the transaction's size or to one of its later pairs. Try half as many bytes.
             Err(
                 Error::TooLarge(_)
@@ -363,26 +352,6 @@ impl BulkLoad {
             }
         }
         Ok(())
-    }
-
-    /// Stores the queue by independent puts, for a cluster without transactions. Later puts may succeed after one has
-    /// failed.
-    async fn store_by_puts(&mut self) -> Result<()> {
-        let Err(failure) = self.clerk.put_many(self.queue.clone()).await else {
-            self.mark_stored(self.queue.len());
-            return Ok(());
-        };
-
-        // Only the pairs before the first failure count as stored. The others are in doubt, up to the last that may be
-        // stored.
-        self.mark_stored(failure.failed);
-        let rest = failure.results.get(failure.failed..).unwrap_or_default();
-        let may_be_stored = |result: &Result<u64>| match result {
-            Ok(_) => true,
-            Err(error) => error.is_in_doubt(),
-        };
-        self.in_doubt = rest.iter().rposition(may_be_stored).map_or(0, |last| last + 1);
-        Err(failure.into())
     }
 
     /// Records that the first `count` pairs of the queue are stored, and removes them from the queue.

@@ -623,7 +623,7 @@ impl ClientDriverState {
         }
         if let ServerLink::Remote(handle) = &connection.link {
             let welcome = handle.welcome();
-            self.machine.on_welcome(server, welcome.node, welcome.timing);
+            self.machine.on_welcome(server, welcome.node, Some(welcome.timing));
         }
         let info = connection.link.cluster_info();
         if let Some(slot) = self.links.get_mut(server.0) {

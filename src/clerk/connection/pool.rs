@@ -22,9 +22,7 @@ use raftmap_net::{ClientConnection, ClientEndpoint, NodeConnectError, ReplyHandl
 use super::link::{ConnectionListener, SendOutcome};
 use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
-use crate::wire::client::{
-    ClientHello, ReportedClusterId, Request, Response, ServerWelcome, decode_response, encode_request,
-};
+use crate::wire::client::{ClientHello, Request, Response, ServerWelcome, decode_response, encode_request};
 use crate::wire::{WireError, pack};
 
 /// The maximum number of clients on one connection. With more, they would wait long for each other's large values.
@@ -144,7 +142,7 @@ fn take_first_free_slot(
 struct SharedConnection {
     connection: ClientConnection,
     slots: Arc<Mutex<SlotTable>>,
-    /// The server's first message, with its node id, cluster and protocol version.
+    /// The server's first message, with its node id, cluster and timing.
     welcome: ServerWelcome,
 }
 
@@ -163,6 +161,10 @@ impl SharedConnection {
         let replies = ResponseRouter(slots.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
 
+        ServerWelcome::check_protocol(connection.hello()).map_err(|why| ConnectFailure {
+            why: format!("{address} {why}"),
+            cause: ConnectFailureKind::Refusal,
+        })?;
         let welcome = ServerWelcome::decode(connection.hello()).map_err(malformed)?;
         Ok(Self { connection, slots, welcome })
     }
@@ -185,11 +187,9 @@ pub(crate) struct PooledConnectionHandle {
 impl PooledConnectionHandle {
     /// Returns what the server last reported about its cluster.
     pub(in crate::clerk) fn cluster_info(&self) -> ServerClusterInfo {
-        let ServerWelcome { era, cluster, timing, is_since_0_5, .. } =
+        let ServerWelcome { era, cluster, .. } =
             lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
-
-        // A server reports its timing from release 0.4.0 on.
-        ServerClusterInfo { era: Some(era), cluster, is_since_0_4: timing.is_some(), is_since_0_5 }
+        ServerClusterInfo { era: Some(era), cluster }
     }
 
     /// Returns the server's first message on this connection.
@@ -205,13 +205,11 @@ impl PooledConnectionHandle {
     /// Tags a request with this client's slot, encodes it, and queues it on the connection.
     pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
         let request = Request { id: request.id | (self.number << REQUEST_ID_CLIENT_SLOT_SHIFT), ..request };
-        let SharedConnection { connection, welcome, .. } = &*self.shared;
+        let connection = &self.shared.connection;
 
-        // A small request may be *packed* into one frame with others. A server supports that if its release is recent
-        // enough to report on its cluster id.
+        // A small request may be *packed* into one frame with others.
         let length = request.approximate_len();
-        let supports_packs = welcome.cluster != ReportedClusterId::NotReported;
-        let may_pack = supports_packs && length <= pack::PACKED_MESSAGE_BYTES_MAX;
+        let may_pack = length <= pack::PACKED_MESSAGE_BYTES_MAX;
         let mut packed = Vec::with_capacity(if may_pack { length } else { 0 });
         let is_packed = may_pack && pack::try_encode_packed(&request, &mut packed);
 
@@ -281,7 +279,7 @@ impl SlotTable {
     }
 }
 
-/// The response id that nodes of 0.1.0 use for a request that they cannot decode.
+/// The response id that nodes use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
 /// Receives the frames of a shared connection, and passes each response to the client that it belongs to.

@@ -32,7 +32,6 @@ fn limit_error_messages_keep_the_prefixes_that_released_clients_parse() {
         assert!(error.to_string().starts_with(released), "{error}");
         assert_eq!(Error::TooLarge(error.to_string()).limit(), Some(expected));
     }
-    assert_eq!(Error::TooLarge("a key of more than 4096 bytes".into()).limit(), Some(Limit::KeyLength));
 }
 
 #[tokio::test]
@@ -157,7 +156,11 @@ async fn no_error_message_repeats_the_message_of_its_source() {
 #[test]
 fn error_messages_of_a_private_map_mention_no_cluster_and_no_cli_command() {
     let deadline = Duration::from_secs(1);
-    let refusals = [Refusal::NoSpace, Refusal::QuotaExceeded { used: 2, quota: 1 }, Refusal::Stopping];
+    let refusals = [
+        Refusal::NoSpace,
+        Refusal::AtQuota { used: 2, quota: 1, set_by: QuotaSource::Setting },
+        Refusal::Stopping,
+    ];
     let own = [
         Error::NoAnswer { deadline },
         Error::DeadlineExceeded { deadline },

@@ -348,50 +348,31 @@ impl LeasedKeyGuard {
 
     /// Reads the keys just ahead of this one. Returns the log index from which to watch for changes, and this key's
     /// state in the queue.
+    ///
+    /// The pages need not come from one state of the map, because no key can be inserted ahead of this one.
     async fn read_queue_state(
         &self,
         queue: &LockWaitQueue,
         permits: u32,
     ) -> Result<(u64, LockContenderState)> {
-        let backwards = queue.scan_back_from(&self.entry, permits);
-        match self.read_queue_state_by(queue, permits, backwards, Direction::Descending).await {
-            // A server before release 0.5.0 scans only forwards.
-            Err(Error::Unsupported(_)) => {
-                self.read_queue_state_by(queue, permits, queue.scan_up_to(&self.entry), Direction::Ascending)
-                    .await
-            }
-            state => state,
-        }
-    }
-
-    /// Does the work of [`read_queue_state`](Self::read_queue_state) with a scan of the queue up to this key.
-    ///
-    /// The pages need not come from one state of the map, because no key can be inserted ahead of this one.
-    async fn read_queue_state_by(
-        &self,
-        queue: &LockWaitQueue,
-        permits: u32,
-        scan: Scan,
-        direction: Direction,
-    ) -> Result<(u64, LockContenderState)> {
         // Only this key and the `permits` keys just ahead of it decide the state.
         let wanted = permits as usize + 1;
-        let mut next = Some(scan);
+        let mut next = Some(queue.scan_back_from(&self.entry, permits));
         // The log index of the first page.
         let mut since = None;
         // The last contenders among those read so far, which end with this key if it still exists.
         let mut nearest = Vec::new();
 
         while let Some(scan) = next {
-            let page = self.clerk.read_queue_page(queue, scan, direction, Some(&self.entry)).await?;
+            let page =
+                self.clerk.read_queue_page(queue, scan, Direction::Descending, Some(&self.entry)).await?;
 
             // Watch from the first page's index, so that no later change is missed.
             since = since.or(Some(page.index));
 
-            let place = if direction == Direction::Ascending { nearest.len() } else { 0 };
-            nearest.splice(place..place, page.contenders);
+            nearest.splice(0..0, page.contenders);
             nearest.drain(..nearest.len().saturating_sub(wanted));
-            if direction == Direction::Descending && nearest.len() == wanted {
+            if nearest.len() == wanted {
                 break;
             }
 

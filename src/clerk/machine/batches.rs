@@ -186,11 +186,9 @@ impl ClientMachine {
             return None;
         }
 
-        // Transactions in a batch need release 0.4.0. A deadline before the batch's timeout would need its own timer.
-        let is_supported = matches!(write, UnencodedWrite::Command(_)) || self.servers.supports_0_4(server);
-        let is_batchable = is_supported
-            && write.pair_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
-            && deadline > now + SERVER_SILENCE_TIMEOUT;
+        // A deadline before the batch's timeout would need its own timer.
+        let is_batchable =
+            write.pair_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX && deadline > now + SERVER_SILENCE_TIMEOUT;
         if !is_batchable || !self.can_batch_writes_to(server) {
             return None;
         }
@@ -241,13 +239,11 @@ impl ClientMachine {
         }
     }
 
-    /// Returns whether an ordinary write would be sent at once, to a server of this client's cluster that supports
-    /// batches.
+    /// Returns whether an ordinary write would be sent at once, to a server of this client's cluster.
     fn can_batch_writes_to(&self, server: ServerId) -> bool {
         self.calls.are_all_sent()
             && self.call_count() < CALLS_IN_FLIGHT_MAX
             && self.servers.current_is_up()
-            && self.servers.supports_0_3(server)
             && !self.has_unknown_cluster_id(server)
     }
 

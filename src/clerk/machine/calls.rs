@@ -161,9 +161,6 @@ pub(super) struct ClientCall {
     pub(super) cancellation: Option<Box<Cancellation>>,
     /// The outcome of a parked write, if it has become known.
     pub(super) outcome: Option<Box<CallOutcome>>,
-    /// Whether the write has already moved to a new session after a `BadRequest`. Nodes of release 0.1.0 send that
-    /// refusal if the session belongs to another client. A second `BadRequest` must have a different cause.
-    pub(super) was_renumbered: bool,
     /// Whether the call ends if the client moves to a cluster that was restored or bootstrapped again. This is so once
     /// the call has been sent to the current cluster, or if its caller asked for it.
     pub(super) is_bound: bool,
@@ -186,7 +183,6 @@ impl ClientCall {
             fallback: None,
             cancellation: None,
             outcome: None,
-            was_renumbered: false,
             is_bound: false,
             turn: None,
             is_urgent: false,
@@ -251,27 +247,6 @@ impl ClientCall {
     /// Returns whether this is an operator's request that a server may have executed, counting the attempt in flight.
     pub(super) fn is_operator_request_in_doubt(&self) -> bool {
         self.is_operator_request() && (self.is_in_doubt || self.is_sent())
-    }
-
-    /// Returns whether the call is a read or a write that servers of 0.1.0 cannot decode.
-    pub(super) fn needs_release_0_2(&self) -> bool {
-        match &self.kind {
-            CallKind::Write { payload: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
-            CallKind::Read { query, .. } | CallKind::Stale { query, .. } => {
-                matches!(
-                    query,
-                    Query::Select(_) | Query::WatchRequest(_) | Query::Entry { .. } | Query::Snapshot(_)
-                )
-            }
-            CallKind::Write { payload: WritePayload::Command(_), .. }
-            | CallKind::Close(_)
-            | CallKind::Other(_) => false,
-        }
-    }
-
-    /// Returns whether the call's request names a session.
-    pub(super) fn is_in_session(&self) -> bool {
-        self.is_numbered_write() || matches!(self.kind, CallKind::Close(_))
     }
 
     /// Sets the outcome with which the call ends at its deadline. A stale response that the call already has is kept,

@@ -11,7 +11,7 @@
 //! |------------------------------|--------------------------------------------|----------------------------------------|
 //! | its condition is unmet       | the write will never be executed           | the call ends with the write's refusal |
 //! | its sequence number is taken | the write was executed                     | the write is resent, to get its result |
-//! | refused as the write was     | none: the node is old, or its disk is full | the two are resent alternately         |
+//! | refused as the write was     | none: the disk is too full even for that   | the two are resent alternately         |
 //!
 //! `responses.rs` reports refusals to this file, which schedules the next attempt of the *call*, the application's
 //! operation. [`state`] remembers whether that attempt is the write or its cancellation.
@@ -34,7 +34,7 @@ mod state;
 
 pub(super) use self::state::{AttemptKind, Cancellation};
 use super::calls::{CallKind, CallState, ClientCall, WritePayload};
-use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine, ServerId};
+use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine};
 use crate::kv::{Transacted, Transaction};
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 
@@ -53,27 +53,20 @@ impl WritePayload {
 impl ClientMachine {
     /// Handles a lasting refusal, such as for the quota, of the call `id`, which is a write in doubt. `refused` tells
     /// whether the server refused the write or its cancellation.
-    pub(super) fn on_refusal_in_doubt(
-        &mut self,
-        server: ServerId,
-        id: CallId,
-        refused: AttemptKind,
-        refusal: Refusal,
-    ) {
+    pub(super) fn on_refusal_in_doubt(&mut self, id: CallId, refused: AttemptKind, refusal: Refusal) {
         let Some(call) = self.calls.get_mut(id) else { return };
         match &mut call.cancellation {
-            None => self.begin_cancellation(server, id, refusal),
+            None => self.begin_cancellation(id, refusal),
             Some(cancellation) => {
-                cancellation.on_lasting_refusal(refused, &refusal);
+                cancellation.on_lasting_refusal(refused);
                 // The refusal is unlikely to be lifted soon, so take the longest pause.
                 self.pause_call(id, BUSY_BACKOFF_MAX);
             }
         }
     }
 
-    /// Begins to cancel the write of the call `id` after its `refusal`, if a cancellation is needed and possible.
-    fn begin_cancellation(&mut self, server: ServerId, id: CallId, refusal: Refusal) {
-        let can_cancel = self.accepts_cancellations(server);
+    /// Begins to cancel the write of the call `id` after its `refusal`, if a cancellation is needed.
+    fn begin_cancellation(&mut self, id: CallId, refusal: Refusal) {
         let Some(call) = self.calls.get_mut(id) else { return };
 
         // A transaction that writes nothing has no effect even if an earlier attempt is executed.
@@ -81,11 +74,6 @@ impl ClientMachine {
             && payload.cancelling_transaction().is_none()
         {
             return self.finish_call(id, CallOutcome::NotDone(refusal));
-        }
-
-        // All that is left at an old server is to retry the write later.
-        if !can_cancel {
-            return self.pause_call(id, BUSY_BACKOFF_MAX);
         }
 
         // `sometimes!` only records, for the simulator's coverage check, that this line was reached.
@@ -99,18 +87,13 @@ impl ClientMachine {
     /// A server sends the same report if a different request has taken the sequence number. So a refused cancellation
     /// may mean that the write was executed, and a refused write that a cancellation was. Only if both are refused in
     /// turn is the session really gone.
-    pub(super) fn may_other_attempt_hold_number(
-        &self,
-        server: ServerId,
-        id: CallId,
-        refused: AttemptKind,
-    ) -> bool {
+    pub(super) fn may_other_attempt_hold_number(&self, id: CallId, refused: AttemptKind) -> bool {
         let Some(call) = self.calls.get(id) else { return false };
         let Some(cancellation) = &call.cancellation else { return false };
 
         match refused {
             AttemptKind::Cancellation => true,
-            AttemptKind::Original => cancellation.may_hold_number() && self.accepts_cancellations(server),
+            AttemptKind::Original => cancellation.may_hold_number(),
         }
     }
 
@@ -122,12 +105,6 @@ impl ClientMachine {
 
         cancellation.on_number_refused(refused);
         self.calls.set_state(id, CallState::Ready);
-    }
-
-    /// Returns whether `server` is sent cancellations. Releases before 0.3.0 are not: they have no quota, and accept
-    /// nothing on a full disk, not even a cancellation.
-    fn accepts_cancellations(&self, server: ServerId) -> bool {
-        self.servers.supports_0_3(server)
     }
 }
 

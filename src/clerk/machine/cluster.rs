@@ -20,7 +20,7 @@ use super::calls::{CallKind, ClientCall, WritePayload};
 use super::cluster_id::{ServerClusterInfo, ServerClusterVerdict, ServerView};
 use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
 use crate::kv::Command;
-use crate::wire::client::{ReportedClusterId, RequestBody, ResponseBody};
+use crate::wire::client::RequestBody;
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
@@ -110,7 +110,6 @@ impl ClientMachine {
         self.cluster.accept(info);
 
         self.servers.set_reported_cluster_id(server, info.cluster);
-        self.servers.set_supported_requests(server, info.is_since_0_4, info.is_since_0_5);
         self.on_link_up(self.now, server);
     }
 
@@ -190,27 +189,11 @@ impl ClientMachine {
         }
     }
 
-    /// Records what a successful response shows about the cluster. This must happen before the response's call handles
-    /// it.
-    pub(super) fn note_cluster_from_response(&mut self, server: ServerId, answer: &ResponseBody) {
-        // A server of release 0.2.0 does not announce a change of cluster. If it was empty when the connection began,
-        // its era only shows in the list of members. Treat a later era there as that server's report.
-        if let ResponseBody::Members(members) = answer
-            && members.era > self.cluster.era()
-            && self.servers.reported_cluster_id(server) == ReportedClusterId::NotReported
-        {
-            let info = ServerClusterInfo { era: Some(members.era), ..ServerClusterInfo::default() };
-            self.on_server_cluster_info(self.now, server, info);
-        }
-
-        self.cluster.record_response(answer);
-    }
-
     /// Returns whether this client has a cluster id while the remote `server` has none yet, so that the server may turn
     /// out to belong to another cluster.
     pub(super) fn has_unknown_cluster_id(&self, server: ServerId) -> bool {
         self.cluster.id().is_some()
-            && self.servers.reported_cluster_id(server) == ReportedClusterId::NoId
+            && self.servers.reported_cluster_id(server).is_none()
             && !self.is_own_node(server)
     }
 }

@@ -25,29 +25,22 @@
 //! | a later era             | changes                                | refuses         | changes while its node is empty  |
 //! | another id              | changes once its own cluster is silent | refuses         | changes while its node has no id |
 //! | no id yet               | accepts, but not for stale reads       | refuses         | as an ordinary client            |
-//! | version 0.2.0 or before | accepts                                | refuses         | accepts                          |
 //!
-//! An ordinary client cannot refuse a server without an id, because that server may lead the client's own cluster
-//! during a rolling upgrade. A write cannot take effect in another cluster through such a server, because its session
+//! An ordinary client cannot refuse a server without an id, because that server may belong to the client's own cluster,
+//! and not have caught up yet. A write cannot take effect in another cluster through such a server, because its session
 //! is unknown there.
 
 use super::ConnectFailureKind;
-use crate::wire::client::{ReportedClusterId, ResponseBody};
+use crate::wire::client::ResponseBody;
 use crate::wire::cluster::ClusterUuid;
 
-/// What a server reports about its cluster and its release.
+/// What a server reports about its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerClusterInfo {
     /// How often the server's log was restored. `None` for an in-process node that has no log.
     pub era: Option<u32>,
-    /// The server's cluster id.
-    pub cluster: ReportedClusterId,
-    /// Whether the server supports client protocol 4, of release 0.4.0, which added the requests of interactive
-    /// transactions.
-    pub is_since_0_4: bool,
-    /// Whether the server supports client protocol 5, of release 0.5.0, which added further kinds of reads and larger
-    /// transactions.
-    pub is_since_0_5: bool,
+    /// The server's cluster id. `None` if it has none yet.
+    pub cluster: Option<ClusterUuid>,
 }
 
 /// What the client's list of servers says about a server that reports its cluster.
@@ -109,7 +102,7 @@ impl CurrentCluster {
     /// Returns whether the in-process node has reported a cluster id.
     #[inline]
     pub(super) fn own_node_has_id(&self) -> bool {
-        self.own_node.is_some_and(|own| own.cluster.id().is_some())
+        self.own_node.is_some_and(|own| own.cluster.is_some())
     }
 
     /// Records a report of the in-process node, and returns whether it repeats the previous report.
@@ -126,7 +119,7 @@ impl CurrentCluster {
     /// Decides whether to accept `server`, refuse it, or change to its cluster. The comments name the rows of the table
     /// in the module docs.
     pub(super) fn judge(&self, server: ServerView, info: ServerClusterInfo) -> ServerClusterVerdict {
-        let their_id = info.cluster.id();
+        let their_id = info.cluster;
 
         // Row "the client's id".
         if their_id.is_some() && their_id == self.id {
@@ -140,7 +133,7 @@ impl CurrentCluster {
             return refusal_by_pinned_client(pinned, info.cluster);
         }
 
-        // Rows "no id yet" and "version 0.2.0": accept a report that does not contradict what the client knows. An
+        // Row "no id yet": accept a report that does not contradict what the client knows. An
         // unknown era or id contradicts nothing. This also accepts a new client's first server at era 0.
         let era = info.era.unwrap_or(self.era);
         let ids_conflict = their_id.is_some() && self.id.is_some();
@@ -186,7 +179,7 @@ impl CurrentCluster {
             // refuses to follow a restore, which that log does not belong to.
             Some(own_node) => {
                 let has_log = own_node.era.is_some();
-                own_node.cluster.id().is_some() || (is_later_epoch && has_log)
+                own_node.cluster.is_some() || (is_later_epoch && has_log)
             }
             // Any other client follows a restore at once. Otherwise it stays while its cluster may still respond.
             None => era == self.era && server.another_may_respond,
@@ -195,14 +188,14 @@ impl CurrentCluster {
 
     /// Learns the id and the era from the report of an accepted server.
     pub(super) fn accept(&mut self, info: ServerClusterInfo) {
-        self.id = info.cluster.id().or(self.id);
+        self.id = info.cluster.or(self.id);
         self.era = self.era.max(info.era.unwrap_or(0));
     }
 
     /// Leaves the current cluster for that of `info`. Returns whether the client had used the old cluster, and so must
     /// drop what it has from there.
     pub(super) fn change_to(&mut self, info: ServerClusterInfo) -> bool {
-        self.id = info.cluster.id();
+        self.id = info.cluster;
         self.era = info.era.unwrap_or(self.era);
 
         let was_used = std::mem::take(&mut self.is_used);
@@ -227,13 +220,10 @@ impl CurrentCluster {
 }
 
 /// Returns the refusal of a server that has `reported` something other than the `pinned` cluster id.
-fn refusal_by_pinned_client(pinned: ClusterUuid, reported: ReportedClusterId) -> ServerClusterVerdict {
+fn refusal_by_pinned_client(pinned: ClusterUuid, reported: Option<ClusterUuid>) -> ServerClusterVerdict {
     let (cause, what) = match reported {
-        ReportedClusterId::Id(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
-        ReportedClusterId::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
-        ReportedClusterId::NotReported => {
-            (ConnectFailureKind::Refusal, "is too old to report its cluster id".into())
-        }
+        Some(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
+        None => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
     };
     ServerClusterVerdict::Refuse(cause, format!("{what}, and this client is pinned to cluster {pinned}"))
 }
@@ -251,15 +241,11 @@ mod tests {
     const OTHER: ClusterUuid = ClusterUuid::from_bytes([2; 16]);
 
     fn report(id: ClusterUuid, era: u32) -> ServerClusterInfo {
-        ServerClusterInfo {
-            era: Some(era),
-            cluster: ReportedClusterId::Id(id),
-            ..ServerClusterInfo::default()
-        }
+        ServerClusterInfo { era: Some(era), cluster: Some(id) }
     }
 
     fn empty_server() -> ServerClusterInfo {
-        ServerClusterInfo { cluster: ReportedClusterId::NoId, ..ServerClusterInfo::default() }
+        ServerClusterInfo::default()
     }
 
     fn ours_at_era_1() -> CurrentCluster {

@@ -40,7 +40,7 @@ pub enum Reads {
     ///
     /// - In the leader's process: one round of heartbeats, which concurrent reads share.
     /// - In a follower's process, among two or three voters: one round trip to the leader, because those two nodes are
-    ///   already a quorum. This needs a leader later than 0.4.0, whose metric `node_stamped_reads` counts these reads.
+    ///   already a quorum. The leader's metric `node_stamped_reads` counts these reads.
     /// - Anywhere else: both the round trip and the heartbeats.
     ///
     /// A member's Redis listener uses that member's client.

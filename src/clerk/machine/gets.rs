@@ -143,7 +143,6 @@ impl ClientMachine {
             && batches.paused_until <= now
             && self.call_count() < CALLS_IN_FLIGHT_MAX
             && self.servers.current_is_up()
-            && self.servers.supports_0_3(self.servers.current())
     }
 
     /// Turns the open batch into a call, and sends that.

@@ -32,7 +32,7 @@ use raftmap_storage::types::NodeId;
 
 use super::calls::{CallKind, CallState, FirstServerChoice};
 use super::members::MEMBER_REFRESH_TIMEOUT;
-use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
+use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ServerId};
 use crate::wire::client::{Refusal, RequestBody};
 use crate::wire::members::Address;
 
@@ -76,7 +76,7 @@ impl ClientMachine {
             Refusal::Busy
             | Refusal::NoSpace
             | Refusal::NoDescriptors
-            | Refusal::QuotaExceeded { .. }
+            | Refusal::Unused
             | Refusal::AtQuota { .. }
             | Refusal::ShortOfSpace { .. }
             | Refusal::TooLarge { .. }
@@ -90,17 +90,6 @@ impl ClientMachine {
             | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => None,
         };
-
-        // A server of release 0.2.0 cannot report its cluster id, so the client assumes that it is in the client's own
-        // cluster. Suppose that it names a leader that the client has refused for being in another cluster. The old
-        // server is then in that other cluster too. Drop the assumption, because the client changes cluster only once
-        // no server of its own cluster responds.
-        if let Some((_, address)) = leader
-            && let Some(failure) = self.servers.connect_failure_at(address)
-            && failure.cause == ConnectFailureKind::OtherCluster
-        {
-            self.servers.assume_no_cluster_id(server);
-        }
 
         self.member_refresh.bring_forward(self.now);
         if let Some((_, address)) = leader {

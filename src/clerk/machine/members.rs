@@ -1,8 +1,7 @@
 //! Keeps the list of servers up to date, so that a client still finds its cluster when all its initial servers are gone.
 //!
 //! The client requests the list of members every five seconds, and also shortly after each new connection and each
-//! redirect. The request is an ordinary call for which no caller waits. Servers of 0.1.0 reject it, and the client then
-//! learns of servers only from redirects.
+//! redirect. The request is an ordinary call for which no caller waits.
 
 use std::time::Duration;
 

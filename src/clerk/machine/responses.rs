@@ -35,34 +35,26 @@
 //!
 //! - The *current server* is the server that the client takes to be the leader.
 //! - A *private map* is a single node without a network.
-//! - Release 0.2.0 added transactions, watches, and reads at a given log index (`needs_release_0_2`). A server or a
-//!   cluster that is older refuses them with `Refusal::AdminRequest`, or cannot decode them.
 
 use std::time::Duration;
 
 use super::calls::{CallKind, CallState, ClientCall};
 use super::cancellations::AttemptKind;
-use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine, ServerId};
-use crate::wire::client::{Query, Refusal, Response, ResponseBody};
+use super::{CallId, CallOutcome, ClientMachine, ServerId};
+use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
-
-/// The response id that servers use for a request that they cannot decode.
-const UNDECODABLE_REQUEST_ID: u64 = 0;
 
 impl ClientMachine {
     /// Handles a response from a server.
     pub fn on_response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.begin_input(now);
 
-        // Ignore a *foreign* server, which belongs to another cluster. The response itself may reveal the server's
-        // cluster, so note that first.
-        if let Ok(answer) = &response.body
-            && !self.servers.is_foreign(server)
-        {
-            self.note_cluster_from_response(server, answer);
-        }
+        // Ignore a *foreign* server, which belongs to another cluster.
         if self.servers.is_foreign(server) {
             return;
+        }
+        if let Ok(answer) = &response.body {
+            self.cluster.record_response(answer);
         }
 
         // Keep track of which servers respond, and which are overloaded.
@@ -112,12 +104,6 @@ impl ClientMachine {
         // the last step.
         let opened_snapshot = self.snapshot_holders.take_opened_snapshot(request, &body);
 
-        // The undecodable request may have been the client's own query for the list of members, so give that query up.
-        if request == UNDECODABLE_REQUEST_ID {
-            self.cancel_member_refresh();
-            self.on_undecodable_request(server);
-        }
-
         let opens_session = self.opener.take_request(request);
         if opens_session {
             self.on_session_open_response(server, body);
@@ -166,47 +152,6 @@ impl ClientMachine {
         {
             self.follow_redirect(server, refusal);
         }
-    }
-
-    /// Handles a server's report that it could not decode a request. The report does not say which request, so this
-    /// deals with every call at that server that release 0.1.0 may not support.
-    fn on_undecodable_request(&mut self, server: ServerId) {
-        let affected = self.calls.ids_where(|call| {
-            let may_be_unsupported = call.needs_release_0_2() || matches!(call.kind, CallKind::Other(_));
-            may_be_unsupported && call.is_sent_to(server)
-        });
-
-        for id in affected {
-            let Some(call) = self.calls.get_mut(id) else { continue };
-            let older = AdminError::Older { ids: Vec::new() };
-            match &call.kind {
-                // Any upgraded member can serve the watch.
-                CallKind::ReadAt { query: Query::WatchRequest(_), .. } => {
-                    call.set_fallback(CallOutcome::NotDone(Refusal::AdminRequest(older)));
-                    self.servers.switch_away_from(self.now, server);
-                    self.back_off(id);
-                }
-                // Fall back to a linearizable read, which release 0.1.0 has.
-                CallKind::ReadAt { query, .. } => {
-                    call.kind = CallKind::Read { query: query.clone(), begun: self.now, stamp: None };
-                    self.calls.set_state(id, CallState::Ready);
-                }
-                CallKind::Write { .. }
-                | CallKind::Read { .. }
-                | CallKind::Stale { .. }
-                | CallKind::Close(_)
-                | CallKind::Other(_) => self.on_unsupported_request(id, older),
-            }
-        }
-    }
-
-    /// Ends a call that its server does not support. A call in doubt is retried instead, because another member may
-    /// have executed it.
-    fn on_unsupported_request(&mut self, id: CallId, error: AdminError) {
-        let Some(call) = self.calls.get_mut(id) else { return };
-        let outcome = CallOutcome::NotDone(Refusal::AdminRequest(error));
-        call.set_fallback(outcome.clone());
-        if call.is_in_doubt { self.pause_call(id, BUSY_BACKOFF_MAX) } else { self.finish_call(id, outcome) }
     }
 
     /// Handles a successful response to the call `id`.
@@ -265,12 +210,10 @@ impl ClientMachine {
 
         call.set_fallback(CallOutcome::NotDone(refusal.clone()));
 
-        // A server also sends these two refusals if a different request has taken the sequence number. If the write is
-        // being cancelled, that request may be the write or its cancellation. So send the other of the two, to get its
-        // cached reply.
-        if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
-            && self.may_other_attempt_hold_number(server, id, refused)
-        {
+        // A server also sends this refusal if a different request has taken the sequence number. If the write is being
+        // cancelled, that request may be the write or its cancellation. So send the other of the two, to get its cached
+        // reply.
+        if refusal == Refusal::SessionExpired && self.may_other_attempt_hold_number(id, refused) {
             return self.retry_with_other_attempt(id, refused);
         }
 
@@ -311,37 +254,23 @@ impl ClientMachine {
                 self.release_sequence_if_blocking(id);
                 self.back_off(id);
             }
-            // The leader is too old for transactions, and has refused the cancellation, which is a transaction. That
-            // says nothing about the write itself, so the call must not end here. The write is sent again instead.
-            Refusal::AdminRequest(_) if refused == AttemptKind::Cancellation => {
-                self.on_refusal_in_doubt(server, id, refused, refusal)
-            }
-            // The cluster does not support the request yet. Wait if its upgrade is under way, and otherwise give up.
-            Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.needs_release_0_2() => {
+            // The leader is raising the cluster version for this read or write. For any other request the refusal is a
+            // report of progress, which the caller handles.
+            Refusal::AdminRequest(AdminError::UnderWay { .. })
+                if !matches!(call.kind, CallKind::Other(_)) =>
+            {
                 self.back_off(id)
-            }
-            Refusal::AdminRequest(error) if call.needs_release_0_2() => {
-                self.on_unsupported_request(id, error)
             }
 
             // Retry in a new session. A write in doubt ends instead, because a new session could execute it twice.
             Refusal::SessionExpired => self.on_session_expired(id),
-            // Nodes of release 0.1.0 send `BadRequest` if the session belongs to another client, so treat it as an
-            // expiry. The request may also really be bad. `was_renumbered` therefore lets a write move to a new
-            // session, with a new sequence number, only once.
-            Refusal::BadRequest { .. }
-                if call.is_in_session() && (call.is_in_doubt || !call.was_renumbered) =>
-            {
-                call.was_renumbered = true;
-                self.on_session_expired(id);
-            }
             // The node has no free file descriptor, and would not apply a cancellation either. Park the write, and
             // report its outcome as unknown.
             Refusal::NoDescriptors if is_write_in_doubt => self.end_without_response(id),
             // Waiting would not help, so end the call. A write in doubt must be cancelled first.
             Refusal::NoSpace
             | Refusal::NoDescriptors
-            | Refusal::QuotaExceeded { .. }
+            | Refusal::Unused
             | Refusal::AtQuota { .. }
             | Refusal::ShortOfSpace { .. }
             | Refusal::TooLarge { .. }
@@ -350,7 +279,7 @@ impl ClientMachine {
             | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => {
                 if is_write_in_doubt {
-                    self.on_refusal_in_doubt(server, id, refused, refusal);
+                    self.on_refusal_in_doubt(id, refused, refusal);
                 } else {
                     self.finish_call(id, CallOutcome::NotDone(refusal));
                 }

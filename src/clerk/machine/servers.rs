@@ -35,7 +35,8 @@ use raftmap_storage::types::NodeId;
 
 use self::own_member::OwnMember;
 use self::pace::RetryTiming;
-use crate::wire::client::{ReportedClusterId, ServerTiming};
+use crate::wire::client::ServerTiming;
+use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
 /// How long a server with an outstanding request may send nothing before another server is tried.
@@ -205,16 +206,8 @@ struct KnownServer {
     handshake_timeout: Duration,
     /// The latest connection attempt, if it failed.
     failed_attempt: Option<FailedAttempt>,
-    /// The cluster id that the server reported on its latest accepted connection.
-    cluster: ReportedClusterId,
-    /// Whether the server supports client protocol 3, of release 0.3.0, which added cluster ids and batches of writes.
-    is_since_0_3: bool,
-    /// Whether the server supports client protocol 4, of release 0.4.0, which added the requests of interactive
-    /// transactions.
-    is_since_0_4: bool,
-    /// Whether the server supports client protocol 5, of release 0.5.0, which added further kinds of reads and larger
-    /// transactions.
-    is_since_0_5: bool,
+    /// The cluster id that the server reported on its latest accepted connection, if it had one.
+    cluster: Option<ClusterUuid>,
     /// Whether the client closed the latest connection because of the server's cluster. Late responses are then
     /// ignored.
     is_foreign: bool,
@@ -245,10 +238,7 @@ impl KnownServer {
             redirects: RedirectHistory::default(),
             handshake_timeout: HANDSHAKE_TIMEOUT_MIN,
             failed_attempt: None,
-            cluster: ReportedClusterId::NotReported,
-            is_since_0_3: false,
-            is_since_0_4: false,
-            is_since_0_5: false,
+            cluster: None,
             is_foreign: false,
             node: None,
             timing: None,
@@ -265,9 +255,9 @@ impl KnownServer {
             || self.resolved_address.is_some_and(|resolved| address.socket() == Some(resolved))
     }
 
-    /// Returns whether the server is connected, and either has this client's cluster id or is too old to report one.
+    /// Returns whether the server is connected, and has this client's cluster id.
     fn is_up_in_our_cluster(&self) -> bool {
-        self.link == LinkState::Up && self.cluster != ReportedClusterId::NoId
+        self.link == LinkState::Up && self.cluster.is_some()
     }
 
     fn is_suspect(&self, now: Duration) -> bool {

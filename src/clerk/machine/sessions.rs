@@ -153,7 +153,6 @@ impl ClientMachine {
         let call = self.calls.get_mut(call_id)?;
         let is_cancellation_due =
             call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_due());
-        let server_has_cancellations = self.servers.supports_0_3(self.servers.current());
         let CallKind::Write { number, payload } = &mut call.kind else { return None };
 
         // The first attempt assigns the number. If none is free, the write waits.
@@ -168,10 +167,7 @@ impl ClientMachine {
         // Acknowledge the writes that have ended since the number was assigned.
         let id = RequestId { acked_below: self.numbers.acked_below(assigned), ..assigned };
 
-        if is_cancellation_due
-            && server_has_cancellations
-            && let Some(transaction) = payload.cancelling_transaction()
-        {
+        if is_cancellation_due && let Some(transaction) = payload.cancelling_transaction() {
             return Some(RequestBody::Transact(Transact { id, transaction }));
         }
 

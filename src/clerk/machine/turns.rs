@@ -11,12 +11,8 @@
 //! 2. It requests a turn on `n`, and gets the current value when the turn begins.
 //! 3. It commits with `start_transaction_in_turn`. `attach_turn` adds the turn's id to each request of that call.
 //!
-//! Two more helpers for sending requests are here:
-//!
-//! - `release_sequence_if_blocking` keeps a write that waits for someone else's turn from stalling this client's other
-//!   writes.
-//! - `downgrade_request` adapts a read to an older server. Servers of release 0.3.0 and earlier support neither
-//!   unconfirmed reads nor turns. They get a linearizable read and a plain transaction instead.
+//! `release_sequence_if_blocking` keeps a write that waits for someone else's turn from stalling this client's other
+//! writes.
 //!
 //! A *call* is one operation of the application, and each request that is sent for it is an *attempt*. Each write gets
 //! a *sequence number*, by which the cluster recognizes a retry.
@@ -24,7 +20,7 @@
 use std::time::Duration;
 
 use super::calls::{CallKind, ClientCall, WritePayload};
-use super::{CallId, ClientMachine, ServerId};
+use super::{CallId, ClientMachine};
 use crate::kv::Transaction;
 use crate::wire::client::{Query, RequestBody};
 use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
@@ -85,21 +81,6 @@ impl ClientMachine {
         {
             *number = None;
             self.numbers.mark_resolved(assigned);
-        }
-    }
-
-    /// Replaces a read that `server` is too old for by a plain linearizable read.
-    pub(super) fn downgrade_request(&self, server: ServerId, body: RequestBody) -> RequestBody {
-        match body {
-            RequestBody::ReadAtLeader { query, .. } if !self.servers.supports_0_4(server) => {
-                RequestBody::Read(query)
-            }
-            // With a *stamp*, the follower in this process vouches that it still follows the leader. That only saves
-            // the leader a round of heartbeats, so the read works without it.
-            RequestBody::StampedRead { query, .. } if !self.servers.supports_0_5(server) => {
-                RequestBody::Read(query)
-            }
-            other => other,
         }
     }
 }

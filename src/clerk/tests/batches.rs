@@ -10,7 +10,6 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::{Clerk, ConnectOptions, ConnectionEventForwarder};
 use crate::kv::{Condition, Transacted, Transaction};
-use crate::wire::client::ReportedClusterId;
 use crate::wire::cluster::ClusterUuid;
 
 /// Two state machines that get the same inputs. Only the first batches.
@@ -31,11 +30,6 @@ struct ClientPair {
     /// The transactions among them.
     transactions: usize,
 }
-
-/// The last of three servers knows no batches.
-const SERVER_WITHOUT_BATCHES: ServerId = ServerId(2);
-/// The second server supports only batches of commands.
-const SERVER_OF_0_3: ServerId = ServerId(1);
 
 /// Begins a call. The first kinds cannot join a batch.
 fn start_call_of_kind(machine: &mut ClientMachine, now: Duration, kind: usize) -> CallId {
@@ -90,9 +84,7 @@ impl ClientPair {
                     outputs.push(output);
                     continue;
                 };
-                assert_ne!(server, SERVER_WITHOUT_BATCHES, "seed {}", self.seed);
                 self.batched += batch.count();
-                assert!(server != SERVER_OF_0_3 || batch.transaction_count() == 0, "seed {}", self.seed);
                 self.transactions += batch.transaction_count();
                 let singles = Request { id, body: RequestBody::WriteBatch(batch) }.into_singles();
                 outputs.extend(singles.into_iter().map(|single| ClientAction::Send(server, single)));
@@ -159,17 +151,7 @@ impl ClientPair {
 
     fn connect_server(&mut self, server: ServerId) {
         let id: ClusterUuid = format!("{:032x}", 1 + self.era).parse().unwrap();
-        let cluster = if server == SERVER_WITHOUT_BATCHES {
-            ReportedClusterId::NotReported
-        } else {
-            ReportedClusterId::Id(id)
-        };
-        let info = ServerClusterInfo {
-            era: Some(self.era.into()),
-            cluster,
-            is_since_0_4: server == A,
-            is_since_0_5: false,
-        };
+        let info = ServerClusterInfo { era: Some(self.era.into()), cluster: Some(id) };
         self.apply_to_both(|machine, now| machine.on_server_cluster_info(now, server, info));
     }
 
@@ -233,12 +215,7 @@ fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_wit
 #[test]
 fn a_client_sends_concurrent_writes_singly_unless_batching_is_enabled() {
     let mut machine = client_with_session();
-    let info = ServerClusterInfo {
-        era: None,
-        cluster: ReportedClusterId::NoId,
-        is_since_0_4: true,
-        is_since_0_5: false,
-    };
+    let info = ServerClusterInfo { era: None, cluster: None };
     machine.on_server_cluster_info(ms(5), A, info);
     for sequence in 2..5 {
         machine.start_write(ms(10), ms(5_000), put_command("x"));
@@ -249,16 +226,7 @@ fn a_client_sends_concurrent_writes_singly_unless_batching_is_enabled() {
 #[test]
 fn a_lone_write_is_sent_at_once_without_batching() {
     let mut machine = client_with_session();
-    machine.on_server_cluster_info(
-        ms(5),
-        A,
-        ServerClusterInfo {
-            era: Some(0),
-            cluster: ReportedClusterId::NoId,
-            is_since_0_4: true,
-            is_since_0_5: false,
-        },
-    );
+    machine.on_server_cluster_info(ms(5), A, ServerClusterInfo { era: Some(0), cluster: None });
     machine.set_batching(true);
     machine.start_write(ms(10), ms(1_000), put_command("alone"));
     assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, 2, 2));
@@ -286,12 +254,7 @@ struct BatchSizeRecorder {
 
 impl LocalServer for BatchSizeRecorder {
     fn cluster_info(&self) -> ServerClusterInfo {
-        ServerClusterInfo {
-            era: Some(0),
-            cluster: ReportedClusterId::Id(ClusterUuid::from_bytes([1; 16])),
-            is_since_0_4: true,
-            is_since_0_5: false,
-        }
+        ServerClusterInfo { era: Some(0), cluster: Some(ClusterUuid::from_bytes([1; 16])) }
     }
 
     fn send(&self, request: Request) -> SendOutcome {

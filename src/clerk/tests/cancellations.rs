@@ -3,10 +3,8 @@
 use super::*;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::Transacted;
-use crate::wire::client::ReportedClusterId;
-use crate::wire::members::AdminError;
 
-const QUOTA: Refusal = Refusal::QuotaExceeded { used: 2, quota: 1 };
+const QUOTA: Refusal = Refusal::AtQuota { used: 2, quota: 1, set_by: QuotaSource::Setting };
 
 fn unmet_response() -> ResponseBody {
     ResponseBody::Transacted { index: Index(10), result: Ok(Transacted::Unmet { condition: 0, current: 9 }) }
@@ -19,16 +17,7 @@ fn client_that_sent_a_cancellation(refusal: &Refusal) -> (ClientMachine, CallId,
     take_only_request(&mut machine, A);
     machine.on_link_down(ms(11), A);
     machine.take_outputs();
-    machine.on_server_cluster_info(
-        ms(12),
-        B,
-        ServerClusterInfo {
-            era: None,
-            cluster: ReportedClusterId::NoId,
-            is_since_0_4: true,
-            is_since_0_5: false,
-        },
-    );
+    machine.on_server_cluster_info(ms(12), B, ServerClusterInfo { era: None, cluster: None });
     let second = take_only_request(&mut machine, B);
     respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
     let cancellation = take_only_request(&mut machine, B);
@@ -61,12 +50,7 @@ fn a_refused_transaction_in_doubt_is_cancelled_unless_it_writes_nothing() {
         let call = machine.start_transaction(ms(10), ms(5_000), transaction);
         machine.on_link_down(ms(11), A);
         machine.take_outputs();
-        let info = ServerClusterInfo {
-            era: None,
-            cluster: ReportedClusterId::NoId,
-            is_since_0_4: true,
-            is_since_0_5: false,
-        };
+        let info = ServerClusterInfo { era: None, cluster: None };
         machine.on_server_cluster_info(ms(12), B, info);
         let second = take_only_request(&mut machine, B);
         respond(&mut machine, 13, B, second.id, Err(QUOTA));
@@ -100,7 +84,6 @@ fn a_write_in_doubt_fails_as_expired_if_its_cancellation_and_its_retry_both_find
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
 }
 
-/// A node of 0.3.0 on a full disk.
 #[test]
 fn a_write_stays_unknown_if_its_cancellation_is_refused_too() {
     let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&Refusal::NoSpace);
@@ -119,16 +102,7 @@ fn client_that_resumed_after_a_lost_cancellation() -> (ClientMachine, CallId, Re
     let (mut machine, call, _) = client_that_sent_a_cancellation(&QUOTA);
     machine.tick(ms(5_000));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
-    machine.on_server_cluster_info(
-        ms(5_001),
-        B,
-        ServerClusterInfo {
-            era: None,
-            cluster: ReportedClusterId::NoId,
-            is_since_0_4: true,
-            is_since_0_5: false,
-        },
-    );
+    machine.on_server_cluster_info(ms(5_001), B, ServerClusterInfo { era: None, cluster: None });
     machine.resume_unknown_call(ms(5_002), call, ms(9_000));
     let again = take_only_request(&mut machine, B);
     (machine, call, again)
@@ -148,31 +122,4 @@ fn a_write_that_succeeds_while_its_cancellation_is_unanswered_is_done() {
     let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
     respond_written(&mut machine, 5_003, B, again.id);
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
-}
-
-#[test]
-fn a_write_in_doubt_fails_as_expired_if_its_session_is_gone_and_the_leader_is_too_old_for_a_cancellation() {
-    let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
-    respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
-    let cancellation = take_only_request(&mut machine, B);
-    let older = Refusal::AdminRequest(AdminError::Older { ids: vec![NodeId(1)] });
-    respond(&mut machine, 5_004, B, cancellation.id, Err(older));
-    machine.tick(ms(5_200));
-    let last = take_only_request(&mut machine, B);
-    respond(&mut machine, 5_201, B, last.id, Err(Refusal::SessionExpired));
-    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
-}
-
-#[test]
-fn a_write_in_doubt_fails_as_expired_if_its_session_is_gone_and_the_server_cannot_read_a_cancellation() {
-    let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
-    let before_0_3 = ServerClusterInfo {
-        era: None,
-        cluster: ReportedClusterId::NotReported,
-        is_since_0_4: false,
-        is_since_0_5: false,
-    };
-    machine.on_server_cluster_info(ms(5_003), B, before_0_3);
-    respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
-    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
 }

@@ -3,35 +3,17 @@
 use super::*;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::Condition;
-use crate::wire::client::ReportedClusterId;
 use crate::wire::cluster::ClusterUuid;
-use crate::wire::members::{MemberStatus, Members};
 
 const C: ServerId = ServerId(2);
-const EMPTY_SERVER: ServerClusterInfo = ServerClusterInfo {
-    era: Some(0),
-    cluster: ReportedClusterId::NoId,
-    is_since_0_4: false,
-    is_since_0_5: false,
-};
-const SERVER_OF_0_2: ServerClusterInfo = ServerClusterInfo {
-    era: Some(0),
-    cluster: ReportedClusterId::NotReported,
-    is_since_0_4: false,
-    is_since_0_5: false,
-};
+const EMPTY_SERVER: ServerClusterInfo = ServerClusterInfo { era: Some(0), cluster: None };
 
 fn cluster_id(byte: u8) -> ClusterUuid {
     ClusterUuid::from_bytes([byte; 16])
 }
 
 fn server_of_cluster(byte: u8, era: u32) -> ServerClusterInfo {
-    ServerClusterInfo {
-        era: Some(era),
-        cluster: ReportedClusterId::Id(cluster_id(byte)),
-        is_since_0_4: false,
-        is_since_0_5: false,
-    }
+    ServerClusterInfo { era: Some(era), cluster: Some(cluster_id(byte)) }
 }
 
 /// Three servers; the first is connected, belongs to cluster 1, and has opened session 7.
@@ -84,40 +66,15 @@ fn a_client_refuses_another_cluster_while_any_server_of_its_own_may_respond() {
 }
 
 #[test]
-fn a_server_too_old_to_report_a_cluster_id_is_trusted_until_it_redirects_to_another_cluster() {
-    let mut machine = client_of_cluster_1();
-    machine.on_link_down(ms(5), A);
-    machine.on_connect_failed(ms(6), A, "silent".into());
-    assert!(accepts_server(&mut machine, 7, C, SERVER_OF_0_2));
-    assert!(!accepts_server(&mut machine, 8, B, server_of_cluster(2, 0)));
-    start_len_read(&mut machine, 9, Reads::Newest);
-    let (asked, leader) = (take_only_request(&mut machine, C), Some((NodeId(2), address(2))));
-    respond(&mut machine, 10, C, asked.id, Err(Refusal::NotLeader { leader }));
-    assert!(accepts_server(&mut machine, 200, B, server_of_cluster(2, 0)));
-}
-
-#[test]
 fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_epoch() {
     let mut machine = client_of_cluster_1();
     machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
     assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
     machine.on_link_down(ms(20), B);
     [B, C].into_iter().for_each(|server| machine.on_connect_failed(ms(30), server, "silent".into()));
-    for info in [server_of_cluster(1, 0), SERVER_OF_0_2, EMPTY_SERVER] {
+    for info in [server_of_cluster(1, 0), EMPTY_SERVER] {
         assert!(!accepts_server(&mut machine, 200, A, info));
     }
-}
-
-#[test]
-fn a_restore_epoch_from_a_member_list_makes_the_client_refuse_earlier_epochs() {
-    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
-    machine.on_server_cluster_info(ms(0), A, SERVER_OF_0_2);
-    let call = machine.start_node_call(ms(0), ms(1_000), RequestBody::Members);
-    let (asked, members) = (take_only_request(&mut machine, A), vec![MemberStatus::default()]);
-    let restored = ResponseBody::Members(Box::new(Members { era: 1, members, ..Members::default() }));
-    respond(&mut machine, 1, A, asked.id, Ok(restored.clone()));
-    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(restored));
-    assert!(!accepts_server(&mut machine, 2, B, SERVER_OF_0_2));
 }
 
 #[test]
@@ -200,10 +157,8 @@ fn a_pinned_client_sends_no_request_until_a_server_reports_the_pinned_cluster_id
     machine.pin_cluster(cluster_id(1));
     let call = machine.start_write(ms(0), ms(5_000), put_command("x"));
     machine.take_outputs();
-    for info in [EMPTY_SERVER, SERVER_OF_0_2] {
-        machine.on_server_cluster_info(ms(1), A, info);
-        assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
-    }
+    machine.on_server_cluster_info(ms(1), A, EMPTY_SERVER);
+    assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
     machine.on_server_cluster_info(ms(2), A, server_of_cluster(2, 1));
     let CallOutcome::Unreached(why) = take_outcome_of(&mut machine, call) else {
         panic!("the call must fail at once")
@@ -230,41 +185,4 @@ fn an_embedded_client_accepts_any_cluster_while_its_node_is_empty_and_then_only_
             && !accepts_server(&mut machine, 400, C, server_of_cluster(3, 1))
     );
     assert!(accepts_server(&mut machine, 500, B, server_of_cluster(1, 0)));
-}
-
-#[test]
-fn an_old_server_that_redirects_to_another_cluster_gets_no_request_of_a_newer_protocol() {
-    let mut machine = client_with_session();
-    machine.set_batching(true);
-    machine.on_server_cluster_info(ms(4), A, SERVER_OF_0_2);
-    machine.on_connect_failed(
-        ms(5),
-        B,
-        ConnectFailure { why: "an earlier epoch".into(), cause: ConnectFailureKind::OtherCluster },
-    );
-    machine.start_write(ms(6), ms(5_000), put_command("x"));
-    let request = take_only_request(&mut machine, A);
-    respond(
-        &mut machine,
-        7,
-        A,
-        request.id,
-        Err(Refusal::NotLeader { leader: Some((NodeId(2), address(2))) }),
-    );
-    let mut sent_to_a = 0;
-    for at in (10..2_000).step_by(100) {
-        machine.start_write(ms(at), ms(5_000), put_command("y"));
-        machine.tick(ms(at));
-        for output in machine.take_outputs() {
-            match output {
-                ClientAction::Connect(server) => machine.on_connect_failed(ms(at), server, "silent".into()),
-                ClientAction::Send(_, request) => {
-                    assert!(!request.body.needs_release_0_3(), "{request:?}");
-                    sent_to_a += 1;
-                }
-                ClientAction::Disconnect(_) | ClientAction::Finish(..) => {}
-            }
-        }
-    }
-    assert!(sent_to_a > 2);
 }

@@ -3,19 +3,15 @@
 use super::*;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::{SelectResult, SelectedKey, Versioned};
-use crate::wire::client::{ReadStamp, ReportedClusterId};
+use crate::wire::client::ReadStamp;
 
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// Returns a client whose next gets are batched, because four are in flight.
 fn busy_client() -> ClientMachine {
     let mut machine = client_with_session();
-    let cluster = ReportedClusterId::NoId;
-    machine.on_server_cluster_info(
-        ms(5),
-        A,
-        ServerClusterInfo { era: Some(0), cluster, is_since_0_4: true, is_since_0_5: true },
-    );
+    let cluster = None;
+    machine.on_server_cluster_info(ms(5), A, ServerClusterInfo { era: Some(0), cluster });
     machine.set_batching(true);
     for _ in 0..4 {
         get(&mut machine, "single");

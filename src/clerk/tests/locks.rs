@@ -51,7 +51,7 @@ impl LocalServer for LockNode {
                 _ => ("conditional", done),
             },
             RequestBody::Read(Query::Len) => ("index", ResponseBody::Len { index, pairs: 0 }),
-            RequestBody::Read(Query::Scan(_)) => {
+            RequestBody::Read(Query::Select(_)) => {
                 self.1.requests.lock().unwrap().push("scan");
                 self.0.deliver_responses([Response { id, body: Err(Refusal::NotAllowed) }]);
                 return SendOutcome::Sent;

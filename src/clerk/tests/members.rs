@@ -70,20 +70,6 @@ fn a_client_drops_removed_members_from_its_server_list_but_keeps_its_initial_ser
 }
 
 #[test]
-fn a_server_that_cannot_decode_the_member_list_request_stays_in_use() {
-    let mut machine = client_with_member_refresh(vec![remote_server(1), remote_server(2)]);
-    machine.tick(ms(1_000));
-    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Members);
-    respond(&mut machine, 1_001, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
-    for at in 1_002..6_000 {
-        machine.tick(ms(at));
-    }
-    assert_eq!(machine.take_outputs(), vec![]);
-    machine.start_read(ms(5_999), ms(10_000), Query::Len, Reads::Newest);
-    take_only_request(&mut machine, A);
-}
-
-#[test]
 fn a_leaving_member_is_not_added_to_the_server_list() {
     let mut machine = client_with_member_refresh(vec![remote_server(1)]);
     let leaving = MemberStatus {
@@ -95,18 +81,6 @@ fn a_leaving_member_is_not_added_to_the_server_list() {
     let of_one = Members { index: 7, members: vec![leaving], ..Members::default() };
     answer_member_refresh(&mut machine, 1_000, A, Ok(ResponseBody::Members(Box::new(of_one))));
     assert_eq!(machine.address(B), None);
-}
-
-#[test]
-fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
-    let mut machine = client_with_member_refresh(vec![remote_server(1)]);
-    machine.start_node_call(ms(1), ms(900), RequestBody::Members);
-    take_only_request(&mut machine, A);
-    respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
-    assert!(matches!(
-        machine.take_outputs().as_slice(),
-        [ClientAction::Finish(_, CallOutcome::NotDone(Refusal::AdminRequest(_)))]
-    ));
 }
 
 /// An in-process node that grants every admin request, and has no leader for any other request.

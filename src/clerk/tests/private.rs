@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::clerk::machine::{NO_DEADLINE, ServerClusterInfo};
-use crate::wire::client::ReportedClusterId;
 
 const DAY: u64 = 86_400_000;
 
@@ -10,16 +9,7 @@ fn private_client_without_session() -> ClientMachine {
     let mut machine = ClientMachine::new(vec![local_server()], 4);
     machine.make_private();
     machine.set_batching(true);
-    machine.on_server_cluster_info(
-        ms(0),
-        A,
-        ServerClusterInfo {
-            era: Some(0),
-            cluster: ReportedClusterId::NoId,
-            is_since_0_4: true,
-            is_since_0_5: false,
-        },
-    );
+    machine.on_server_cluster_info(ms(0), A, ServerClusterInfo { era: Some(0), cluster: None });
     machine
 }
 
@@ -133,7 +123,7 @@ fn a_private_map_write_is_unknown_after_a_node_crash_and_definite_after_a_clean_
 
 #[test]
 fn a_write_that_ended_as_unknown_under_an_earlier_host_does_not_block_the_window() {
-    let info = ServerClusterInfo { era: Some(0), is_since_0_4: true, ..ServerClusterInfo::default() };
+    let info = ServerClusterInfo { era: Some(0), ..ServerClusterInfo::default() };
     let mut machine = ClientMachine::new(vec![local_server()], 4);
     machine.make_guest();
     machine.on_server_cluster_info(ms(0), A, info);
@@ -159,7 +149,7 @@ fn a_write_that_ended_as_unknown_under_an_earlier_host_does_not_block_the_window
 
 #[test]
 fn a_call_that_times_out_at_a_new_host_does_not_report_that_the_old_one_was_stopping() {
-    let info = ServerClusterInfo { era: Some(0), is_since_0_4: true, ..ServerClusterInfo::default() };
+    let info = ServerClusterInfo { era: Some(0), ..ServerClusterInfo::default() };
     let mut machine = ClientMachine::new(vec![local_server()], 4);
     machine.make_guest();
     machine.on_server_cluster_info(ms(0), A, info);

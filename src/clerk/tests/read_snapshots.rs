@@ -3,19 +3,9 @@
 use super::*;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse};
-use crate::wire::client::ReportedClusterId;
 
 fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
-    machine.on_server_cluster_info(
-        ms(at),
-        server,
-        ServerClusterInfo {
-            era: None,
-            cluster: ReportedClusterId::NoId,
-            is_since_0_4: true,
-            is_since_0_5: false,
-        },
-    );
+    machine.on_server_cluster_info(ms(at), server, ServerClusterInfo { era: None, cluster: None });
 }
 
 /// A call that has asked A for a snapshot. B is connected too.

@@ -14,35 +14,17 @@ fn start_long_poll(machine: &mut ClientMachine) {
     take_only_request(machine, A);
 }
 
-/// Responds as a server of 0.1.0 does to a request that it cannot decode.
-fn respond_undecodable(machine: &mut ClientMachine) {
-    respond(machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed".into() }));
-}
-
 #[test]
-fn a_read_falls_back_to_a_linearizable_read_on_a_server_of_protocol_1() {
+fn a_watch_moves_to_another_server_if_its_server_is_silent() {
     let mut machine = client_with_session();
-    machine.start_read(ms(10), ms(1_000), Query::Len, Reads::Own);
-    take_only_request(&mut machine, A);
-    respond_undecodable(&mut machine);
-    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Read(Query::Len));
-}
-
-#[test]
-fn a_watch_moves_to_another_server_if_its_server_is_of_protocol_1_or_silent() {
-    let is_silent =
-        |machine: &mut ClientMachine| _ = machine.start_write(ms(11), ms(9_000), put_command("x"));
-    for mishap in [respond_undecodable, is_silent] {
-        let mut machine = client_with_session();
-        start_long_poll(&mut machine);
-        mishap(&mut machine);
-        machine.tick(ms(400));
-        machine.on_link_up(ms(401), B);
-        let goes_on = |output: &ClientAction| {
-            matches!(output, ClientAction::Send(B, Request { body: RequestBody::ReadAt { .. }, .. }))
-        };
-        assert!(machine.take_outputs().iter().any(goes_on));
-    }
+    start_long_poll(&mut machine);
+    machine.start_write(ms(11), ms(9_000), put_command("x"));
+    machine.tick(ms(400));
+    machine.on_link_up(ms(401), B);
+    let goes_on = |output: &ClientAction| {
+        matches!(output, ClientAction::Send(B, Request { body: RequestBody::ReadAt { .. }, .. }))
+    };
+    assert!(machine.take_outputs().iter().any(goes_on));
 }
 
 #[test]

@@ -169,11 +169,6 @@ fn a_late_close_response_for_an_old_session_does_not_end_the_new_session() {
     assert_eq!(machine.session(), Some(SessionId(8)));
 }
 
-/// The response of a node of 0.1.0 to a write in another client's session.
-fn foreign_session_refusal() -> Result<ResponseBody, Refusal> {
-    Err(Refusal::BadRequest { what: "numbers below 9 have been acknowledged".into() })
-}
-
 #[test]
 fn a_write_in_doubt_fails_as_expired_when_its_session_belongs_to_another_client() {
     let mut machine = client_with_session();
@@ -183,22 +178,8 @@ fn a_write_in_doubt_fails_as_expired_when_its_session_belongs_to_another_client(
     machine.on_link_up(ms(21), B);
     machine.tick(ms(100));
     let second = take_only_request(&mut machine, B);
-    respond(&mut machine, 101, B, second.id, foreign_session_refusal());
+    respond(&mut machine, 101, B, second.id, Err(Refusal::SessionExpired));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
-}
-
-#[test]
-fn a_session_that_belongs_to_another_client_is_replaced_transparently_only_once() {
-    let mut machine = client_with_session();
-    let call = machine.start_write(ms(10), ms(1_000), put_command("x"));
-    let first = take_only_request(&mut machine, A);
-    respond(&mut machine, 11, A, first.id, foreign_session_refusal());
-    let open = take_only_request(&mut machine, A);
-    respond(&mut machine, 12, A, open.id, Ok(ResponseBody::Opened { session: SessionId(40) }));
-    let again = take_only_request(&mut machine, A);
-    assert_eq!(session_sequence_and_ack(&again), (40, 1, 1));
-    respond(&mut machine, 13, A, again.id, foreign_session_refusal());
-    assert!(matches!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(Refusal::BadRequest { .. })));
 }
 
 #[test]

@@ -496,7 +496,7 @@ impl Clerk {
     ///
     /// After a conflict, the call waits for a *turn* on its keys, during which the leader holds back other writes to
     /// them for up to a second. Turns are granted in order of arrival, so contention only makes the call slower. A call
-    /// gets no turn if the leader is of version 0.3.0, or if this client may not write a key that `body` reads.
+    /// gets no turn if this client may not write a key that `body` reads.
     ///
     /// Reads ask no quorum, because the commit checks them. If `body` writes nothing or fails, a quorum confirms its
     /// reads at its end.

@@ -62,7 +62,7 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`put`](Self::put). An unmet condition is not an error. [`Error::Undone`]: a step failed, and the transaction
-    /// was aborted. [`Error::Unsupported`]: some members are too old.
+    /// was aborted.
     pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
         self.commit_with(ClientMachine::start_transaction, transaction).await
     }

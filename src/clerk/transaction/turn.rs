@@ -80,8 +80,8 @@ impl Drop for Turn {
 }
 
 impl Clerk {
-    /// Waits for a turn of `length` on `keys` and `ranges`. Returns `None` if no turn is available: the leader runs
-    /// version 0.3.0 or earlier, which has no turns, or this client may not write all the keys.
+    /// Waits for a turn of `length` on `keys` and `ranges`. Returns `None` if no turn is available: this client
+    /// may not write all the keys.
     #[doc(hidden)]
     pub async fn wait_for_turn(
         &self,
@@ -117,7 +117,7 @@ impl Clerk {
                     return Ok(Some(turn));
                 }
                 Ok(other) => return Err(unexpected_response(&other)),
-                Err(Error::Unsupported(_) | Error::PermissionDenied { .. }) => {
+                Err(Error::PermissionDenied { .. }) => {
                     turn.ticket = None;
                     return Ok(None);
                 }

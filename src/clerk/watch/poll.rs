@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use super::cursor::WatchCursor;
-use crate::clerk::error::{Error, Result};
+use crate::clerk::error::Result;
 use crate::clerk::{Clerk, Reads, clock, unexpected_response};
 use crate::kv::{WatchRequest, WatchResponse};
 use crate::wire::client::{Query, ResponseBody};
@@ -49,12 +49,8 @@ impl Clerk {
             return Ok(response);
         }
 
-        // If the member lacks the entry, or is too old to send parts, the gap stands.
-        match self.fetch_entry_parts(&watch).await {
-            Ok(entry) => Ok(entry.unwrap_or(response)),
-            Err(Error::Unsupported(_)) => Ok(response),
-            Err(error) => Err(error),
-        }
+        // If the member lacks the entry, the gap stands.
+        Ok(self.fetch_entry_parts(&watch).await?.unwrap_or(response))
     }
 
     /// Fetches the changes of the first entry after `watch.after` that has changed a watched key, in parts. Returns

@@ -89,7 +89,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). [`Error::Unsupported`](crate::Error::Unsupported): the member that was asked is too old.
+    /// As [`get`](Self::get).
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
         // A log index means nothing in a cluster that was restored or bootstrapped again. So all requests go through a
         // *bound* handle, whose calls fail if the client moves to such a cluster.

@@ -354,17 +354,7 @@ async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<D
 /// Returns the JSON lines for the pairs of `page`. A scan returns no TTLs, so this reads the keys a second time, and
 /// omits those that were deleted or have expired meanwhile.
 pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
-    let reread = match clerk.ttls_of(&page.pairs).await {
-        // Release 0.1.0 has no TTLs.
-        Err(raftmap::Error::Unsupported(_)) => {
-            return Ok(page
-                .pairs
-                .iter()
-                .map(|pair| pairs::pair_to_json(&pair.key, &pair.value, pair.version, None))
-                .collect());
-        }
-        reread => reread?,
-    };
+    let reread = clerk.ttls_of(&page.pairs).await?;
 
     // `current` is the key's value and remaining TTL at the second read, or `None` if the key is gone.
     let mut lines = Vec::new();

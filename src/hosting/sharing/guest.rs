@@ -234,13 +234,7 @@ impl LocalServer for HostLink {
 
     fn cluster_info(&self) -> ServerClusterInfo {
         let HostWelcome { era, cluster_id, .. } = self.welcome;
-        ServerClusterInfo {
-            era: Some(era),
-            cluster: cluster_id.into(),
-            // Shared maps came with release 0.5.0, so no host is older.
-            is_since_0_4: true,
-            is_since_0_5: true,
-        }
+        ServerClusterInfo { era: Some(era), cluster: cluster_id }
     }
 
     /// Opens a separate connection for a backup in the background. Its responses go to `responses`.

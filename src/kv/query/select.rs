@@ -18,7 +18,7 @@ use crate::kv::command::LogTime;
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::{PairStore, Versioned};
-use crate::kv::transaction::{CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX};
+use crate::kv::transaction::{CONDITIONS_MAX, Condition};
 
 /// The maximum number of keys that one request lists.
 pub const KEYS_PER_READ_MAX: usize = 1_024;
@@ -136,12 +136,6 @@ impl ConditionalSelect {
                 scan.longest_key()
             }
         })
-    }
-
-    /// Returns whether the request uses features that a server before client protocol 5 cannot decode.
-    pub fn needs_client_protocol_5(&self) -> bool {
-        self.conditions.len() > NARROW_TRANSACTION_PARTS_MAX
-            || matches!(self.wanted, SelectTarget::PageBack(_) | SelectTarget::KeyPage(_))
     }
 
     /// Returns the approximate number of pairs that the conditions and the listed keys examine. A page is not included.

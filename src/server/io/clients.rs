@@ -53,9 +53,9 @@ fn refusal_counter_name(refusal: &Refusal) -> &'static str {
         Refusal::NoSpace
         | Refusal::ShortOfSpace { .. }
         | Refusal::AtQuota { set_by: QuotaSource::Merge { .. }, .. } => "node_refused_no_space",
-        Refusal::QuotaExceeded { .. } | Refusal::AtQuota { .. } => "node_refused_quota",
+        Refusal::AtQuota { .. } => "node_refused_quota",
         Refusal::NotAllowed | Refusal::PermissionDenied { .. } => "node_refused_not_allowed",
-        Refusal::TooLarge { .. } | Refusal::BadRequest { .. } => "node_refused_invalid",
+        Refusal::TooLarge { .. } | Refusal::BadRequest { .. } | Refusal::Unused => "node_refused_invalid",
         Refusal::SessionExpired | Refusal::SessionTableFull => "node_refused_session",
         Refusal::Lost => "node_refused_lost",
         Refusal::Stopping => "node_refused_stopping",
@@ -152,7 +152,7 @@ impl ConnectedClients {
         let always_listed = [
             Refusal::Busy,
             Refusal::NoSpace,
-            Refusal::QuotaExceeded { used: 0, quota: 0 },
+            Refusal::AtQuota { used: 0, quota: 0, set_by: crate::wire::quota::QuotaSource::Setting },
             Refusal::NotAllowed,
         ];
         always_listed

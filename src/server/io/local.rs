@@ -151,12 +151,7 @@ struct LocalConnection {
 
 impl LocalServer for LocalConnection {
     fn cluster_info(&self) -> ServerClusterInfo {
-        ServerClusterInfo {
-            cluster: self.shared.cluster_id().into(),
-            era: self.shared.restore_epoch(),
-            is_since_0_4: true,
-            is_since_0_5: true,
-        }
+        ServerClusterInfo { cluster: self.shared.cluster_id(), era: self.shared.restore_epoch() }
     }
 
     fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {

@@ -18,7 +18,7 @@ use crate::admin::AdminConnection;
 use crate::clerk::connection::names::reach_by_name;
 use crate::clerk::error::Error;
 use crate::raft::Incarnation;
-use crate::raft::membership::configuration::{MEMBERS_MAX, WILDCARD_DISK_ID};
+use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::replica::machine::ReplicaInput;
 use crate::replica::membership::AddressProbeResult;
 use crate::server::io::node_state::{SharedNodeState, lock};
@@ -82,16 +82,6 @@ impl AddressProber {
 async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<AddressProbeResult, Error> {
     let mut connection = AdminConnection::connect(socket, endpoint, ADDRESS_PROBE_TIMEOUT).await?;
     let unexpected = || Error::Protocol("the response is of another kind than the request".into());
-    let ResponseBody::Status(status) = connection.request(RequestBody::Status).await? else {
-        return Err(unexpected());
-    };
-
-    // A node before release 0.3.0 can tell only its node id.
-    if !connection.server_supports_0_3() {
-        let incarnation = Incarnation { id: status.id, disk: WILDCARD_DISK_ID };
-        return Ok(AddressProbeResult::Node { incarnation, cluster_id: None });
-    }
-
     let ResponseBody::ClusterInfo(info) = connection.request(RequestBody::ClusterInfo).await? else {
         return Err(unexpected());
     };

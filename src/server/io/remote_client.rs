@@ -16,10 +16,8 @@ use raftmap_storage::types::NodeId;
 use super::clients::ResponseSink;
 use crate::kv::ReadSnapshotResponse;
 use crate::server::io::node_state::{SharedNodeState, lock};
-use crate::wire::client::{
-    ClientHello, Refusal, ReportedClusterId, Response, ResponseBody, ServerTiming, ServerWelcome,
-    encode_response,
-};
+use crate::wire::client::{Refusal, Response, ResponseBody, ServerTiming, ServerWelcome, encode_response};
+use crate::wire::cluster::ClusterUuid;
 use crate::wire::pack;
 
 /// The initial capacity in bytes of the buffer in which each response is encoded for a pack.
@@ -28,10 +26,7 @@ const PACKED_RESPONSE_BUFFER_BYTES: usize = 512;
 /// The destination of the responses to one remote client.
 pub(super) struct RemoteSink {
     pub(super) replies: ReplySender,
-    /// The client's first message, which tells what its release understands.
-    pub(super) hello: ClientHello,
-    /// `None` for a client of release 0.2.0 or earlier, which does not understand cluster ids.
-    pub(super) notifier: Option<ClusterIdNotifier>,
+    pub(super) notifier: ClusterIdNotifier,
     /// Whether the client has sent a pack, and so can read packs too.
     pub(super) accepts_packs: AtomicBool,
 }
@@ -43,14 +38,14 @@ pub(super) struct ClusterIdNotifier {
     pub(super) timing: ServerTiming,
     /// What the client was last told. Stays locked until a notice is queued, so that no response from another thread
     /// overtakes the notice.
-    pub(super) last_sent: Mutex<ReportedClusterId>,
+    pub(super) last_sent: Mutex<Option<ClusterUuid>>,
     /// Whether `last_sent` is a known id. This can be read without the lock.
     pub(super) has_sent_id: AtomicBool,
 }
 
 impl ClusterIdNotifier {
     /// Sends a notice ahead of `response`, if the cluster id differs from what the client was last told.
-    fn send_notice_if_changed(&self, response: &Response, hello: &ClientHello, replies: &ReplySender) {
+    fn send_notice_if_changed(&self, response: &Response, replies: &ReplySender) {
         // Only the cluster that opened the client's session can answer a write, so the client need not check the id
         // again.
         if response.answers_write() && self.has_sent_id.load(Ordering::Acquire) {
@@ -58,7 +53,7 @@ impl ClusterIdNotifier {
         }
 
         let mut last_sent = lock(&self.last_sent);
-        let cluster = self.shared.cluster_id().into();
+        let cluster = self.shared.cluster_id();
         if cluster == *last_sent {
             return;
         }
@@ -67,13 +62,12 @@ impl ClusterIdNotifier {
             node: self.node,
             era: self.shared.restore_epoch().unwrap_or(0),
             cluster,
-            timing: Some(self.timing),
-            is_since_0_5: true,
+            timing: self.timing,
         };
-        if let Ok(notice) = welcome.encode_notice(hello) {
+        if let Ok(notice) = welcome.encode_notice() {
             replies.send(&[notice]);
             *last_sent = cluster;
-            self.has_sent_id.store(cluster.id().is_some(), Ordering::Release);
+            self.has_sent_id.store(cluster.is_some(), Ordering::Release);
         }
     }
 }
@@ -86,15 +80,8 @@ impl ResponseSink for RemoteSink {
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
         let accepts_packs = self.accepts_packs.load(Ordering::Relaxed);
         let mut packed = Vec::with_capacity(PACKED_RESPONSE_BUFFER_BYTES);
-        for mut response in responses {
-            if let Some(notifier) = &self.notifier {
-                notifier.send_notice_if_changed(&response, &self.hello, &self.replies);
-            }
-
-            // An older client gets a refusal that it can decode.
-            if let Err(refusal) = &mut response.body {
-                self.hello.downgrade_refusal(refusal);
-            }
+        for response in responses {
+            self.notifier.send_notice_if_changed(&response, &self.replies);
 
             // A response that is not sent in a pack gets a frame of its own.
             let is_packed = accepts_packs

@@ -64,25 +64,23 @@ impl ClientService for ClientAcceptor {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
         hello.check_protocol()?;
 
-        let cluster = self.shared.cluster_id().into();
+        let cluster = self.shared.cluster_id();
         let welcome = ServerWelcome {
             node: self.node,
             era: self.shared.restore_epoch().unwrap_or(0),
             cluster,
-            timing: Some(self.timing),
-            is_since_0_5: true,
+            timing: self.timing,
         };
-        let response = welcome.encode(&hello).map_err(|error| error.to_string())?;
+        let response = welcome.encode().map_err(|error| error.to_string())?;
 
-        let notifier = hello.supports_cluster_id().then(|| ClusterIdNotifier {
+        let notifier = ClusterIdNotifier {
             shared: self.shared.clone(),
             node: self.node,
             timing: self.timing,
             last_sent: Mutex::new(cluster),
-            has_sent_id: AtomicBool::new(cluster.id().is_some()),
-        });
-        let replies =
-            Arc::new(RemoteSink { replies, hello, notifier, accepts_packs: AtomicBool::new(false) });
+            has_sent_id: AtomicBool::new(cluster.is_some()),
+        };
+        let replies = Arc::new(RemoteSink { replies, notifier, accepts_packs: AtomicBool::new(false) });
 
         let connection = RequestHandler {
             client: self.shared.clients.add(replies.clone()),

@@ -15,8 +15,8 @@ use raftmap::raft::Version;
 use raftmap::raft::entry::{ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::{Append, AppendOutcome, Message, MessageBody, entry};
 use raftmap::wire::client::{
-    ClientHello, Query, Refusal, RequestBody, Response, ResponseBody, ServerHello, encode_request,
-    encode_response,
+    ClientHello, Query, Refusal, RequestBody, Response, ResponseBody, ServerTiming, ServerWelcome,
+    encode_request, encode_response,
 };
 use raftmap::wire::hello::MemberHello;
 use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
@@ -193,7 +193,9 @@ fn messages() {
     };
     save("message", "hello", &[&[2], &hello.encode().unwrap()]);
     save("message", "client_hello", &[&[3], &ClientHello::CURRENT.encode().unwrap()]);
-    save("message", "server_hello", &[&[4], &ServerHello { protocol: 1, node: NodeId(7) }.encode().unwrap()]);
+    let timing = ServerTiming { heartbeat_ms: 10, election_min_ms: 50 };
+    let welcome = ServerWelcome { node: NodeId(7), era: 0, cluster: None, timing };
+    save("message", "server_hello", &[&[4], &welcome.encode().unwrap()]);
     save("message", "limits", &[&[7], &Limits::default().encode().unwrap()]);
     let limits = Bytes::from(Limits::default().encode().unwrap());
     let bootstrap = entry::BootstrapEntry { cluster: ClusterId([1; 16]), voters: membership.voters, limits };

@@ -13,7 +13,7 @@ use raftmap::raft::{Append, Message, MessageBody};
 use raftmap::replica::membership::files::{self, ClusterRecord};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
-    ClientHello, RequestBody, ResponseBody, ServerHello, ServerWelcome, decode_request, decode_response,
+    ClientHello, RequestBody, ResponseBody, ServerTiming, ServerWelcome, decode_request, decode_response,
     encode_request, encode_response,
 };
 use raftmap::wire::handshake::{Handshake, PeerNote};
@@ -73,19 +73,12 @@ fn read(kind: u8, bytes: &[u8]) {
         }
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
         4 => {
-            check(bytes, 2, ServerHello::decode, ServerHello::encode, |_| ());
-            check_non_canonical(
-                bytes,
-                2,
-                ServerWelcome::decode,
-                |welcome| welcome.encode(&ClientHello::CURRENT),
-                |_| (),
-            );
+            check_non_canonical(bytes, 2, ServerWelcome::decode, ServerWelcome::encode, |_| ());
             if let Some(notice) = ServerWelcome::decode_notice(bytes) {
                 assert!(decode_response(bytes).is_err(), "a notice is no response");
                 assert_eq!(
                     ServerWelcome::decode_notice(
-                        &notice.encode_notice(&ClientHello::CURRENT).expect("it is within the size limit")
+                        &notice.encode_notice().expect("it is within the size limit")
                     ),
                     Some(notice)
                 );
@@ -266,8 +259,15 @@ fn check_generated_message(input: &mut Input<'_>) {
             assert_round_trip(&hello, ClientHello::encode, ClientHello::decode);
         }
         6 => {
-            let hello = ServerHello { protocol: input.number() as u32, node: NodeId(input.number()) };
-            assert_round_trip(&hello, ServerHello::encode, ServerHello::decode);
+            let timing =
+                ServerTiming { heartbeat_ms: input.number() as u32, election_min_ms: input.number() as u32 };
+            let welcome = ServerWelcome {
+                node: NodeId(input.number()),
+                era: input.number() as u32,
+                cluster: None,
+                timing,
+            };
+            assert_round_trip(&welcome, ServerWelcome::encode, ServerWelcome::decode);
         }
         _ => {
             let (term, length) = (Term(input.number()), input.number());

@@ -8,7 +8,7 @@ use raftmap::kv::{RequestId, SessionId, Transact, Write};
 use raftmap::net::{ClientConnection, ClientEndpoint, Identity, ReplyHandler, TransportLimits};
 use raftmap::results::Command;
 use raftmap::wire::client::{
-    ClientHello, Refusal, Request, RequestBody, ResponseBody, decode_response, encode_request,
+    ClientHello, Refusal, Request, RequestBody, ResponseBody, ServerWelcome, decode_response, encode_request,
 };
 use raftmap::{Condition, Transacted, Transaction};
 use support::{Cluster, DEADLINE, eventually, within_deadline};
@@ -21,7 +21,9 @@ struct ReplyForwarder(mpsc::UnboundedSender<Bytes>);
 
 impl ReplyHandler for ReplyForwarder {
     fn reply(&mut self, payload: Bytes) {
-        let _gone = self.0.send(payload);
+        if ServerWelcome::decode_notice(&payload).is_none() {
+            let _gone = self.0.send(payload);
+        }
     }
 
     fn closed(&mut self, _reason: String) {}
@@ -111,8 +113,7 @@ impl<'a> RawClient<'a> {
         let identity = Identity::load(&self.cluster.options().identity.unwrap()).unwrap();
         let endpoint = ClientEndpoint::new(identity, TransportLimits::default(), &Handle::current()).unwrap();
         let (sender, replies) = mpsc::unbounded_channel();
-        // As a client of 0.2.0, which gets responses and no notices.
-        let hello = ClientHello { protocol_min: 1, protocol_max: 2 }.encode().unwrap();
+        let hello = ClientHello::CURRENT.encode().unwrap();
         let connection = endpoint.connect(server, hello, ReplyForwarder(sender), DEADLINE).await.ok()?;
         Some(RawConnection { connection, replies, _endpoint: endpoint })
     }

@@ -9,8 +9,7 @@ use raftmap::clerk::machine::{
 };
 use raftmap::kv::{Command, Reply, SessionOwner};
 use raftmap::wire::client::{
-    Query, ReportedClusterId, Request, RequestBody, Response, ResponseBody, ServerTiming, decode_request,
-    encode_request,
+    Query, Request, RequestBody, Response, ResponseBody, ServerTiming, decode_request, encode_request,
 };
 use raftmap::wire::pack;
 
@@ -235,12 +234,12 @@ impl World {
         self.clients[client].connections.insert(server, connection);
         let info = self.server_info(node);
         self.clients[client].server_infos.insert(server, info);
-        // Clients with an odd index act as an earlier release, which does not batch writes.
+        // Clients with an odd index do not batch writes.
         self.clients[client]
             .machine
             .set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
         let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
-        let timing = Some(timing).filter(|_| self.setup.servers_announce_timing() && info.is_since_0_4);
+        let timing = Some(timing).filter(|_| self.setup.servers_announce_timing());
         self.clients[client].machine.on_welcome(server, self.nodes[node].id(), timing);
         self.clients[client].machine.on_server_cluster_info(self.now, server, info);
         self.run_client_outputs(client);
@@ -250,14 +249,8 @@ impl World {
     pub fn server_info(&self, node: usize) -> ServerClusterInfo {
         let admission = self.admission(node);
         let era = admission.and_then(|admission| admission.restore_epoch());
-        let cluster = admission.and_then(|admission| admission.cluster_id()).into();
-        let cluster = if self.is_server_before_0_3(node) { ReportedClusterId::NotReported } else { cluster };
-        ServerClusterInfo {
-            era,
-            cluster,
-            is_since_0_4: self.is_since_0_4(node),
-            is_since_0_5: self.is_since_0_4(node),
-        }
+        let cluster = admission.and_then(|admission| admission.cluster_id());
+        ServerClusterInfo { era, cluster }
     }
 
     /// Closes the connection to a server that the client refuses because it belongs to another cluster.
@@ -268,38 +261,15 @@ impl World {
         }
     }
 
-    /// Whether the node greets clients as 0.1.0 or 0.2.0 does. Only worlds with packs have such servers.
-    fn is_server_before_0_3(&self, node: usize) -> bool {
-        self.setup.pack_delay.is_some()
-            && (self.setup.protocols.max_protocol_of(node) == 1 || self.nodes[node].sends_0_2_hello)
-    }
-
-    /// Whether the node greets clients as this build does. In worlds with packs, a node may greet them as 0.3.0 does.
-    fn is_since_0_4(&self, node: usize) -> bool {
-        !self.is_server_before_0_3(node)
-            && (self.setup.pack_delay.is_none() || !self.nodes[node].is_release_0_3)
-    }
-
     fn send_request(&mut self, client: usize, server: ServerId, request: &Request) {
         let Some(number) = self.clients[client].connections.get(&server).copied() else { return };
-        let Some(connection) = self.connections.open.get(&number) else { return };
-        let takes_packs = !self.is_server_before_0_3(connection.node);
-        assert!(
-            takes_packs || !request.body.needs_release_0_3(),
-            "a released server cannot read {request:?}"
-        );
+        if !self.connections.open.contains_key(&number) {
+            return;
+        }
         if matches!(&request.body, RequestBody::WriteBatch(batch) if batch.transaction_count() > 0) {
-            assert!(self.is_since_0_4(connection.node), "a server of 0.3.0 cannot read {request:?}");
             self.trace.sometimes("a write batch held a transaction");
         }
-        if matches!(request.body, RequestBody::StampedRead { .. }) {
-            assert!(self.is_since_0_4(connection.node), "a released server cannot read {request:?}");
-        }
-        if !takes_packs && client.is_multiple_of(2) {
-            self.trace.sometimes("a batching client called a server older than 0.3.0");
-        }
-        let (wait, mut message) =
-            (self.setup.pack_delay.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
+        let (wait, mut message) = (self.setup.pack_delay.filter(|_| client.is_multiple_of(2)), Vec::new());
         let Some(wait) = wait.filter(|_| pack::try_encode_packed(request, &mut message)) else {
             self.send_pack(client, number);
             return self.send_frame(client, number, encode_request(request).expect("within its limit"));
@@ -357,7 +327,7 @@ impl World {
         let Some(connection) = self.connections.open.get(&number).copied() else { return };
         // A node that has learnt its cluster id since the welcome sends a notice before the response.
         let client = &mut self.clients[connection.client];
-        if info.cluster.id().is_some() && client.server_infos.insert(connection.server, info) != Some(info) {
+        if info.cluster.is_some() && client.server_infos.insert(connection.server, info) != Some(info) {
             client.machine.on_server_cluster_info(self.now, connection.server, info);
         }
         client.machine.on_response(self.now, connection.server, response);

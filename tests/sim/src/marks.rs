@@ -95,7 +95,6 @@ pub const RARE_MARKS: &[&str] = &[
     "a TTL was found below the newest layer",
     "a batch of entries failed to read a table",
     "a batch of entries was applied by a background job",
-    "a batching client called a server older than 0.3.0",
     "a block was announced",
     "a block was read from the page cache in place",
     "a cancellation settled a write in doubt",

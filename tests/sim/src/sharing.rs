@@ -320,7 +320,7 @@ impl SharingWorld {
         process.phase = Phase::Attached;
         process.holds_lock_file = true;
         process.succession.on_welcome();
-        let info = ServerClusterInfo { era: Some(0), cluster, is_since_0_4: true, is_since_0_5: true };
+        let info = ServerClusterInfo { era: Some(0), cluster };
         process.machine.on_server_cluster_info(now, HOST, info);
         if is_host {
             process.machine.make_host(now);

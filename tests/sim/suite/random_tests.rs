@@ -34,7 +34,6 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
     let usual = [
         "a packed frame held several requests",
         "a write batch held several writes",
-        "a batching client called a server older than 0.3.0",
         "a write batch was split into single calls",
         "several writes shared an entry",
         "a no-lead voter began a leadership transfer",

@@ -104,15 +104,9 @@ impl Cancellation {
         self.requests.retain(|sent| *sent != request);
     }
 
-    /// Records that an attempt met a `refusal` that will not end soon, such as for the quota or a full disk.
-    pub(super) fn on_lasting_refusal(&mut self, refused: AttemptKind, refusal: &Refusal) {
+    /// Records that an attempt met a refusal that will not end soon, such as for the quota or a full disk.
+    pub(super) fn on_lasting_refusal(&mut self, refused: AttemptKind) {
         self.next = refused.other();
-
-        // A leader that is too old for transactions responds with an admin error, and executes no cancellation.
-        let is_leader_too_old = matches!(refusal, Refusal::AdminRequest(_));
-        if refused == AttemptKind::Cancellation && is_leader_too_old {
-            self.holder = NumberHolder::NotCancellation;
-        }
     }
 
     /// Records that an attempt found its sequence number taken, or its session gone. A server reports both alike.

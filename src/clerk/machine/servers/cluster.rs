@@ -1,16 +1,10 @@
-//! Records what each server has reported about its cluster and its release.
+//! Records what each server has reported about its cluster.
 //!
-//! The release tells which requests a server can decode. The cluster id lets the client notice that an address now
-//! leads to another cluster; `machine/cluster.rs` decides what to do then, and asks this module whether any server of
-//! the old cluster may still respond.
+//! The cluster id lets the client notice that an address now leads to another cluster; `machine/cluster.rs` decides what
+//! to do then, and asks this module whether any server of the old cluster may still respond.
 //!
-//! A server's [`ReportedClusterId`] is one of:
-//!
-//! | report        | meaning                                                         | counts as the client's cluster |
-//! |---------------|-----------------------------------------------------------------|--------------------------------|
-//! | `Id`          | the client's own id, or the server would not have been accepted | yes                            |
-//! | `NoId`        | the server has no id yet, for example because it is empty       | no                             |
-//! | `NotReported` | the server is of release 0.2.0 or earlier, which has no ids     | yes, for lack of evidence      |
+//! An accepted server that has reported an id has the client's own, and counts as part of the client's cluster. A server
+//! without an id, for example an empty one, does not count.
 //!
 //! A [`ServerId`] is a position in `ServerList::list`. The methods treat an unknown position like a server that has
 //! reported nothing.
@@ -18,7 +12,7 @@
 use std::time::Duration;
 
 use super::{ConnectFailureKind, KnownServer, LinkState, ServerId, ServerList};
-use crate::wire::client::ReportedClusterId;
+use crate::wire::cluster::ClusterUuid;
 
 /// How long a failed connection attempt counts as evidence that a server is down. This is longer than the longest
 /// handshake.
@@ -26,50 +20,15 @@ const CONNECT_FAILURE_REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 impl ServerList {
     /// Returns the cluster id that the server reported on its latest accepted connection.
-    pub fn reported_cluster_id(&self, server: ServerId) -> ReportedClusterId {
-        self.list.get(server.0).map_or(ReportedClusterId::NotReported, |server| server.cluster)
+    pub fn reported_cluster_id(&self, server: ServerId) -> Option<ClusterUuid> {
+        self.list.get(server.0)?.cluster
     }
 
-    /// Records the cluster id that the server reports. Any report, even that it has no id yet, shows that the server is
-    /// of release 0.3.0 or later.
-    pub fn set_reported_cluster_id(&mut self, server: ServerId, cluster: ReportedClusterId) {
+    /// Records the cluster id that the server reports.
+    pub fn set_reported_cluster_id(&mut self, server: ServerId, cluster: Option<ClusterUuid>) {
         if let Some(known) = self.list.get_mut(server.0) {
             known.cluster = cluster;
-            known.is_since_0_3 = cluster != ReportedClusterId::NotReported;
         }
-    }
-
-    /// Treats the server as having no cluster id if it is too old to report one, so that it no longer counts as part of
-    /// this client's cluster.
-    pub fn assume_no_cluster_id(&mut self, server: ServerId) {
-        if let Some(known) = self.list.get_mut(server.0)
-            && !known.is_since_0_3
-        {
-            known.cluster = ReportedClusterId::NoId;
-        }
-    }
-
-    /// Returns whether the server can decode the requests that release 0.3.0 added.
-    pub fn supports_0_3(&self, server: ServerId) -> bool {
-        self.list.get(server.0).is_some_and(|server| server.is_since_0_3)
-    }
-
-    /// Records whether the server can decode the requests that the releases 0.4.0 and 0.5.0 added.
-    pub fn set_supported_requests(&mut self, server: ServerId, is_since_0_4: bool, is_since_0_5: bool) {
-        if let Some(known) = self.list.get_mut(server.0) {
-            known.is_since_0_4 = is_since_0_4;
-            known.is_since_0_5 = is_since_0_5;
-        }
-    }
-
-    /// Returns whether the server can decode the requests that release 0.5.0 added.
-    pub fn supports_0_5(&self, server: ServerId) -> bool {
-        self.list.get(server.0).is_some_and(|server| server.is_since_0_5)
-    }
-
-    /// Returns whether the server can decode the requests that release 0.4.0 added.
-    pub fn supports_0_4(&self, server: ServerId) -> bool {
-        self.list.get(server.0).is_some_and(|server| server.is_since_0_4)
     }
 
     /// Marks the server as *foreign*: it was refused because of its cluster, and its responses are ignored until its

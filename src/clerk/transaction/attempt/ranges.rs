@@ -82,7 +82,7 @@ impl Attempt {
     /// As [`first`](Self::first), from the other end: the highest key comes first.
     ///
     /// # Errors
-    /// As [`first`](Self::first). [`Error::Unsupported`]: the server is of version 0.4.0 or earlier.
+    /// As [`first`](Self::first).
     #[doc(alias("tail", "newest"))]
     pub async fn last(&self, keys: Keys, count: usize) -> Result<Vec<Pair>> {
         self.read_from_end(keys, count, Direction::Descending).await

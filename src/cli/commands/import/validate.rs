@@ -103,11 +103,7 @@ impl ImportArgs {
 
         // Ask the cluster for its size limits. `limits` stays a `Result`, whose error is reported only after the
         // validation.
-        let limits = match clerk.limits().await {
-            // Release 0.1.0 does not report its limits, so a violation shows only when the pair is written.
-            Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
-            limits => limits,
-        };
+        let limits = clerk.limits().await;
 
         // If the cluster did not answer, validate against the widest limits, so that an error in the file is reported
         // first.
