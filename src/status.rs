@@ -3,12 +3,12 @@
 //!
 //! Each server that was asked has one [`NodeStatusRow`]. The rows may disagree, because a node may lag, may be a
 //! deposed leader, or may belong to another cluster. The functions here therefore choose the most trustworthy row for
-//! each question. Servers may also run older releases, which report less.
+//! each question. A report may also lack the parts that did not arrive in time.
 //!
 //! These terms occur:
 //!
-//! - A *release* is a version of the software, such as 0.5.0. A node's *protocol version* is the newest that its
-//!   release and settings support. The *cluster version* is the protocol version that all members have agreed to use.
+//! - A *release* is a version of the software, such as 0.9.0. A node's *protocol version* is the newest that its
+//!   release supports. The *cluster version* is the protocol version that all members have agreed to use.
 //! - [`Members`] is one node's report of the membership. Its field `members` is the list of the members.
 //! - The *level* in [`Members`] is a coarse form of the cluster version: 1 while the membership is fixed, and 2 from
 //!   cluster version 2 on. It is 0 in the empty value that stands for a missing report.
@@ -54,13 +54,13 @@ pub struct NodeStatusRow {
     pub address: Address,
     /// The node's status, or the reason why there is none.
     pub answer: Result<NodeStatus, String>,
-    /// The node's metrics by name. Empty for a node of release 0.1.0.
+    /// The node's metrics by name. Empty if they have not arrived.
     pub counters: BTreeMap<String, u64>,
-    /// The membership as this node knows it. Empty for a node of release 0.1.0.
+    /// The membership as this node knows it. Empty if it has not arrived.
     pub members: Members,
     /// The node's disk id, what it is waiting for, and which peers it refuses. `None` if it has not reported these.
     pub about: Option<NodeInfo>,
-    /// Which cluster the node belongs to. `None` for a node of release 0.2.0 or earlier.
+    /// Which cluster the node belongs to. `None` if that has not arrived.
     pub info: Option<ClusterInfo>,
     /// The addresses that this node has found not to lead to their members. A row from [`Self::at_wrong_address`] has
     /// no answer, and holds only its own member's address here.
@@ -110,18 +110,16 @@ impl NodeStatusRow {
         }
     }
 
-    /// Returns the node's release, such as `0.5.0`.
+    /// Returns the node's release, such as `0.9.0`, or `unknown` if its metrics have not arrived.
     pub fn software_release(&self) -> String {
-        // The counter has three decimal digits for each part of the version. Release 0.2 lacks that counter, and
-        // release 0.1 has no counters at all.
+        // The counter has three decimal digits for each part of the version.
         match self.counters.get("node_release") {
             Some(number) => format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000),
-            None if self.counters.is_empty() => "0.1".into(),
-            None => "0.2".into(),
+            None => "unknown".into(),
         }
     }
 
-    /// Returns the certificate authorities that the node has loaded. Releases before 0.6.0 do not report them.
+    /// Returns the certificate authorities that the node has loaded.
     pub fn authorities(&self) -> Option<LoadedAuthorities> {
         LoadedAuthorities::from_counters(&self.counters)
     }
@@ -131,17 +129,17 @@ impl NodeStatusRow {
         Metrics { counters: self.counters.clone() }
     }
 
-    /// Returns the free bytes on the node's disk. Releases before 0.4.0 do not report them.
+    /// Returns the free bytes on the node's disk.
     pub fn disk_free_bytes(&self) -> Option<u64> {
         self.counters.get("node_disk_free_bytes_now").copied()
     }
 
-    /// Returns whether the node lacks the disk space for another copy of the map. Releases before 0.8.0 do not report this.
+    /// Returns whether the node lacks the disk space for another copy of the map.
     pub fn is_short_of_disk_space(&self) -> Option<bool> {
         self.counters.get(crate::wire::footprint::DISK_SHORT_GAUGE).map(|flag| *flag > 0)
     }
 
-    /// Returns whether the node passes leadership on whenever it can. Releases before 0.4.0 do not report this.
+    /// Returns whether the node passes leadership on whenever it can.
     pub fn declines_leadership(&self) -> Option<bool> {
         self.counters.get("node_no_lead").map(|flag| *flag > 0)
     }
@@ -220,8 +218,8 @@ pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
     known.max_by_key(rank).map_or(&EMPTY, |row| &row.members)
 }
 
-/// Returns the cluster version according to the node that has reported `members`. Releases before 0.3.0 have no counter
-/// for it, and their level equals their cluster version.
+/// Returns the cluster version according to the node that has reported `members`. If its metrics have not arrived,
+/// its level stands in.
 pub fn cluster_version(rows: &[NodeStatusRow], members: &Members) -> u64 {
     let row = rows.iter().find(|row| row.members == *members);
     row.and_then(|row| row.counters.get("raft_cluster_version")).copied().unwrap_or(members.level.into())
@@ -242,8 +240,7 @@ pub fn row_of_member<'a>(rows: &'a [NodeStatusRow], member: &MemberStatus) -> Op
 /// other nodes saw when it last connected, or `None` if none has seen it.
 pub fn protocol_of_member(rows: &[NodeStatusRow], member: &MemberStatus) -> Option<u64> {
     match row_of_member(rows, member) {
-        // Release 0.1.0 has no counters, and supports only protocol 1.
-        Some(row) => Some(row.counters.get("node_speaks").copied().unwrap_or(1)),
+        Some(row) => row.counters.get("node_speaks").copied(),
         None => {
             rows.iter().filter_map(|row| row.counters.get(&peer_protocol_gauge(member.id))).max().copied()
         }
@@ -330,8 +327,7 @@ pub fn most_up_to_date(rows: &[NodeStatusRow]) -> Option<&NodeStatus> {
         .or_else(|| responding_nodes(rows).filter(|node| node.applied.0 > 0).max_by_key(|node| node.applied))
 }
 
-/// Returns the map's size in bytes, and its quota if it has one, according to the [`most_up_to_date`] node. Releases
-/// before 0.3.0 do not report them.
+/// Returns the map's size in bytes, and its quota if it has one, according to the [`most_up_to_date`] node.
 pub fn map_bytes_and_quota(rows: &[NodeStatusRow]) -> Option<(u64, Option<u64>)> {
     let node = most_up_to_date(rows)?;
     let counters = &row_of_node(rows, node)?.counters;

@@ -74,7 +74,7 @@ class OwnKeys:
         return filter(self._pattern.match, entries.keys(self.head))
 
     def with_hashes(self, entries: raftmap.Map[Any]) -> Iterator[str]:
-        """Yields the cache's keys, and each hash that no other cache has tagged. Release 0.7.0 writes no tags."""
+        """Yields the cache's keys, and each hash that no other cache has tagged. Hashes that release 0.7.0 stored have no tag."""
         hashes: set[str] = set()
         of_others: set[str] = set()
         for key in entries:

@@ -157,9 +157,7 @@ class Client:
         self._connecting = threading.RLock()
 
     def __reduce__(self) -> tuple[object, ...]:
-        arguments = for_pickle(self.place), self.timeout, self.reads, self.read_only
-        # A worker of release 0.7.0 can load the pickle unless it has the later option.
-        return Client, arguments if self.resolve_timeout is None else (*arguments, self.resolve_timeout)
+        return Client, (for_pickle(self.place), self.timeout, self.reads, self.read_only, self.resolve_timeout)
 
     def connection(self) -> Connection:
         """Returns the connection, which the first call in each process finds or makes."""

@@ -229,7 +229,7 @@ pub enum Request {
     },
     /// Advance log time only, so that idle sessions expire when nothing else is written.
     Tick,
-    /// Execute a transaction exactly once. Requires cluster version 2: members running 0.1.0 stop at this entry.
+    /// Execute a transaction exactly once. Requires cluster version 2.
     Transact {
         /// The requesting client.
         owner: SessionOwner,

@@ -139,7 +139,7 @@ impl<'a> TransactionRef<'a> {
         WriteFingerprint(crc32fast::hash(self.bytes))
     }
 
-    /// Returns whether the transaction has more parts than releases up to 0.4.0 accept.
+    /// Returns whether the transaction has more parts than a log below cluster version 5 may hold.
     pub(crate) fn is_wide(&self) -> bool {
         let conditions = decode_part_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
         conditions + self.step_count > NARROW_TRANSACTION_PARTS_MAX

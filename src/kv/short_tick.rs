@@ -5,7 +5,7 @@
 //!
 //! That needs no new kind of entry. Before a transaction is checked or run, it removes one expired key, and one more for
 //! each of its steps. A short tick is a transaction with the right number of steps, in a session that cannot exist. So
-//! it is refused after the removal, and members of earlier releases apply it in the same way.
+//! it is refused after the removal.
 
 use super::command::{Request, RequestId, SessionId, SessionOwner};
 use super::limits::Limits;

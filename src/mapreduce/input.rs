@@ -22,8 +22,7 @@ const BINARY_DETECTION_BYTES: u64 = 64 * 1024;
 /// An input file as it is stored in the replicated map: a JSON array of its name, its size in bytes, and whether it
 /// stays whole although it exceeds the split size.
 ///
-/// The third field is written only if it is `true`. Workers of release 0.2.0 split every large file. They cannot parse
-/// an entry with that field, and so cannot join a job that they would split wrongly.
+/// The third field is written only if it is `true`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InputFile(
     pub(super) String,

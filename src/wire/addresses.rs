@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::deserialize_at_most;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
-/// The gauge with the length of [`NodeAddresses::wrong`]. A node without this gauge is too old to understand the
-/// request for its addresses.
+/// The gauge with the length of [`NodeAddresses::wrong`].
 pub const WRONG_ADDRESSES_GAUGE: &str = "node_wrong_addresses_now";
 
 /// A node's addresses.

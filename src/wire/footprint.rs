@@ -24,7 +24,7 @@ pub(crate) const DISK_SHORT_GAUGE: &str = "node_disk_short_now";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct MemoryStatus {
-    /// The memory that the node may use. `None` if no limit is known, or if the node's release is older than 0.4.0.
+    /// The memory that the node may use. `None` if no limit is known.
     pub limit_bytes: Option<u64>,
     /// The resident memory of the node's whole process, without mapped files, which the kernel can evict. Known on
     /// Linux only.
@@ -64,8 +64,7 @@ table_status! {
     bytes: "map_table_bytes_now",
     /// The size of the overwritten and deleted pairs in the tables, which a merge of all tables would drop.
     superseded_bytes: "map_superseded_bytes_now",
-    /// An estimate of the disk space that the overwritten and deleted pairs occupy after compression. Releases before
-    /// 0.6.0 report 0.
+    /// An estimate of the disk space that the overwritten and deleted pairs occupy after compression.
     superseded_file_bytes: "map_superseded_file_bytes_now",
     /// The size of all other table files: those being written, and replaced tables that a reader still holds.
     transient_bytes: "map_transient_table_bytes_now",
@@ -170,11 +169,8 @@ impl Metrics {
     /// free space.
     pub fn disk_free_or_reclaimable_bytes(&self) -> Option<u64> {
         let tables = self.tables().unwrap_or_default();
-        // Releases before 0.6.0 report only the uncompressed size.
-        let superseded = self.counter("map_superseded_file_bytes_now").unwrap_or(tables.superseded_bytes);
-
         let free = self.counter(DISK_FREE_GAUGE)?;
-        Some(free.saturating_add(superseded).saturating_add(tables.transient_bytes))
+        Some(free.saturating_add(tables.superseded_file_bytes).saturating_add(tables.transient_bytes))
     }
 
     /// Returns the value of the counter `name`, or `None` if the node does not report it.

@@ -25,8 +25,7 @@ pub struct Quota {
     /// The default quota. It is derived from the smallest disk of a voter, or from the smallest memory if that allows
     /// more or if the map must stay in memory. `None` if no voter's memory is known.
     pub automatic: Option<u64>,
-    /// What determines `limit`. `None` if there is no quota, or if the leader is of release 0.3.0, which does not
-    /// report the source. This field is not serialized.
+    /// What determines `limit`. `None` if there is no quota. This field is not serialized.
     #[serde(skip)]
     pub set_by: Option<QuotaSource>,
 }
@@ -57,7 +56,7 @@ pub enum QuotaSource {
     Disk {
         /// The voter's node id, or `None` if it is the only member.
         id: Option<u64>,
-        /// The size of the disk in bytes. A voter of a release up to 0.7.0 states its free bytes plus its own files.
+        /// The size of the disk in bytes.
         space: u64,
     },
     /// The memory for the TTLs of a map that is larger than memory. This source appears only in an error, whose sizes

@@ -9,11 +9,11 @@
 //! ```text
 //! guest  the hello, in one message with a descriptor of NODE:
 //!        "RAFTGUES", protocol (u32), client protocol (u32), newest cluster version (u32), may host (u8),
-//!        since 0.7.0, if it wants a board, the newest layout that it reads (u8)
+//!        if it wants a board, the newest layout that it reads (u8)
 //! host   a frame: "RAFTHOST", protocol (u32), and then
 //!        0, wall-clock TTLs (u8), restore epoch (u32), has a cluster id (u8), that id (16),    a welcome
-//!           since 0.6.0 the device and the inode of the host's directory (u64 each),
-//!           since 0.7.0, in one message with a descriptor of a board, that board's layout (u8)
+//!           the device and the inode of the host's directory (u64 each),
+//!           in one message with a descriptor of a board, that board's layout (u8)
 //!        1, the reason as text                                                                 or a refusal
 //! both   frames with the requests and responses of the client protocol
 //! ```
@@ -41,7 +41,7 @@ const WELCOME_TAG: u8 = 0;
 const REFUSAL_TAG: u8 = 1;
 /// The version of the hello, the answer and the frames.
 const SHARING_PROTOCOL: u32 = 1;
-/// The client protocol of the first release that shared a map. Every host supports it.
+/// The client protocol that a guest states in its hello. Hosts ignore it.
 const CLIENT_PROTOCOL: u32 = 5;
 /// The most bytes of a hello that a host reads.
 pub const HELLO_BYTES_MAX: usize = 256;
@@ -101,7 +101,7 @@ pub struct HostWelcome {
     /// The map's cluster id, if it has one.
     pub cluster_id: Option<ClusterUuid>,
     /// The device and inode numbers of the host's directory. They reveal to a guest that it has connected through a
-    /// hard-linked copy of the directory. `None` from a host of release 0.5.0.
+    /// hard-linked copy of the directory. `None` if the host does not send them.
     pub directory: Option<[u64; 2]>,
     /// The layout of the [board](super::board) that comes with the welcome, if one does. Only sent with `directory`.
     pub board_layout: Option<u8>,
@@ -155,7 +155,6 @@ fn decode_welcome(fields: &[u8]) -> Option<HostWelcome> {
     let (has_id, rest) = rest.split_first()?;
     let (id, rest) = rest.split_first_chunk::<16>()?;
 
-    // A host of release 0.5.0 sends no directory.
     let (numbers, _) = rest.as_chunks::<8>();
     let directory = match numbers {
         [device, inode, ..] => Some([u64::from_le_bytes(*device), u64::from_le_bytes(*inode)]),

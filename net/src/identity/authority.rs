@@ -60,8 +60,7 @@ fn check_unrestricted_name(name: &str) -> Result<&str, IdentityError> {
     if name::is_client_name(name) { Ok(name) } else { Err(IdentityError::ClientName { name: name.into() }) }
 }
 
-/// Issues an identity like [`issue_client`], for a client that may access only what `rights` allow. Members before
-/// version 0.3.0 cannot enforce rights, and refuse this identity.
+/// Issues an identity like [`issue_client`], for a client that may access only what `rights` allow.
 ///
 /// # Errors
 /// Fails in the same cases as [`issue_client`].

@@ -32,12 +32,9 @@
 //! - A private key may be readable by its group only if root owns the file, as in a Kubernetes volume.
 //! - To issue certificates from your own CA, store its key in `ca-key.pem` in PKCS #8 format.
 //!
-//! With the development identity, an empty node of release 0.5.0 must start after the private map or restored node that
-//! it joins.
-//!
 //! # CAs and the cluster name
 //!
-//! `ca.pem` may hold up to four CAs. The oldest comes first, because version 0.1.0 reads only the first. A certificate
+//! `ca.pem` may hold up to four CAs. The oldest comes first. A certificate
 //! from any of these CAs is accepted if it names the same cluster.
 //!
 //! The cluster name in a certificate is derived from the first CA's key, unless `new-cluster --for-dir` or

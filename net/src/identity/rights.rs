@@ -4,9 +4,8 @@
 //! `client/billing?v=1&read=users/&write=bills/`. This module only writes and parses that text. The node enforces the
 //! rights.
 //!
-//! Releases before 0.3.0 would not enforce rights, so they must refuse a restricted certificate. Their QUIC listener
-//! does, because it cannot parse the name. Their Redis listener does not look at names. To be refused there too, the
-//! certificate has the key usage [`RESTRICTED_KEY_USAGE_OID`] in place of `clientAuth`.
+//! A restricted certificate has the key usage [`RESTRICTED_KEY_USAGE_OID`] in place of `clientAuth`, so a listener that
+//! does not know about rights refuses it.
 
 use std::fmt;
 use std::str::FromStr;

@@ -144,10 +144,9 @@ pub enum RenewError {
     Identity(#[from] TlsError),
 }
 
-/// The advice for members that lack the new files. Release 0.5.0 and earlier load new files all at once or not at all,
-/// so two members of those releases may wait for each other until they are restarted.
-const LAGGING_MEMBER_ADVICE: &str = "give every member the new secret, or a new certificate with the new ca.pem, and then restart \
-                                     those of release 0.5.0 or earlier";
+/// The advice for members that lack the new files.
+const LAGGING_MEMBER_ADVICE: &str =
+    "give every member the new secret, or a new certificate with the new ca.pem";
 
 /// Returns the start of a sentence about the given nodes: "node 1 is" or "nodes 1, 2 are".
 fn describe_nodes(ids: &[u64]) -> String {

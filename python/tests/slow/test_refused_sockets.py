@@ -76,7 +76,7 @@ def test_a_map_on_exfat_fuse_is_shared_and_opens_again(tmp_path):
                 assert ask(programs.call(obey, str(path)), "get") == str(count)
                 assert not (path / "SOCKET").exists()
 
-            # A kill just after the `bind` leaves this file, and so did 0.7.0.
+            # A kill just after the `bind` leaves this file.
             (path / "SOCKET").touch()
 
 

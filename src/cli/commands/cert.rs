@@ -111,8 +111,8 @@ pub(crate) enum CertSubcommand {
 }
 
 const CERT_CLIENT_HELP: &str = "\
-Without --read and --write the client may access every key. With either it may access only those prefixes, and members before \
-version 0.3.0 refuse it. The prefix '' matches every key.
+Without --read and --write the client may access every key. With either it may access only those prefixes. \
+The prefix '' matches every key.
 
 A restricted client needs these rights:
   scan, watch, mirror, clearing a range: the whole range within one prefix; results are never filtered

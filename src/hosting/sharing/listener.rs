@@ -2,7 +2,7 @@
 //! a file system without sockets.
 //!
 //! On Linux such a host listens on an abstract address, which takes no file. That does not reach the processes of
-//! earlier releases or of other network namespaces, so on a full disk the host keeps trying to make the file. On other
+//! other network namespaces, so on a full disk the host keeps trying to make the file. On other
 //! systems, a host without the file serves only itself.
 
 use std::io;

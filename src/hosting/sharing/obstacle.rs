@@ -123,10 +123,10 @@ impl Obstacle<'_> {
         let host = found.writer();
 
         match (found.occupant, &self.error) {
-            // A host of release 0.5.0 takes fewer locks, so through another path it looks like a guest.
-            (Occupant::Guests, _) if self.dir.may_have_old_host_by_other_path() => Some(format!(
-                "{host} of release 0.5.0 may host it {OTHER_PATH}; if it has ended, delete its `{SOCKET}`"
-            )),
+            // A host that started on a full disk takes fewer locks, so through another path it looks like a guest.
+            (Occupant::Guests, _) if self.dir.may_have_unmarked_host_by_other_path() => {
+                Some(format!("{host} may host it {OTHER_PATH}; if it has ended, delete its `{SOCKET}`"))
+            }
             (Occupant::HostByOtherPath, _) => Some(format!("{host} hosts it {OTHER_PATH}")),
             // A host holds the locks, but nothing listens on the socket.
             (Occupant::Host, JoinError::NoHost) => {

@@ -11,8 +11,8 @@
 //! Each layer has pairs and *tombstones*, which record that a key was removed. The newest layer that has a key decides.
 //!
 //! [TTLs](super::store::ttl) are stored beside the pairs, in two more *key spaces* of each layer: the *expiries* give
-//! the expiry time of each key, and the *expiry queue* lists the keys by that time. Releases up to 0.4.0 cannot read
-//! TTLs in tables, so the TTLs stay in memory until [`StateMachine::allow_ttls_in_tables`] is called.
+//! the expiry time of each key, and the *expiry queue* lists the keys by that time. A log below cluster version 5 has no
+//! TTLs in tables, so its TTLs stay in memory until [`StateMachine::allow_ttls_in_tables`] is called.
 //!
 //! # Example
 //!
@@ -299,7 +299,7 @@ impl StateMachine {
     }
 
     /// Stores TTLs in tables along with the pairs, from the last applied entry on. New tables then have
-    /// [`TableFormat::Second`], which release 0.4.0 cannot read.
+    /// [`TableFormat::Second`].
     pub fn allow_ttls_in_tables(&mut self) {
         if !self.allows_ttls_in_tables() {
             Arc::make_mut(&mut self.pairs.ttls).in_tables_since = Some(self.applied.index.0);

@@ -27,9 +27,8 @@
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
-//! Every release reads version 1. A map switches to version 2 at its first transaction, because only transactions set
-//! TTLs and leave the replies that version 1 cannot hold. Release 0.1.0 can neither apply a transaction nor read
-//! version 2.
+//! A map switches to version 2 at its first transaction, because only transactions set TTLs and leave the replies that
+//! version 1 cannot hold.
 //!
 //! Backups, digests and transfers of a whole content always use the first of the three forms, even if the pairs are in
 //! tables.
@@ -51,7 +50,7 @@ use crate::kv::session::{ExecutedRequest, Session};
 pub(in crate::kv) const FIRST_SNAPSHOT_FORMAT_VERSION: u8 = 1;
 /// The newest format version.
 pub(in crate::kv) const NEWEST_SNAPSHOT_FORMAT_VERSION: u8 = 2;
-/// The flag in the first byte of a content whose pairs are in tables. An earlier release sees an unknown version, and
+/// The flag in the first byte of a content whose pairs are in tables. A reader without tables sees an unknown version, and
 /// so cannot mistake the content for an empty map.
 pub(in crate::kv) const SNAPSHOT_HAS_TABLES_FLAG: u8 = 128;
 /// The additional flag in the first byte of a content whose TTLs are in tables too.

@@ -16,7 +16,7 @@
 //!
 //! # TTLs in memory
 //!
-//! Until all members run release 0.5.0 or later (cluster version 5), TTLs cannot be stored in LSM tables and must fit
+//! While the log is below cluster version 5, TTLs cannot be stored in LSM tables and must fit
 //! in memory. Their share of the footprint has a limit of its own, and is therefore also measured separately.
 //!
 //! A new counter is charged for a TTL even if it has none yet. Suppose that a rate limiter creates a counter with one

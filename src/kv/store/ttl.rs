@@ -16,8 +16,8 @@
 //!
 //! # Layers
 //!
-//! A map that outgrows memory keeps its older pairs in LSM [layers](crate::kv::layers), mostly tables on disk. Once all
-//! members run release 0.5.0 or later (cluster version 5), the layers hold both key spaces too. Removing a record then
+//! A map that outgrows memory keeps its older pairs in LSM [layers](crate::kv::layers), mostly tables on disk. From
+//! cluster version 5 on, the layers hold both key spaces too. Removing a record then
 //! leaves a *tombstone*, which hides the record in the older layers. Until then, all TTLs stay in memory.
 //!
 //! Most functions therefore have two paths, between which `PairStore::ttl_layers` chooses:

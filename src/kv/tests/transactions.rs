@@ -126,7 +126,7 @@ fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
     assert_eq!(restored.value("n"), Some(b"1".to_vec()));
 }
 
-/// Members of 0.1.0 read only version 1. A log entry switches the format, not a member's release: logcabin#125, rabbitmq/ra#60,
+/// A log entry switches the format, not a member's release: logcabin#125, rabbitmq/ra#60,
 /// databend#19794.
 #[test]
 fn snapshots_switch_to_format_version_2_at_the_first_transaction() {

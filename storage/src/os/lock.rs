@@ -29,7 +29,7 @@
 //! | a read-only open | from open to close | shared | | shared |
 //! | a restore, or a check of the files | while it reads | exclusive | | exclusive |
 //! | a guest that only reads, or an [unlocked](super::unlocked) reader | | | | |
-//! | a host of release 0.5.0, which predates `RAFTMAP-HOST` | as a host | exclusive | | shared |
+//! | a host that finds no space for `RAFTMAP-HOST` | as a host | exclusive | | shared |
 //!
 //! A host that is alone at its start holds `LOCK` exclusively until it welcomes a guest that may write. Otherwise a
 //! host shares `LOCK` with its guests.
@@ -39,15 +39,14 @@
 //! Each lock closes a gap that the others leave:
 //!
 //! - **`LOCK`** keeps an unshared writer apart from all other processes, even while a shared map is between two hosts.
-//!   It also tells a new host whether any process remains that may hold a lease. All releases of raftmap take this
-//!   lock.
+//!   It also tells a new host whether any process remains that may hold a lease.
 //! - **`RAFTMAP-HOST`** keeps two hosts apart. The directory's lock alone cannot do that: a copy made of hard links has
 //!   a different directory, and FUSE and NFS pass only the locks of regular files on to other mounts.
 //! - **The directory** keeps a second writer out after somebody has deleted a lock file, believing it stale. It also
-//!   keeps out the hosts of release 0.5.0.
+//!   keeps out a host without `RAFTMAP-HOST`.
 //!
-//! One gap remains. A host of release 0.5.0 that comes by another path meets only `LOCK`, so it can start beside a host
-//! that holds `LOCK` shared.
+//! One gap remains. A host without `RAFTMAP-HOST` that comes by another path meets only `LOCK`, so it can start beside a
+//! host that holds `LOCK` shared.
 //!
 //! Two more checks protect the log where locks cannot. Unless the locks are known to reach every mount of the
 //! volume, a writer also takes a [token](super::tenure). And if a copy of the directory shares the log's files but not

@@ -51,7 +51,7 @@ impl Occupant {
             return Self::UnsharedWriter;
         }
 
-        // A host of release 0.5.0 takes no `RAFTMAP-HOST`. It holds the directory exclusively, and shares `LOCK`.
+        // A host on a full disk may have no `RAFTMAP-HOST`. It holds the directory exclusively, and shares `LOCK`.
         if is_held_exclusively(dir) {
             return Self::Host;
         }
@@ -70,8 +70,8 @@ impl Occupant {
     }
 }
 
-/// Returns whether a host holds `RAFTMAP-HOST` in `dir`, by this path or by another. A host of release 0.5.0 does not
-/// take that lock, and goes unnoticed.
+/// Returns whether a host holds `RAFTMAP-HOST` in `dir`, by this path or by another. A host that found no space for
+/// that file goes unnoticed.
 pub(super) fn is_host_file_locked(base: &BaseDir, dir: &Path) -> bool {
     is_blocked(base, &dir.join(HOST_LOCK_FILE), LockMode::Shared)
 }

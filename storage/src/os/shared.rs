@@ -25,15 +25,15 @@
 //! | a guest that may write | | | shared |
 //! | a read-only open | shared | | shared |
 //! | an unshared writer | exclusive | | exclusive |
-//! | an old host (see below) | exclusive | | shared |
+//! | an unmarked host (see below) | exclusive | | shared |
 //!
 //! The same files may also be reachable by *another path*: a copy made of hard links, or a second mount. The
 //! directory's lock does not extend to that path, but the lock files do.
 //!
 //! Two more terms occur below. A process's *presence* is its hold on `LOCK`. By that hold, a new host learns whether
 //! any process survives that may own a *client session* or a *lease* (by which a client holds its locks) in the
-//! map. An *old host* is one of release 0.5.0, which predates `RAFTMAP-HOST` and so can be told from a guest only by
-//! indirect signs.
+//! map. An *unmarked host* has found no space for `RAFTMAP-HOST`, and so can be told from a guest only by indirect
+//! signs.
 
 use std::fs;
 use std::io;
@@ -238,7 +238,7 @@ impl SharedDir {
         // Look before the file is created below: `is_alone` must be `false` if `LOCK` was missing.
         let had_lock_file = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
 
-        // Exclude every other host, by whatever path it comes. Without space for the file, do as an old host does.
+        // Exclude every other host, by whatever path it comes. Without space for the file, go on as an unmarked host.
         let host_file = match PidFile::open_or_create(base, Path::new(HOST_LOCK_FILE)) {
             Err(error) if is_no_space(&error) && !base.has_other_name(Path::new(LOCK)) => None,
             opened => Some(opened?),
@@ -252,7 +252,7 @@ impl SharedDir {
         }
 
         // An exclusive `LOCK` shows that this process is alone. Other holders may be guests, with which it can share
-        // the lock, or a host of release 0.5.0 that came by another path.
+        // the lock, or an unmarked host that came by another path.
         let lock_file = PidFile::open_or_create(base, Path::new(LOCK))?;
         let is_only_holder = lock_file.lock.try_lock(LockMode::Exclusive)?;
         if !is_only_holder {
@@ -293,7 +293,7 @@ impl SharedDir {
     /// Returns whether the processes that share `LOCK` can only be guests. The caller must hold the directory's lock
     /// and `RAFTMAP-HOST`. `known_host` is as in [`Self::try_host`].
     ///
-    /// Those two locks rule out every host but one: an old host that came by another path.
+    /// Those two locks rule out every host but one: an unmarked host that came by another path.
     fn are_lock_holders_guests(&self, known_host: Option<u32>) -> bool {
         // Suppose that the caller was a guest of process 7, and `LOCK` still names 7 as the latest writer. Process 7
         // came by this path, and so held this directory's lock. The caller holds that lock now, so 7 has stopped
@@ -301,18 +301,18 @@ impl SharedDir {
         if known_host.is_some() && known_host == self.latest_writer_pid() {
             return true;
         }
-        !self.may_have_old_host_by_other_path()
+        !self.may_have_unmarked_host_by_other_path()
     }
 
-    /// Returns whether a process that holds `LOCK` might be a host of release 0.5.0, writing through another path.
+    /// Returns whether a process that holds `LOCK` might be an unmarked host, writing through another path.
     ///
-    /// That release predates `RAFTMAP-HOST`. Its host shares `LOCK` as a guest does, and its lock on another directory
+    /// Such a host holds no `RAFTMAP-HOST`. It shares `LOCK` as a guest does, and its lock on another directory
     /// is invisible here. So the result is `true` if all of three signs are present:
     ///
     /// - The host's socket exists.
     /// - The files may have another path.
     /// - The two lock files do not name the same process, as they would if the latest writer were a newer host.
-    pub fn may_have_old_host_by_other_path(&self) -> bool {
+    pub fn may_have_unmarked_host_by_other_path(&self) -> bool {
         let Ok(base) = self.0.base() else { return false };
 
         let has_socket = statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW).is_ok();

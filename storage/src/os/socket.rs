@@ -117,8 +117,8 @@ impl SharedDir {
         let stream = connect_to(base, self.0.path())?;
 
         // A copy of a directory that is made of hard links shares the original's socket. A guest that connected through
-        // the copy would later take over from the copy's stale files. A host's welcome identifies its directory, except
-        // in release 0.5.0, so also check that somebody holds this directory exclusively.
+        // the copy would later take over from the copy's stale files. So check that somebody holds this directory
+        // exclusively.
         let is_held_exclusively = is_blocked(base, Path::new("."), LockMode::Shared);
         if !is_held_exclusively {
             return Err(io::ErrorKind::ConnectionRefused.into());

@@ -53,7 +53,7 @@ fn a_missing_directory_has_no_occupant_and_asking_does_not_create_it() {
     let path = temp.path().join("missing");
     let dir = SharedDir::new(&path);
     assert_eq!(dir.occupant(), Occupant::Nobody);
-    assert!(!dir.may_have_clients() && !dir.may_have_old_host_by_other_path() && !dir.has_listener());
+    assert!(!dir.may_have_clients() && !dir.may_have_unmarked_host_by_other_path() && !dir.has_listener());
     assert!(!path.exists());
 }
 
