@@ -83,6 +83,7 @@ fn the_table_statistics_of_status_list_only_members_with_tables_on_disk() {
         ("map_tables_now", 7),
         ("map_table_bytes_now", 5 << 30),
         ("map_superseded_bytes_now", 1 << 30),
+        ("map_superseded_file_bytes_now", 1 << 30),
         ("map_transient_table_bytes_now", 2 << 30),
         ("map_tree_bytes_now", 9 << 20),
         ("map_cache_bytes_now", 40 << 20),
