@@ -22,11 +22,11 @@ mod checks;
 pub(super) mod dialling;
 mod duplicates;
 mod fencing;
-pub(super) mod legacy;
 mod log_summary;
 mod outgoing;
 mod replacement;
 mod shared;
+pub(super) mod without_id;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -24,7 +24,7 @@ use std::net::SocketAddr;
 use raftmap_storage::types::NodeId;
 
 use super::addresses::AddressProbeTracker;
-use super::admission::{LocalHandshake, PeerAdmission, SharedAdmission, legacy};
+use super::admission::{LocalHandshake, PeerAdmission, SharedAdmission, without_id};
 use super::cluster_file::ClusterFile;
 use super::commit_mark::CommitMarkTracker;
 use super::downgrade::VersionWatch;
@@ -114,7 +114,7 @@ impl Membership {
 
         // Build the state from which handshakes are made and checked.
         let has_id = history.recorded_cluster_id.is_some();
-        let peers = PeerTable::new(legacy::initial_start_records(found.last_starts, has_id, raft));
+        let peers = PeerTable::new(without_id::initial_start_records(found.last_starts, has_id, raft));
         let log = history.summarize(raft, raft.configuration_positions());
         let admission = PeerAdmission::new(settings.local, log, peers, found.lineage);
 

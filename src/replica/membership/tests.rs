@@ -33,8 +33,8 @@ mod commit_mark;
 mod fencing;
 mod guards;
 mod incarnations;
-mod legacy;
 mod siblings;
+mod without_id;
 
 /// Two cluster ids.
 const CLUSTER_A: ClusterUuid = ClusterUuid::from_bytes([0xAA; 16]);

@@ -19,7 +19,7 @@
 //! Each cluster draws a random *cluster id* when it is created or restored from a backup, and a handshake carries that
 //! id. Equal ids mean one cluster, and different ids mean two. There are two special cases:
 //!
-//! - One side has no id yet, or is too old to send it. `legacy` then decides by weaker evidence.
+//! - One side has no id yet, or is too old to send it. `without_id` then decides by weaker evidence.
 //! - An upgrade has replaced the id, and one side still reports the earlier id. See
 //!   [`PeerAdmission::is_id_replaced_by_upgrade`].
 //!
@@ -40,7 +40,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::{PeerAdmission, legacy};
+use super::{PeerAdmission, without_id};
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::replica::membership::peers::{HandshakeRefusalCause, PeerHandshake};
 use crate::wire::handshake::{ClusterIdLocation, Handshake, HandshakeExtension};
@@ -168,7 +168,7 @@ impl PeerAdmission {
             IdComparison::Different { our_id, their_id } => {
                 Err(self.other_cluster_refusal(contact, our_id, their_id))
             }
-            IdComparison::Unknown => legacy::check_same_cluster(self, ours, contact.hello()),
+            IdComparison::Unknown => without_id::check_same_cluster(self, ours, contact.hello()),
         }
     }
 

@@ -11,7 +11,7 @@
 //! records across restarts.
 
 use crate::replica::effects::MembershipEffects;
-use crate::replica::membership::admission::legacy;
+use crate::replica::membership::admission::without_id;
 use crate::replica::membership::files::{PeerStartRecord, StateFileWrite};
 use crate::replica::membership::{Membership, PeerHandshake};
 use crate::wire::table_report::MemberTableReport;
@@ -64,7 +64,7 @@ impl Membership {
         }
 
         let ours = self.admission.hello_for(contact.id);
-        if let Some(message) = legacy::directory_change_warning(previous, &ours, theirs) {
+        if let Some(message) = without_id::directory_change_warning(previous, &ours, theirs) {
             self.log_peer_error(contact, message);
         }
     }
