@@ -17,9 +17,10 @@ use crate::raft::entry::VOTERS_MAX;
 
 /// A node's settings.
 ///
-/// Only [`limits`](Self::limits) and the ids of [`peers`](Self::peers) must be equal on all members. They are written
-/// to the log when the cluster is created, and the limits never change. For membership changes, see
-/// [`NodeOptions`](crate::NodeOptions).
+/// A node with an empty directory never creates a cluster by itself, because its volume may just be missing. It joins the
+/// cluster of its [`peers`](Self::peers), or waits for [`Node::init_cluster`](crate::Node::init_cluster). The
+/// [`limits`](Self::limits) of the member with the lowest id are then written to the log, and never change. For
+/// membership changes, see [`NodeOptions`](crate::NodeOptions).
 ///
 /// ```
 /// let config = raftmap::NodeConfig::new(1, "data/1", "127.0.0.1:7001".parse()?);
@@ -28,16 +29,15 @@ use crate::raft::entry::VOTERS_MAX;
 /// ```
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// This member's id, at least 1. Never start a member with a stale copy of its data directory. While any member
-    /// supports only protocol version 1, do not start a member with an emptied directory either.
+    /// This member's id, at least 1. Never start a member with a stale copy of its data directory.
     pub id: u64,
     /// The data directory, for the write-ahead log and snapshots: on a local disk, one directory per node. A relative path
     /// depends on the working directory; the node logs the resolved path.
     pub dir: PathBuf,
     /// The UDP address to listen on, for members and clients.
     pub listen: SocketAddr,
-    /// All members including this one, with the addresses at which the others reach them, all of one address family. If empty,
-    /// this node runs alone, as an embedded map with a log.
+    /// All members including this one, with the addresses at which the others reach them, all of one address family. The node
+    /// joins their cluster. If empty, the node is meant to run alone.
     pub peers: BTreeMap<u64, SocketAddr>,
     /// The *bound* of the Raft log: its size limit in bytes, at least 1,000. The default is 64 MiB. `None` disables
     /// compaction, and keeps the map in memory.

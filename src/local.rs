@@ -15,10 +15,12 @@ use std::time::Duration;
 
 use raftmap_process::without_forks;
 
+use crate::admin::init_plan::{InitStep, next_init_step};
 use crate::config::NodeConfig;
-use crate::node::Node;
+use crate::node::{Monitor, Node};
 use crate::replica::stop::chain;
 use crate::server::StartError;
+use crate::wire::client::{RequestBody, ResponseBody};
 
 /// How long [`local_cluster`] waits for each node to serve.
 pub(crate) const LOCAL_CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,10 +36,32 @@ pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node
         cluster.push(Node::start(config).await?);
     }
 
+    init_in_process(cluster.iter().map(Node::monitor).collect()).await?;
     for node in &cluster {
         node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).await.map_err(not_ready_error)?;
     }
     Ok(cluster)
+}
+
+/// Bootstraps a cluster of `nodes` if all of them are empty. This is `init` without the network, and so needs no
+/// certificate.
+pub(crate) async fn init_in_process(nodes: Vec<Monitor>) -> Result<(), StartError> {
+    let mut inspected = BTreeMap::new();
+    for node in &nodes {
+        if let ResponseBody::ClusterInfo(info) =
+            node.request(RequestBody::ClusterInfo).await.map_err(not_ready_error)?
+        {
+            inspected.insert(info.node, (node.listen.clone(), Ok(info)));
+        }
+    }
+
+    // The nodes are in the order of their ids, and the first one bootstraps.
+    if let InitStep::Bootstrap(init) = next_init_step(&inspected).map_err(not_ready_error)?
+        && let Some(first) = nodes.first()
+    {
+        first.request(RequestBody::Init(init)).await.map_err(not_ready_error)?;
+    }
+    Ok(())
 }
 
 /// Returns the settings for each of the `nodes` members of a [`local_cluster`] under `dir`.

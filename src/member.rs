@@ -70,22 +70,26 @@ impl Node {
     /// Creates the cluster of the members that this node was [started with](Self::start_member), and returns once the
     /// cluster serves. Call it on any one of those members. All of them must be running within `timeout`.
     ///
+    /// For a node from [`start`](Self::start), the members are its [peers](NodeConfig::peers). A node that lists no other
+    /// node becomes a cluster of one.
+    ///
     /// An existing cluster is left unchanged, so the call may be repeated. Still, do not make it at every start: if all members
     /// ever start without their volumes, it would begin a second, empty cluster.
     ///
     /// # Errors
-    /// As [`admin::init`]. [`InitError::Members`]: the node was started without a list of members.
+    /// As [`admin::init`]. [`InitError::Members`]: this is a private map, or the node knows the others only
+    /// by their [addresses](NodeOptions::join).
     pub async fn init_cluster(&self, timeout: Duration) -> Result<Initialized, InitError> {
         if self.is_forked() {
             return Err(InitError::Refused(crate::Error::Forked.to_string()));
         }
-        let Some(options) = self.options().filter(|options| !options.listed_members.is_empty()) else {
-            return Err(InitError::Members(NO_LIST_OF_MEMBERS.into()));
-        };
+        let no_list = || InitError::Members(NO_LIST_OF_MEMBERS.into());
+        let options = self.options().ok_or_else(no_list)?;
+        let members = options.members_for_init().ok_or_else(no_list)?;
 
         let own = [(options.config.id, options.address_on_own_machine())];
         let connect = ConnectOptions { identity: options.config.identity };
-        admin::init_beside(&options.listed_members, own.into(), &connect, timeout, |_| {}).await
+        admin::init_beside(&members, own.into(), &connect, timeout, |_| {}).await
     }
 }
 
@@ -232,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_member_never_bootstraps_by_itself_even_if_it_is_the_only_one() {
-        assert_eq!(options(1, &[(1, "a:1")]).unwrap().initial_members(), None);
+        assert!(!options(1, &[(1, "localhost:1")]).unwrap().standalone().bootstraps_alone());
     }
 
     #[test]

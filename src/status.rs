@@ -40,7 +40,8 @@ use crate::wire::quota::QuotaSource;
 use crate::wire::report::NodeReport;
 use crate::wire::roster::{ListMismatch, RosterReport};
 pub use crate::wire::software::LoadedAuthorities;
-use crate::wire::software::{NEWEST_CLUSTER_VERSION, peer_protocol_gauge};
+pub use crate::wire::software::NEWEST_CLUSTER_VERSION;
+use crate::wire::software::peer_protocol_gauge;
 
 /// A member that its leader has not heard from for this many milliseconds counts as down.
 const DOWN_AFTER_SILENT_MS: u64 = 1_000;

@@ -33,8 +33,6 @@ _PYTHON_NAMES = {
     "`init_cluster` (or `admin::init`)": "`raftmap.init`",
     "`admin::init`": "`raftmap.init`",
     # What only a member that is run by the command has.
-    "`NodeOptions::max_protocol`": "`raftmap serve --max-protocol`",
-    "`max_protocol`": "`raftmap serve --max-protocol`",
     "`max_raft_state`": "`raftmap serve --max-raft-state`",
     "`NodeOptions::no_lead`": "`raftmap serve --no-lead`",
     "`NodeOptions::replacing`": "`raftmap serve --replace`",

@@ -124,6 +124,11 @@ fn check_advertised_address(
 
     let refusal = |fault| InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault)));
 
+    // Nobody dials a sole member, so it may advertise the wildcard on which it listens.
+    if init.members.len() == 1 && advertised.socket().is_some_and(|socket| socket.ip().is_unspecified()) {
+        return Ok(None);
+    }
+
     // Members on other machines cannot reach a loopback address.
     if advertised.is_loopback() && init.members.len() > 1 && init.members.iter().any(is_on_network) {
         return Err(refusal(AddressFault::Loopback));

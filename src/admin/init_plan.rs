@@ -133,7 +133,8 @@ fn step_for_existing_cluster(answers: &[Answer<'_>], cluster_id: Option<ClusterU
 fn check_start_options(answers: &[Answer<'_>]) -> Result<(), InitError> {
     if let Some(id) = first_in_state(answers, BootstrapState::AwaitsPeers) {
         return Err(InitError::Refused(format!(
-            "node {id} bootstraps by its own list of peers: start it with `NodeOptions::join`"
+            "node {id} runs an earlier release, and bootstraps by its own list of peers: upgrade it, or start it with \
+             `NodeOptions::join`"
         )));
     }
 

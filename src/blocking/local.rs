@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::Map;
+use super::{Map, Node};
 use crate::errors::StartError;
 use crate::local::{LOCAL_CLUSTER_READY_TIMEOUT, local_configs, not_ready_error};
 
@@ -30,7 +30,9 @@ pub fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Map>, Star
         local_configs(nodes, dir.as_ref())?.into_iter().map(Map::start).collect::<Result<_, _>>()?;
 
     // Start all members before waiting for any: a member is ready only once a quorum runs.
-    for node in maps.iter().filter_map(Map::node) {
+    let nodes = Vec::from_iter(maps.iter().filter_map(Map::node));
+    Node::init_in_process(&nodes)?;
+    for node in nodes {
         node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).map_err(not_ready_error)?;
     }
     Ok(maps)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::Map;
 use crate::cluster::{self, ClusterView, Metrics, Monitor, NodeReport, NodeStatus, Readiness, StopReason};
+use crate::errors::StartError;
 use crate::net::IdentityError;
 use crate::{NodeOptions, Result};
 
@@ -94,6 +95,13 @@ impl Node {
     #[inline]
     pub fn wait_ready(&self, deadline: Duration) -> Result<()> {
         self.runtime.wait_with_timers(self.runtime.node()?.wait_ready(deadline))
+    }
+
+    /// Bootstraps a cluster of `nodes` if all of them are empty.
+    pub(super) fn init_in_process(nodes: &[Self]) -> Result<(), StartError> {
+        let Some(first) = nodes.first() else { return Ok(()) };
+        let monitors = nodes.iter().map(|node| node.inner.clone()).collect();
+        first.runtime.wait_with_timers(crate::local::init_in_process(monitors))
     }
 
     /// Waits until the node has stopped. Returns the reason if it stopped by itself, and `None` if the map was closed.

@@ -30,9 +30,6 @@ use super::startup_check::remembered::NodeRunId;
 /// The wait before a silent member may be replaced, in units of [`RaftConfig::wait_unit_ticks`].
 const MEMBER_REPLACEMENT_WAIT_UNITS: u64 = 20;
 
-/// The wait before the cluster version is raised, as a multiple of the wait before a member may be replaced.
-const UPGRADE_TO_REPLACEMENT_WAIT_RATIO: u64 = 6;
-
 /// The identity, timeouts and size limits of one Raft node. All times are in ticks, whose length the driver chooses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
@@ -43,9 +40,9 @@ pub struct RaftConfig {
     /// Identifies this run of the node, so that peers can tell it from earlier runs and from a copy of its data
     /// directory.
     pub start: NodeRunId,
-    /// The newest protocol version that this node supports.
+    /// The newest protocol version that this node supports, from [`Version::OLDEST_RUNNING`] on.
     pub max_protocol: Version,
-    /// The addresses of the initial members, which the bootstrap entry does not record.
+    /// The addresses that the node was given, its own among them, for the first configuration of a log.
     pub addresses: BTreeMap<NodeId, Address>,
     /// The length of a tick in milliseconds, for converting between ticks and real time.
     pub tick_ms: u64,
@@ -59,8 +56,7 @@ pub struct RaftConfig {
     /// How long a restarted node waits for its peers to confirm that its data directory is not stale (the *startup
     /// check*). Values below twice the maximum election timeout have no effect.
     pub startup_wait_ticks: u32,
-    /// The unit of the long waits before a member is replaced and before the cluster version is raised. Outside tests,
-    /// this is the maximum election timeout.
+    /// The unit of the long wait before a member is replaced. Outside tests, this is the maximum election timeout.
     pub wait_unit_ticks: u32,
     /// The maximum payload bytes in one append. A single larger entry is still sent.
     pub append_bytes_max: usize,
@@ -177,12 +173,6 @@ impl RaftConfig {
     /// This is 10 s by default.
     pub(super) fn member_replacement_wait_ticks(&self) -> u64 {
         MEMBER_REPLACEMENT_WAIT_UNITS * u64::from(self.wait_unit_ticks)
-    }
-
-    /// Returns the ticks for which all members must have supported a version before the leader raises the cluster
-    /// version. Until then an operator can roll the upgrade back. This is a minute by default.
-    pub(super) fn upgrade_wait_ticks(&self) -> u64 {
-        UPGRADE_TO_REPLACEMENT_WAIT_RATIO * self.member_replacement_wait_ticks()
     }
 
     /// Returns the ticks for which the [startup check](super::startup_check) waits for the peers' greetings. The

@@ -14,9 +14,9 @@
 //! # Terms
 //!
 //! - An [`Incarnation`] is a node id together with the *disk id* of one data directory.
-//! - The *bootstrap entry* is the first entry of the log, which lists the initial voters.
-//! - The *cluster version* says which features all members support. At version 1 the members are fixed, and known only
-//!   by node id. From version 2 on, configurations record incarnations and can change.
+//! - The *bootstrap entry* is the first entry of the log, which holds the cluster's name and limits.
+//! - The *cluster version* says which features the log may use. In a stored log of version 1, the members are those of
+//!   the bootstrap entry, and are known only by node id.
 //! - During joint consensus, the new voters are *incoming* and the old voters are *outgoing*.
 //! - A *hello* is the handshake that opens a connection between two nodes.
 //! - A map is *damaged* if its files are corrupt although the log is intact. A snapshot from the leader repairs it.
@@ -40,7 +40,9 @@ use super::entry::{self, EntryKind};
 use super::history::leaderships::{Leadership, Leaderships};
 use super::history::snapshots::ArrivedHistory;
 use super::log::{EntryBatchLimits, RaftLog};
-use super::membership::configuration::{ClusterUuid, Configuration, Incarnation, MEMBERS_MAX};
+use super::membership::configuration::{
+    ClusterUuid, Configuration, ConfigurationError, Incarnation, MEMBERS_MAX, Member, Role,
+};
 use super::membership::history::ConfigurationHistory;
 use super::message::{Message, MessageBody, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
@@ -94,24 +96,15 @@ pub(super) struct RaftCore {
     pub(super) needs_snapshot: bool,
     /// This node's attempts to give up leadership while its map is damaged.
     pub(super) handover: Handover,
-    /// Whether this node asks for more than equal terms before it takes a peer's history for its own.
-    pub(super) doubts_terms: bool,
     /// The highest commit index in any append that has arrived.
     pub(super) leader_commit: Index,
     /// The latest *hello* (connection handshake) of each peer since this process started. Holds at most [`MEMBERS_MAX`]
     /// peers.
     pub(super) hellos: BTreeMap<NodeId, PeerHandshakeInfo>,
-    /// The highest cluster version to which this node, as leader, may raise the cluster at once. For a higher version
-    /// it first waits a minute, during which an operator can still roll the members back to their old release.
-    ///
-    /// A new cluster has no old release. So if this process bootstrapped the cluster, this is the highest version that
-    /// this node and all the peers that it has met support. Otherwise it is version 1, unless the driver has waived the
-    /// wait.
-    pub(super) bootstrapped_with: Version,
     /// The state of the [startup check](super::startup_check), which detects stale data directories.
     pub(super) greetings: StartupCheckState,
-    /// The cluster id that this node, as leader, writes into the first version 2 configuration. With `None`, the leader
-    /// draws a random id.
+    /// The cluster id that this node, as leader, keeps when it raises a log of version 1. With `None`, the leader draws
+    /// a random id.
     pub(super) cluster_id: Option<ClusterUuid>,
     /// The members with which an operator's `init` request founds a new cluster, while they are being added. The leader
     /// promotes all of them to voters in one change. Empty at all other times.
@@ -141,16 +134,12 @@ pub(super) struct PeerHandshakeInfo {
     pub(super) disk: DiskId,
     /// The newest protocol version that the peer supports.
     pub(super) max_protocol: Version,
-    /// The tick at which the peer first announced its current `max_protocol`.
-    pub(super) since: u64,
     /// The address from which the peer is connected.
     pub(super) address: SocketAddr,
     /// Whether the peer declines leadership, which means that it transfers leadership whenever it is elected.
     pub(super) no_lead: bool,
     /// The index up to which a comparison on this connection has shown the peer's log to equal this node's.
     pub(super) shared_through: Index,
-    /// The index up to which the peer, by its greeting on this connection, has seen this node hold the committed log.
-    pub(super) remembers_through: Index,
 }
 
 impl RaftCore {
@@ -162,8 +151,6 @@ impl RaftCore {
         let leaderships = restored.all_leaderships();
         let log = RaftLog::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
 
-        // A log with only the bootstrap entry belongs to a new cluster: the driver may have written that entry itself.
-        let bootstrapped_with = if log.last().index == Index(1) { config.max_protocol } else { Version::V1 };
         // Mix in the node id, so that nodes with equal seeds still draw different timeouts.
         let random = RaftRng::new(config.seed ^ config.id.0.rotate_left(32));
 
@@ -184,10 +171,8 @@ impl RaftCore {
             blocked_since: None,
             needs_snapshot: false,
             handover: Handover::default(),
-            doubts_terms: true,
             leader_commit: Index(0),
             hellos: BTreeMap::new(),
-            bootstrapped_with,
             greetings: StartupCheckState::default(),
             cluster_id: None,
             initial_voters: Vec::new(),
@@ -336,25 +321,15 @@ impl RaftCore {
         max_protocol: Version,
         address: SocketAddr,
     ) {
-        self.bootstrapped_with = self.bootstrapped_with.min(max_protocol);
-
-        // Reconnecting with the same version does not restart the wait for an upgrade to become final.
-        let since = match self.hellos.get(&incarnation.id) {
-            Some(previous) if previous.max_protocol == max_protocol => previous.since,
-            _ => self.now,
-        };
-
         if self.hellos.len() < MEMBERS_MAX || self.hellos.contains_key(&incarnation.id) {
             self.hellos.insert(
                 incarnation.id,
                 PeerHandshakeInfo {
                     disk: incarnation.disk,
                     max_protocol,
-                    since,
                     address,
                     no_lead: false,
                     shared_through: Index(0),
-                    remembers_through: Index(0),
                 },
             );
         }
@@ -365,19 +340,32 @@ impl RaftCore {
         self.hellos.get(&id).is_some_and(|hello| hello.no_lead)
     }
 
-    /// Starts the log with the bootstrap entry, which every initial member writes locally.
-    pub(super) fn append_bootstrap(&mut self, bootstrap: Entry, configuration: Configuration) {
-        let term = bootstrap.position.term;
+    /// Starts the log of a new cluster with the `bootstrap` entry, followed by a configuration in which this node is the
+    /// only voter.
+    pub(super) fn begin_log(
+        &mut self,
+        bootstrap: Entry,
+        cluster_id: ClusterUuid,
+    ) -> Result<(), ConfigurationError> {
+        let id = self.id();
+        let before = Configuration::from_bootstrap_voters(&[id].into());
+        let address = self.config.addresses.get(&id).cloned();
+        let first = Configuration {
+            cluster_version: self.config.max_protocol,
+            origin: cluster_id.concat_with_parent_id(None),
+            members: [(id, Member { disk: self.config.disk, role: Role::Voter, address })].into(),
+            ..before.clone()
+        };
+        let Position { index, term } = bootstrap.position;
+        let first = Entry::new(Position { index: index.next(), term }, first.encode()?);
+
         if self.term() < term {
             self.set_hard_state(term, None);
         }
-
-        self.configurations.reset(Index(0), Arc::new(configuration));
-        self.log.append(bootstrap);
-
-        // The cluster is new, so it can start at the highest version that all known nodes support.
-        let peer_versions = self.hellos.values().map(|hello| hello.max_protocol);
-        self.bootstrapped_with = peer_versions.fold(self.config.max_protocol, Version::min);
+        self.configurations.reset(Index(0), Arc::new(before));
+        self.append(bootstrap);
+        self.append(first);
+        Ok(())
     }
 
     /// Appends an entry. A configuration takes effect as soon as it is appended, committed or not (thesis 4.1).

@@ -26,6 +26,8 @@ use std::collections::BTreeSet;
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, StaticMembership};
 
+use super::membership::configuration::ConfigurationError;
+
 /// The maximum number of voters in a bootstrap entry.
 pub const VOTERS_MAX: usize = 64;
 /// The maximum size of the replicated limits in a bootstrap entry, in bytes.
@@ -66,7 +68,7 @@ pub enum EntryKind {
     Bootstrap,
     /// A new cluster configuration.
     Configuration,
-    /// Several commands, each with an index of its own. Needs cluster version 3.
+    /// Several commands, each with an index of its own.
     Span,
 }
 
@@ -195,8 +197,8 @@ pub fn command_body(payload: &Bytes) -> Option<Bytes> {
 
 /// The first entry of every log (index 1, term 1), which holds the cluster's initial settings.
 ///
-/// No leader exists yet to replicate this entry, so every initial member writes it locally at its first start. Its
-/// content must therefore be identical on all of them. It contains no addresses.
+/// The node that founds the cluster writes this entry with itself as the only voter, and a configuration after it. In a
+/// stored log of cluster version 1, the entry lists all voters, and each of them has written it.
 ///
 /// The payload consists of these fields, with little-endian integers:
 ///
@@ -247,10 +249,13 @@ pub enum BootstrapError {
         "the cluster limits in the bootstrap entry take {0} bytes: at most {ENCODED_LIMITS_BYTES_MAX} are supported"
     )]
     Limits(usize),
+    /// The configuration that follows the entry is invalid.
+    #[error(transparent)]
+    Configuration(#[from] ConfigurationError),
 }
 
 impl BootstrapEntry {
-    /// Returns the log entry that every initial member writes first.
+    /// Returns the log entry.
     ///
     /// # Errors
     /// When voters or limits are out of range.
@@ -258,7 +263,7 @@ impl BootstrapEntry {
         Ok(Entry::new(Position::new(1, 1), self.encode()?))
     }
 
-    /// Returns the BLAKE3 hash of the payload, by which the initial members compare their settings.
+    /// Returns the BLAKE3 hash of the payload, by which the members of a version 1 log compare their settings.
     ///
     /// # Errors
     /// When voters or limits are out of range.

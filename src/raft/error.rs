@@ -28,6 +28,9 @@ pub enum ProposeError {
         /// The limit on those waiting bytes.
         max: u64,
     },
+    /// The log has a cluster version that takes no writes. Retry once the leader has raised it.
+    #[error("the cluster version has yet to be raised: try again")]
+    Outdated,
     /// A leadership transfer is in progress. Retry shortly at the new leader.
     #[error("a leadership transfer is in progress: try again")]
     TransferringLeadership,
@@ -39,8 +42,7 @@ pub enum ProposeError {
         /// The limit on the log's size, in bytes.
         max: u64,
     },
-    /// The payload is a no-op, bootstrap or configuration entry, which only the Raft core creates. Also returned for an
-    /// entry with several writes, while some member may be unable to read such entries.
+    /// The payload is a no-op, bootstrap or configuration entry, which only the Raft core creates.
     #[error("only commands can be proposed: the Raft core creates all other entries")]
     OwnKind,
     /// The payload is not a valid entry.

@@ -85,7 +85,7 @@ mod validate;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, SnapshotId, Term};
 
 pub use self::config::{PersistedRaftState, RaftConfig, RaftConfigError};
 pub use self::error::{ChangeError, EvictedReadError, ProposeError, ReadIndexError};
@@ -202,20 +202,25 @@ impl Raft {
         Ok(Self { core, role: RaftRole::Follower(follower), reported_soft_state, reported_configuration })
     }
 
-    /// Writes the bootstrap entry to this node's empty log, making it an initial member with the others in `bootstrap`.
+    /// Founds the cluster `id` in this node's empty log, with this node as its only voter. `name` and `limits` go into the
+    /// [`BootstrapEntry`]. The node elects itself at its next tick.
     ///
     /// # Errors
-    /// If the voters or limits in `bootstrap` are out of range.
+    /// If the limits or this node's address cannot be encoded.
     ///
     /// # Panics
     /// If the log is not empty.
-    pub fn bootstrap(&mut self, bootstrap: &BootstrapEntry) -> Result<(), BootstrapError> {
+    pub fn bootstrap(
+        &mut self,
+        name: ClusterId,
+        limits: Bytes,
+        id: ClusterUuid,
+    ) -> Result<(), BootstrapError> {
         assert!(!self.core.is_bootstrapped(), "a log is bootstrapped only once");
-        let entry = bootstrap.entry()?;
+        let bootstrap = BootstrapEntry { cluster: name, voters: [self.core.id()].into(), limits };
+        self.core.begin_log(bootstrap.entry()?, id)?;
 
-        let leader = self.leader();
-        self.core.append_bootstrap(entry, Configuration::from_bootstrap_voters(&bootstrap.voters));
-        self.apply_role_transition(RoleTransition::Follow { term: self.core.term(), leader });
+        self.role = RaftRole::Follower(Follower::new(&self.core, None, ElectionTimer::at_once()));
         Ok(())
     }
 
@@ -223,15 +228,6 @@ impl Raft {
     /// `None`, it draws a random id.
     pub fn set_cluster_id(&mut self, id: Option<ClusterUuid>) {
         self.core.cluster_id = id;
-    }
-
-    /// Lets a sole member raise the cluster version up to `version` at once. The leader normally waits first, so that
-    /// an upgrade can be rolled back. Has no effect in a cluster with other members.
-    pub fn skip_upgrade_wait(&mut self, version: Version) {
-        let core = &mut self.core;
-        if core.configuration().members_and_leaving_voters().count() == 1 {
-            core.bootstrapped_with = core.bootstrapped_with.max(version.min(core.config.max_protocol));
-        }
     }
 
     /// Defers all promotions until `voters` can be promoted together, in one change. An empty list lifts the
@@ -347,7 +343,7 @@ impl Raft {
     }
 
     /// Returns the payload size of the largest [span](entry) that [`Raft::propose`] would accept now. Returns 0 on a
-    /// node that does not lead, and below cluster version 3.
+    /// node that does not lead.
     pub fn free_span_bytes(&self) -> u64 {
         match &self.role {
             RaftRole::Leader(leader) => leader.free_span_bytes(&self.core),
@@ -412,17 +408,10 @@ impl Raft {
         }
     }
 
-    /// Checks that this node leads, and that the cluster has version 2 or later, so that its membership can change.
-    ///
-    /// # Errors
-    /// [`AdminError`] names the members that support only version 1, or whatever else the cluster is waiting for.
-    pub fn check_dynamic_membership(&self) -> Result<(), AdminError> {
-        match &self.role {
-            RaftRole::Leader(leader) => leader.check_dynamic_membership(&self.core),
-            RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
-                Err(AdminError::NotLeader { leader: self.leader() })
-            }
-        }
+    /// Returns the voters for which this node, as leader of a log of cluster version 1, waits before it takes writes.
+    pub fn missing_static_voters(&self) -> Vec<NodeId> {
+        let RaftRole::Leader(leader) = &self.role else { return Vec::new() };
+        leader.missing_static_voters(&self.core)
     }
 
     /// Describes what the membership change in progress is waiting for. Returns `None` if there is no such change, or
@@ -435,11 +424,6 @@ impl Raft {
     /// Returns the newest configuration, committed or not. It has no members while the log is empty.
     pub fn configuration(&self) -> &Arc<Configuration> {
         self.core.configurations.newest().1
-    }
-
-    /// Returns the newest protocol version that this node supports.
-    pub fn max_protocol(&self) -> Version {
-        self.core.config.max_protocol
     }
 
     /// Returns the newest configuration that cannot be rolled back.
@@ -503,6 +487,13 @@ impl Raft {
         assert!(through <= delivered, "applied {through}, but only {delivered} was handed out");
         self.core.applied = self.core.applied.max(through);
         self.core.blocked_since = None;
+
+        // Writes wait for the raise of an outdated log, so the raise does not wait for a tick.
+        if self.core.configuration().cluster_version.is_outdated()
+            && let RaftRole::Leader(leader) = &mut self.role
+        {
+            leader.advance_membership(&mut self.core);
+        }
     }
 
     /// Pauses or resumes the delivery of committed entries. While `is_paused` is set, no [`Ready`] has any.

@@ -131,19 +131,7 @@ fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) ->
         | MessageBody::HeartbeatReply { .. } => false,
     };
 
-    core.configuration().contains_incarnation(from) || (is_request && may_be_unknown_member(core, from))
-}
-
-/// Returns whether `from` may be a member by a configuration that this node has not received yet.
-fn may_be_unknown_member(core: &RaftCore, from: Incarnation) -> bool {
-    if core.configuration().cluster_version.has_dynamic_membership() || !core.is_bootstrapped() {
-        return true;
-    }
-
-    // The members of a version 1 cluster are fixed. But if both nodes support version 2, this node may have missed the
-    // change to that version.
-    let Some(hello) = core.hellos.get(&from.id) else { return false };
-    hello.max_protocol.min(core.config.max_protocol).has_dynamic_membership()
+    is_request || core.configuration().contains_incarnation(from)
 }
 
 /// Returns whether each configuration among `entries` can be decoded, and is a valid successor of the previous

@@ -213,9 +213,6 @@ pub trait MembershipEffects {
     /// Closes the connection to a member, and sends that member the reason.
     fn disconnect(&mut self, peer: NodeId, why: &str);
 
-    /// Closes all connections to members, so that each member goes through a new handshake.
-    fn reconnect_peers(&mut self);
-
     /// Sends a request to the current leader. The response, if any, arrives as [`ReplicaInput::LeaderResponded`].
     fn send_to_leader(&mut self, question: RequestToLeader);
 

@@ -57,7 +57,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap_storage::types::{HardState, Index, NodeId, SnapshotId, Term};
+use raftmap_storage::types::{Index, NodeId, SnapshotId};
 use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
@@ -237,8 +237,6 @@ pub struct Replica {
     /// entries are committed. Until they are applied, the map may lack acknowledged writes that are on this node's own
     /// disk.
     recovered_last_index: Index,
-    /// The latest term in which this node has proposed the cluster id.
-    cluster_id_proposed_term: Term,
     /// `Some` once the node has been asked to stop.
     shutdown: Option<ShutdownTimers>,
     /// The number of write cancellations that this node has appended since its disk filled up.
@@ -341,7 +339,6 @@ impl Replica {
             soft_state,
             leader_address: None,
             recovered_last_index,
-            cluster_id_proposed_term: Term(0),
             shutdown: None,
             cancellations_on_full_disk: 0,
             regressions: (0, None),
@@ -378,9 +375,13 @@ impl Replica {
         self.recovered_last_index <= self.map.applied_index()
     }
 
-    /// Returns the refusal that redirects a client to the leader.
+    /// Returns the refusal that redirects a client to the leader. A restored node that waits, and so is the only voter,
+    /// says what for.
     fn not_leader_refusal(&self) -> Refusal {
-        Refusal::NotLeader { leader: self.other_leader() }
+        match self.membership.describe_wait_after_restore() {
+            Some(why) => Refusal::NotServing { leader: None, why: why.into() },
+            None => Refusal::NotLeader { leader: self.other_leader() },
+        }
     }
 
     /// Returns a redirect to the leader. While this node waits for a repair or for disk space, the refusal says so.
@@ -453,17 +454,8 @@ impl Replica {
         &self.tables
     }
 
-    /// See [`Raft::imitate_release_0_6`].
-    #[cfg(feature = "model")]
-    pub fn imitate_release_0_6(&mut self) {
-        self.raft.imitate_release_0_6();
-    }
-
     /// Returns the Raft core, for checks from outside.
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 }
-
-/// The hard state of a node that has just written the bootstrap entry, the first entry of a new cluster.
-pub const BOOTSTRAP_HARD_STATE: HardState = HardState { term: Term(1), vote: None };

@@ -39,19 +39,6 @@ pub enum OptionsError {
         /// The address that the node would advertise.
         address: SocketAddr,
     },
-    /// Protocol 1 has no membership changes. Allow protocol 2 on this node and on the others.
-    #[error(
-        "joining a cluster needs protocol 2, and this node is limited to protocol 1: use `NodeOptions::max_protocol` 2"
-    )]
-    JoinsByTwo,
-    /// A protocol version that this release does not support.
-    #[error("protocol {asked} is not supported: use 1 to {newest}")]
-    Protocol {
-        /// The requested version.
-        asked: u32,
-        /// The newest supported version.
-        newest: u32,
-    },
     /// Too little memory to run in: the number is probably meant in another unit.
     #[error("a memory of {bytes} bytes is below the minimum of {} MiB: is it meant in another unit?", least >> 20)]
     #[non_exhaustive]

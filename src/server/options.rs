@@ -3,11 +3,10 @@
 //! [`NodeConfig`] is a plain struct with the basic settings. `NodeOptions` wraps it, and adds the rest through builder
 //! methods: members with host names, how the node joins a cluster, and its use of memory and disk.
 //!
-//! A node with an empty directory gets into a cluster in one of two ways. With a list of *peers*, it is an *initial
-//! member*, and *bootstraps* (creates) the cluster together with those peers. With *join* addresses, it never
-//! bootstraps by itself, and asks the cluster at those addresses to add it.
+//! A node with an empty directory never *bootstraps* (creates) a cluster by itself. It asks the cluster at the addresses
+//! of its *peers* and at its *join* addresses to add it, or waits for `init`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -19,7 +18,6 @@ use super::open_options::OpenOptions;
 use crate::config::{
     MAX_RAFT_STATE_DEFAULT, MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MAP_MEMORY_MIN, duration_to_ticks,
 };
-use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::replica::machine::LogGrowthPolicy;
@@ -38,8 +36,7 @@ const DEFAULT_SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// let config = NodeConfig::new(4, "data/4", "0.0.0.0:7001".parse()?);
 /// let options = NodeOptions::of(config)
 ///     .join(["node-1.example:7001".parse()?, "node-2.example:7001".parse()?])
-///     .advertise("node-4.example:7001".parse()?)
-///     .max_protocol(2);
+///     .advertise("node-4.example:7001".parse()?);
 /// assert!(options.validate().is_ok());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -49,7 +46,7 @@ pub struct NodeOptions {
     pub(crate) config: NodeConfig,
     /// The members that were given to [`peers`](Self::peers), by id. Their addresses may be host names.
     named_peers: BTreeMap<u64, Address>,
-    /// The addresses through which the node joins a cluster. Empty for an initial member.
+    /// The addresses through which the node joins a cluster.
     pub(crate) join: Vec<Address>,
     /// The list that was given to [`join_members`](Self::join_members), from which
     /// [`init_cluster`](crate::Node::init_cluster) creates a cluster. Empty if there is none.
@@ -62,7 +59,6 @@ pub struct NodeOptions {
     pub(crate) startup_wait: Duration,
     /// A shorter unit for the waits in tests: see [`wait_unit`](Self::wait_unit).
     wait_unit: Option<Duration>,
-    pub(crate) max_protocol: Version,
     /// Whether the log's bound grows with the map.
     pub(crate) log_growth: LogGrowthPolicy,
     /// The bytes of memory that the node may use. `None` if only the system limits it.
@@ -70,6 +66,8 @@ pub struct NodeOptions {
     /// Whether the node passes leadership on whenever another voter can take it.
     pub(crate) no_lead: bool,
     pub(crate) scrub_period: Duration,
+    /// Whether the node creates a cluster of one if its directory is new.
+    pub(crate) is_standalone: bool,
     /// Whether several processes may start this member at once.
     pub(crate) is_shared: bool,
     /// The options of a private map, which is a single node without a network. `None` for a member of a cluster.
@@ -115,11 +113,11 @@ impl NodeOptions {
             repair: Repair::default(),
             startup_wait: Duration::ZERO,
             wait_unit: None,
-            max_protocol: Version::NEWEST,
             log_growth: if has_default_bound { LogGrowthPolicy::WithinMap } else { LogGrowthPolicy::Fixed },
             memory: None,
             no_lead: false,
             scrub_period: DEFAULT_SCRUB_PERIOD,
+            is_standalone: false,
             is_shared: false,
             private: None,
         }
@@ -137,16 +135,18 @@ impl NodeOptions {
     /// Sets the addresses of the members through which this node joins their cluster. One address is enough, and the
     /// node's own address may be among them.
     ///
-    /// With an empty directory, this node joins that cluster, or waits for [`admin::init`](crate::admin::init). It
-    /// never bootstraps a cluster by itself.
+    /// With an empty directory, this node joins that cluster, or waits for [`admin::init`](crate::admin::init).
     #[must_use]
     pub fn join(self, members: impl IntoIterator<Item = Address>) -> Self {
-        let join: Vec<Address> = members.into_iter().collect();
+        Self { join: members.into_iter().collect(), ..self }
+    }
 
-        // Joining changes the membership, which needs protocol 2.
-        let max_protocol =
-            if join.is_empty() { self.max_protocol } else { self.max_protocol.max(Version::V2) };
-        Self { join, max_protocol, ..self }
+    /// Lets a node on loopback that lists no other node create a cluster of one if its directory is new, as
+    /// `raftmap serve` does without `--id`. Any other node still waits for `init`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn standalone(self) -> Self {
+        Self { is_standalone: true, ..self }
     }
 
     /// Sets the address at which other members and clients reach this node. The default is its own entry among the
@@ -281,17 +281,15 @@ impl NodeOptions {
     /// If the wait is longer than the machines take to boot, a disk that lost synced writes in a cluster-wide power cut
     /// is still outvoted. The price is that a restart takes that long while a voter is dead.
     ///
-    /// A restored node that is the only voter waits equally long for an answer from its other addresses, because they
-    /// may have been restored too.
+    /// A restored node that is the only voter, and has taken writes, waits equally long for an answer from its other
+    /// addresses. Until its first write, it waits for them without a limit, because they may have been restored too.
     #[must_use]
     pub fn startup_wait(self, wait: Duration) -> Self {
         Self { startup_wait: wait, ..self }
     }
 
-    /// Shortens three long waits for tests, without shortening the election timeouts.
-    ///
-    /// A majority bootstraps after 10 units, a silent member is replaced after 20, and the cluster version is raised
-    /// after 120. By default the unit is the longest election timeout.
+    /// Shortens for tests the wait of 20 units after which a silent member is replaced. By default the unit is the longest
+    /// election timeout.
     #[doc(hidden)]
     #[must_use]
     pub fn wait_unit(self, unit: Duration) -> Self {
@@ -328,22 +326,6 @@ impl NodeOptions {
         super::io::memory::resident_memory_limit(None)
     }
 
-    /// Sets the newest protocol version that this node uses. A cluster uses a version only once all members allow it,
-    /// so one member with a lower limit keeps a downgrade possible.
-    ///
-    /// | version | what it adds | all members can be downgraded to release |
-    /// |---|---|---|
-    /// | 1 | | 0.1.0 |
-    /// | 2 | membership changes | 0.2.0 |
-    /// | 3 | concurrent writes share log entries | 0.3.0 |
-    /// | 4 | concurrent transactions share log entries, and the map may outgrow memory | 0.4.0 |
-    /// | 5 | tables are compressed, and hold TTLs | 0.5.0, 0.6.0 |
-    /// | 6 | members tell two histories apart after a rollback | |
-    #[must_use]
-    pub fn max_protocol(self, protocol: u32) -> Self {
-        Self { max_protocol: Version(protocol), ..self }
-    }
-
     /// Checks every setting against its range and against related settings.
     ///
     /// # Errors
@@ -361,13 +343,6 @@ impl NodeOptions {
             if let Some(other) = by_address.insert(address, *id) {
                 return Err(OptionsError::SameAddress { address: address.clone(), ids: (other, *id) });
             }
-        }
-
-        if !(Version::V1..=Version::NEWEST).contains(&self.max_protocol) {
-            return Err(OptionsError::Protocol { asked: self.max_protocol.0, newest: Version::NEWEST.0 });
-        }
-        if !self.join.is_empty() && self.max_protocol.has_static_membership() {
-            return Err(OptionsError::JoinsByTwo);
         }
 
         if let Some(bytes) = self.memory
@@ -415,10 +390,29 @@ impl NodeOptions {
         members
     }
 
-    /// Returns the members of the cluster that this node bootstraps if none exists yet. Returns `None` for a joining
-    /// node, which never bootstraps.
-    pub(crate) fn initial_members(&self) -> Option<BTreeSet<NodeId>> {
-        self.join.is_empty().then(|| self.members().into_keys().collect())
+    /// Returns the addresses at which this node looks for its cluster: the join addresses, and those of its other peers.
+    pub(crate) fn seed_addresses(&self) -> Vec<Address> {
+        let mut seeds = self.join.clone();
+        for (id, address) in self.members() {
+            if id.0 != self.config.id && !seeds.contains(&address) {
+                seeds.push(address);
+            }
+        }
+        seeds
+    }
+
+    /// Returns the members with which [`init_cluster`](crate::Node::init_cluster) creates a cluster. Returns `None` for a
+    /// node that knows the others only by their addresses.
+    pub(crate) fn members_for_init(&self) -> Option<Vec<(u64, Address)>> {
+        if !self.listed_members.is_empty() {
+            return Some(self.listed_members.clone());
+        }
+
+        let members = self.members();
+        if members.len() > 1 {
+            return Some(members.into_iter().map(|(id, address)| (id.0, address)).collect());
+        }
+        (!self.lists_other_nodes()).then(|| vec![(self.config.id, self.address_on_own_machine().into())])
     }
 
     /// Returns whether the peers or the join addresses name another node.
@@ -427,11 +421,13 @@ impl NodeOptions {
         self.members().len() > 1 || self.join.iter().any(|address| !own.contains(address))
     }
 
-    /// Returns whether other machines can connect to this node, so that members there could have joined it. That takes
-    /// a configured identity, and an address that is not on loopback.
-    pub(crate) fn is_reachable_from_other_hosts(&self) -> bool {
-        let is_on_loopback = self.advertised_address().socket().is_some_and(raftmap_net::is_loopback);
-        self.config.identity.is_some() && !is_on_loopback
+    /// Returns whether the node creates a cluster by itself if its directory is new.
+    ///
+    /// A node that other machines can reach never does. Members there could have joined it, and its volume be missing.
+    pub(crate) fn bootstraps_alone(&self) -> bool {
+        let is_on_loopback =
+            raftmap_net::is_loopback(self.config.listen) && self.advertised_address().is_loopback();
+        self.is_standalone && is_on_loopback && self.seed_addresses().is_empty()
     }
 
     /// Returns the address at which processes of the node's own machine reach it.
@@ -488,8 +484,6 @@ mod tests {
     #[test]
     fn invalid_or_conflicting_node_options_are_refused() {
         assert!(options().validate().is_ok());
-        check_invalid(options().max_protocol(0), "protocol 0 is not supported: use 1 to 6");
-        check_invalid(options().max_protocol(7), "protocol 7");
         check_invalid(options().memory(0), "0 bytes is below the minimum of 16 MiB");
         check_invalid(options().memory(4_096), "4096 bytes");
         assert!(options().memory(16 << 20).validate().is_ok());
@@ -500,14 +494,11 @@ mod tests {
             options().peers([(3, address("a:1")), (4, address("a:1"))]),
             "nodes 3 and 4 have the same address a:1",
         );
-        let joining = options().join([address("a:1")]).max_protocol(2);
+        let joining = options().join([address("a:1")]);
         check_invalid(joining.clone(), "cannot connect to this node at 0.0.0.0:7001");
-        check_invalid(joining.clone().max_protocol(1), "needs protocol 2");
         assert!(joining.advertise(address("b:1")).validate().is_ok());
         let many = (1..=65).map(|id| (id, address(&format!("node-{id}:1"))));
         check_invalid(options().peers(many), "the configuration lists 65 members: at most 64 are supported");
-        let refused = options().max_protocol(0).validate();
-        assert!(matches!(refused, Err(StartError::Options(OptionsError::Protocol { .. }))));
     }
 
     #[test]
@@ -530,8 +521,21 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_join_addresses_has_no_initial_members() {
-        assert_eq!(options().initial_members(), Some([NodeId(4)].into()));
-        assert_eq!(options().join([address("a:1")]).initial_members(), None);
+    fn only_a_standalone_node_on_loopback_that_lists_no_other_bootstraps_alone() {
+        let local = || options().listen(([127, 0, 0, 1], 7001).into());
+        assert!(local().standalone().bootstraps_alone());
+        assert!(!local().bootstraps_alone());
+        assert!(!options().standalone().bootstraps_alone());
+        assert!(!local().standalone().advertise(address("b:1")).bootstraps_alone());
+        assert!(!local().standalone().join([address("a:1")]).bootstraps_alone());
+    }
+
+    #[test]
+    fn peers_are_addresses_to_join_and_the_members_for_init() {
+        let listed = options().peers([(3, address("a:1")), (4, address("b:1"))]);
+        assert_eq!(listed.clone().join([address("c:1")]).seed_addresses(), [address("c:1"), address("a:1")]);
+        assert_eq!(listed.members_for_init(), Some(vec![(3, address("a:1")), (4, address("b:1"))]));
+        assert_eq!(options().members_for_init(), Some(vec![(4, address("127.0.0.1:7001"))]));
+        assert_eq!(options().join([address("a:1")]).members_for_init(), None);
     }
 }

@@ -1,7 +1,7 @@
 //! The messages about a node's cluster: which cluster it belongs to, and the request to bootstrap one.
 //!
-//! To *bootstrap* a cluster is to write the first entry of its log. Nodes that were started with `--join` never do that
-//! on their own. `raftmap init` asks each of them for its [`ClusterInfo`], checks that their logs are empty, and then
+//! To *bootstrap* a cluster is to write the first entry of its log. Members never do that on their
+//! own. `raftmap init` asks each of them for its [`ClusterInfo`], checks that their logs are empty, and then
 //! sends a [`ClusterInitRequest`].
 
 use raftmap_storage::types::{DiskId, Position};
@@ -26,8 +26,8 @@ pub struct ClusterInfo {
     pub cluster_id: Option<ClusterUuid>,
     /// How far the node is on its way into a cluster.
     pub state: BootstrapState,
-    /// Whether the node should be started with `--join`. That is the case if its cluster has members on other machines,
-    /// and its current command line would bootstrap a second cluster if the data directories were lost.
+    /// Whether the node could bootstrap a second cluster if its data directory were lost. Only a node of release 0.8.0
+    /// says so.
     pub advises_join: bool,
     /// Whether the node was started with `--learner`, and so does not ask to become a voter.
     pub is_learner: bool,
@@ -37,10 +37,9 @@ pub struct ClusterInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum BootstrapState {
-    /// The log is empty, the node was started with `--join`, and it has heard of no cluster. It waits for `init` or for
-    /// a leader.
+    /// The log is empty, and the node has heard of no cluster. It waits for `init` or for a leader.
     AwaitsInit,
-    /// The log is empty, and the node was started without `--join`. It will bootstrap a cluster with its peers.
+    /// The log is empty, and the node will bootstrap a cluster with its peers. Only a node of release 0.8.0 does that.
     AwaitsPeers,
     /// The log is empty, and the node has heard of a cluster. It waits for that cluster's leader, and never bootstraps.
     AwaitsLeader,

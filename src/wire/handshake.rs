@@ -4,10 +4,9 @@
 //! same cluster, and whether either side runs on a wrong or copied data directory. A handshake has two parts:
 //!
 //! 1. The [`MemberHello`], which every release reads, and whose fields are therefore fixed.
-//! 2. The [`HandshakeExtension`], added in release 0.3.0. It is sent only to members that announce `raftmap-peer/2` in
-//!    their TLS handshake, because older releases refuse any bytes after the hello.
+//! 2. The [`HandshakeExtension`], with all further facts.
 //!
-//! Members that have exchanged extensions also send each other [`PeerNote`]s for as long as they are connected.
+//! Members also send each other [`PeerNote`]s for as long as they are connected.
 
 use bytes::Bytes;
 use raftmap_storage::types::{DiskId, Position, Term};
@@ -26,11 +25,31 @@ use crate::raft::membership::configuration::Address;
 pub struct Handshake {
     /// The part that every release reads.
     pub hello: MemberHello,
-    /// `None` from a member of release 0.2.0 or earlier, or from one that is limited to protocol version 1.
-    pub extension: Option<HandshakeExtension>,
+    /// All further facts.
+    #[serde(with = "always_some")]
+    pub extension: HandshakeExtension,
 }
 
-/// The facts that members add to their hello since release 0.3.0.
+/// Encodes a value as an `Option` that has it, which is how a note carries the extension.
+mod always_some {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<T: Serialize, S: Serializer>(
+        value: &T,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_some(value)
+    }
+
+    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<T, D::Error> {
+        Option::deserialize(input)?.ok_or_else(|| D::Error::missing_field("extension"))
+    }
+}
+
+/// The facts that members add to their hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeExtension {
     /// The sender's process.
@@ -40,10 +59,9 @@ pub struct HandshakeExtension {
     pub cluster_id: Option<(ClusterUuid, ClusterIdLocation)>,
     /// The id of the cluster from which the sender's cluster was restored, if any.
     pub parent_id: Option<ClusterUuid>,
-    /// Whether the sender's log holds a command from a client.
+    /// Whether the sender's log may hold a command from a client. Only release 0.8.0 reads this.
     pub has_writes: bool,
-    /// Whether the sender's log is empty although it has heard of a cluster. It then waits for that cluster's leader,
-    /// and never bootstraps a cluster itself.
+    /// Whether the sender's log is empty although it has heard of a cluster. Only release 0.8.0 reads this.
     pub awaits_leader: bool,
     /// The log position of the sender's newest committed configuration. `None` unless that configuration has more than
     /// one voter.
@@ -80,7 +98,7 @@ pub enum ClusterIdLocation {
 /// and so learns whether it has been replaced or duplicated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeReceiverInfo {
-    /// Whether the sender's command line lists the receiver among the peers.
+    /// Whether the sender's command line lists the receiver among the peers. Only release 0.8.0 reads this.
     pub is_in_command_line: bool,
     /// The id of the receiver's data directory in the sender's newest configuration, if that names the receiver.
     pub disk: Option<DiskId>,
@@ -108,33 +126,28 @@ pub enum PeerNote {
         /// The term in which the sender leads, if it does.
         leader_term: Option<Term>,
     },
-    /// The state of the sender's tables and disk. Sent only between members that support protocol version 4, which
-    /// introduced tables.
+    /// The state of the sender's tables and disk.
     Tables(MemberTableReport),
-    /// What the sender cannot do. Sent at each change, between members that support protocol version 6.
+    /// What the sender cannot do. Sent at each change.
     Health(MemberHealth),
 }
 
 impl Handshake {
-    /// Encodes the hello, followed by the extension if there is one.
+    /// Encodes the hello, followed by the extension.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        match &self.extension {
-            Some(extension) => super::encode("handshake", &(&self.hello, extension), MEMBER_HELLO_BYTES_MAX),
-            None => self.hello.encode(),
-        }
+        super::encode("handshake", &(&self.hello, &self.extension), MEMBER_HELLO_BYTES_MAX)
     }
 
-    /// Decodes a handshake, with or without an extension.
+    /// Decodes a handshake.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        match codec::decode(bytes, MEMBER_HELLO_BYTES_MAX) {
-            Ok((hello, extension)) => Ok(Self { hello, extension: Some(extension) }),
-            Err(_) => MemberHello::decode(bytes).map(|hello| Self { hello, extension: None }),
-        }
+        let (hello, extension) = codec::decode(bytes, MEMBER_HELLO_BYTES_MAX)
+            .map_err(|_| WireError::Malformed { what: "hello", length: bytes.len() })?;
+        Ok(Self { hello, extension })
     }
 
-    /// Returns the sender's cluster id, or `None` if it has no id or sent no extension.
+    /// Returns the sender's cluster id, or `None` if it has no id.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        self.extension.as_ref()?.cluster_id.map(|(id, _)| id)
+        self.extension.cluster_id.map(|(id, _)| id)
     }
 }
 

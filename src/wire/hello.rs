@@ -6,34 +6,29 @@
 //! # Terms
 //!
 //! - A *disk id* is the random id of a data directory.
-//! - A *release* is a version of the software. Each supports a range of *protocol versions*, and the *cluster version*
-//!   is the protocol version that all members have agreed on, as recorded in the log.
-//! - Protocol version 1 (release 0.1.0) has a fixed, or *static*, membership. Version 2 makes it *dynamic*, so that
-//!   members can change. Version 4 lets transactions share a log entry and maps outgrow memory.
-//!   *dynamic*, so that members can change. Version 4 lets transactions share a log entry and maps outgrow memory.
-//! - A *run* lasts from one start of a node to its stop.
+//! - The *protocol version* says what a member can read, and the *cluster version* what a log may hold: see [`Version`].
 //! - A cluster has two identities. Its *name* (the field `cluster`, despite the type `ClusterId`) comes from its first
 //!   certificate authority. Its *cluster id* (a `ClusterUuid`) is drawn at random at each bootstrap and restore, and is
 //!   stored in the configuration from cluster version 2 on.
 //!
-//! # Later additions
+//! # Packed fields
 //!
-//! Every release must be able to decode the hello, so it cannot gain fields. Later releases have instead put their
-//! additions where older ones do not look. The first place is [`MemberHello::features`]:
+//! Every release must be able to decode the hello, if only to refuse it, so it cannot gain fields. Some facts are packed
+//! into [`MemberHello::features`] instead:
 //!
 //! | bits | content |
 //! |---|---|
 //! | 0 | whether the sender's log has an entry |
 //! | 1 to 19 | a fingerprint of the cluster id, or 0 for none |
-//! | 20 to 31 | a nonce, drawn at random for each run of the sender |
+//! | 20 to 31 | ignored |
 //! | 32 to 63 | the [`DiskIdPrefix`] that the sender knows for the receiver, or 0 for none |
 //!
-//! For example, `0xAABBCCDD_123_45679` comes from a run with the nonce `0x123`. The sender has a log and the
-//! fingerprint `0x45678`, and knows the receiver by a disk id that begins with `aabbccdd`.
+//! For example, `0xAABBCCDD_000_45679` comes from a sender that has a log and the fingerprint `0x45678`, and knows the
+//! receiver by a disk id that begins with `aabbccdd`.
 //!
-//! With all bits taken, two further flags are suffixes of [`MemberHello::settings_text`], which older releases only
-//! print. With both flags, the text reads `nodes 1 2; keeps no leadership; reads version 4`. The order is fixed, so
-//! call [`MemberHello::with_no_lead`] before [`MemberHello::with_log_state`].
+//! Two further flags are suffixes of [`MemberHello::settings_text`]. With both, the text reads
+//! `nodes 1 2; keeps no leadership; reads version 4`. The order is fixed, so call [`MemberHello::with_no_lead`] before
+//! [`MemberHello::with_log_state`].
 //!
 //! The methods of [`MemberHello`] hide both encodings.
 
@@ -53,16 +48,11 @@ use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 const HELLO_HAS_LOG_BIT: u64 = 1;
 /// The bits in [`MemberHello::features`] that hold a fingerprint of the cluster id. All are 0 if there is no id.
 const HELLO_CLUSTER_ID_FINGERPRINT_MASK: u64 = 0x000F_FFFE;
-/// The bits in [`MemberHello::features`] that hold the run's nonce, which distinguishes two runs with the same boot
-/// counter.
-const HELLO_RUN_NONCE_MASK: u64 = 0xFFF0_0000;
 /// The position in [`MemberHello::features`] of the receiver's [`DiskIdPrefix`], which fills the upper half.
 const HELLO_RECEIVER_DISK_SHIFT: u32 = 32;
-/// Appended to [`MemberHello::settings_text`] if the sender gives up leadership whenever it is elected. The flag is
-/// text because no bit of `features` is free, and releases up to 0.3.0 refuse a longer handshake.
+/// Appended to [`MemberHello::settings_text`] if the sender gives up leadership whenever it is elected.
 const NO_LEAD_SETTINGS_SUFFIX: &str = "; keeps no leadership";
-/// Appended last to [`MemberHello::settings_text`] if the sender supports protocol version 4. `protocol_max` does not
-/// prove that, because release 0.3.0 claims any cluster version that it finds in its log.
+/// Appended last to [`MemberHello::settings_text`]. Release 0.8.0 refuses a hello without it.
 const READS_VERSION_4_SUFFIX: &str = "; reads version 4";
 /// The maximum size in bytes of a hello, a whole handshake, or a note between members.
 pub(super) const MEMBER_HELLO_BYTES_MAX: usize = 64 * 1024;
@@ -70,12 +60,12 @@ pub(super) const MEMBER_HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The message with which a member introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberHello {
-    /// The oldest protocol version that the sender supports.
+    /// The cluster version of the sender's log, which the receiver must support. An empty log says 2, because release
+    /// 0.8.0 would count on a node that says 1 to bootstrap a cluster with it.
     pub protocol_min: Version,
     /// The newest protocol version that the sender supports.
     pub protocol_max: Version,
-    /// Bit fields, which the module's documentation lists. Release 0.1.0 sets no bits, and bits 1 to 31 are used only
-    /// from protocol version 2 on.
+    /// Bit fields, which the module's documentation lists.
     pub features: u64,
     /// The name of the sender's cluster, which is the id of its first certificate authority. This is not the random
     /// cluster id.
@@ -92,8 +82,7 @@ pub struct MemberHello {
     /// A restored log has no bootstrap entry, and puts its [`restored_info`](Self::restored_info) here.
     pub bootstrap: [u8; 32],
     /// The bootstrap settings (members and limits) as text, so that an error can show both sides of a mismatch.
-    /// Suffixes carry two flags: see [`declines_leadership`](Self::declines_leadership) and
-    /// [`supports_version_4`](Self::supports_version_4).
+    /// Suffixes carry two flags, which the module's documentation lists.
     #[serde(with = "text")]
     pub settings_text: String,
 }
@@ -140,28 +129,9 @@ impl MemberHello {
         let other_bits = self.features & !(HELLO_HAS_LOG_BIT | HELLO_CLUSTER_ID_FINGERPRINT_MASK);
         let features = other_bits | has_log_bit | fingerprint;
 
-        // No peer below the log's cluster version may connect, so raise the supported range to that version.
-        let protocol_min = self.protocol_min.max(settled.cluster_version);
-        let protocol_max = self.protocol_max.max(settled.cluster_version);
-
-        // Replace the suffix for version 4, which must come last.
-        let suffix = if protocol_max >= Version::V4 { READS_VERSION_4_SUFFIX } else { "" };
-        let settings_text = [self.readable_settings(), suffix].concat();
-
-        Self { protocol_min, protocol_max, features, settings_text, ..self }
-    }
-
-    /// Sets the nonce of this run, of which the low 12 bits are kept. A node limited to protocol version 1 sends no
-    /// nonce.
-    pub fn with_run_nonce(self, nonce: u16) -> Self {
-        let other_bits = self.features & !HELLO_RUN_NONCE_MASK;
-        if self.protocol_max.has_static_membership() {
-            return Self { features: other_bits, ..self };
-        }
-
-        // The mask's trailing zeros give the field's position, bit 20. The mask then cuts the nonce to 12 bits.
-        let nonce_bits = (u64::from(nonce) << HELLO_RUN_NONCE_MASK.trailing_zeros()) & HELLO_RUN_NONCE_MASK;
-        Self { features: other_bits | nonce_bits, ..self }
+        let protocol_min = if has_log_bit == 0 { Version::V2 } else { settled.cluster_version };
+        let settings_text = [self.readable_settings(), READS_VERSION_4_SUFFIX].concat();
+        Self { protocol_min, features, settings_text, ..self }
     }
 
     /// Announces whether the sender transfers leadership whenever it is elected. Call this once, and before
@@ -171,14 +141,9 @@ impl MemberHello {
         Self { settings_text: self.settings_text + suffix, ..self }
     }
 
-    /// Returns whether the sender has announced that it gives up leadership. Releases up to 0.3.0 never announce that.
+    /// Returns whether the sender has announced that it gives up leadership.
     pub fn declines_leadership(&self) -> bool {
         self.readable_settings().ends_with(NO_LEAD_SETTINGS_SUFFIX)
-    }
-
-    /// Returns whether the sender can read a log of cluster version 4, regardless of what its `protocol_max` claims.
-    pub fn supports_version_4(&self) -> bool {
-        self.settings_text.ends_with(READS_VERSION_4_SUFFIX)
     }
 
     /// Returns [`settings_text`](Self::settings_text) for display, without the suffix that announces version 4. The
@@ -187,34 +152,15 @@ impl MemberHello {
         self.settings_text.strip_suffix(READS_VERSION_4_SUFFIX).unwrap_or(&self.settings_text)
     }
 
-    /// Returns whether both hellos come from the same process, that is, have the same disk id, boot counter and nonce.
-    pub fn is_from_same_process(&self, other: &Self) -> bool {
-        let is_same_nonce = (self.features & HELLO_RUN_NONCE_MASK) == (other.features & HELLO_RUN_NONCE_MASK);
-        self.disk == other.disk && self.boot == other.boot && is_same_nonce
-    }
-
-    /// Returns whether the sender's log has an entry. A node limited to protocol version 1 always has one, because it
-    /// writes its first entry before it connects.
+    /// Returns whether the sender's log has an entry.
     pub fn has_log(&self) -> bool {
-        self.protocol_max.has_static_membership() || self.features & HELLO_HAS_LOG_BIT != 0
-    }
-
-    /// Returns whether the sender remembers its peers' disk ids, and so would report having met the receiver.
-    ///
-    /// Every release but 0.1.0 does, so this method tells 0.1.0 from the rest:
-    ///
-    /// - A sender that supports dynamic membership is a later release.
-    /// - A sender that is limited to protocol version 1 always has a log (see [`Self::has_log`]). A later release then
-    ///   sets the bit for the log, whereas 0.1.0 sets no bits at all.
-    pub fn remembers_peer_disk_ids(&self) -> bool {
-        self.protocol_max.has_dynamic_membership() || self.features & HELLO_HAS_LOG_BIT != 0
+        self.features & HELLO_HAS_LOG_BIT != 0
     }
 
     /// Returns the fingerprint of the sender's cluster id, or `None` if its configuration has no id.
     pub fn cluster_id_fingerprint(&self) -> Option<u64> {
         let fingerprint = self.features & HELLO_CLUSTER_ID_FINGERPRINT_MASK;
-        let has_fingerprint = self.protocol_max.has_dynamic_membership() && fingerprint != 0;
-        has_fingerprint.then_some(fingerprint)
+        (fingerprint != 0).then_some(fingerprint)
     }
 
     /// Returns whether the sender's fingerprint matches the cluster id `id`.
@@ -233,19 +179,37 @@ impl MemberHello {
             .map_err(|_| WireError::Malformed { what: "hello", length: bytes.len() })
     }
 
+    /// Checks that this node and the sender of `theirs` can read each other's entries. The error is logged by both.
+    pub fn check_version(&self, theirs: &Self) -> Result<(), String> {
+        let own = self.node;
+        let peer = theirs.node;
+        let release = env!("CARGO_PKG_VERSION");
+
+        let needed = self.protocol_min.max(Version::OLDEST_RUNNING);
+        if theirs.protocol_max < needed {
+            return Err(format!(
+                "node {peer} supports protocol {} at most, and node {own} (release {release}) needs protocol {needed}: restart \
+                 node {peer} with release {release}, and without a limit on its protocol",
+                theirs.protocol_max
+            ));
+        }
+
+        if theirs.protocol_min > self.protocol_max {
+            return Err(format!(
+                "node {peer} needs protocol {}, and node {own} (release {release}) supports protocol {} at most: upgrade \
+                 node {own}",
+                theirs.protocol_min, self.protocol_max
+            ));
+        }
+        Ok(())
+    }
+
     /// Checks a peer's hello, `theirs`, against this node's. The peer must be the node `authenticated` that its
-    /// certificate names, share a protocol version with this node, and have the same cluster name and group. The error
+    /// certificate names, and have the same cluster name and group. The error
     /// describes the difference, with this node's value first.
     pub fn check_compatible(&self, theirs: &Self, authenticated: NodeId) -> Result<(), String> {
         if theirs.node != authenticated {
             return Err(format!("certificate of node {authenticated}, hello of node {}", theirs.node));
-        }
-
-        if theirs.protocol_min > self.protocol_max || theirs.protocol_max < self.protocol_min {
-            return Err(format!(
-                "this node supports protocols {} to {}, node {} supports {} to {}: upgrade the older one, or raise its `NodeOptions::max_protocol`",
-                self.protocol_min, self.protocol_max, theirs.node, theirs.protocol_min, theirs.protocol_max
-            ));
         }
 
         if theirs.cluster != self.cluster {

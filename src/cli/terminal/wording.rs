@@ -28,7 +28,6 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ),
     ("`NodeOptions::listen`", "--listen"),
     ("`NodeOptions::shared`", "the library's NodeOptions::shared"),
-    ("`NodeOptions::max_protocol`", "--max-protocol"),
     ("`NodeOptions::no_lead`", "--no-lead"),
     ("`NodeOptions::replacing`", "--replace"),
     ("`NodeOptions::startup_wait`", "--startup-wait"),
@@ -36,7 +35,6 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`ConnectOptions::identity`", "--identity DIR or RAFTMAP_IDENTITY"),
     ("the option `identity`", "--identity DIR"),
     ("the option `join`", "--join"),
-    ("`max_protocol`", "--max-protocol"),
     ("`max_raft_state`", "--max-raft-state"),
     ("`backup::check`", "raftmap backup --check"),
     ("`storage::verify`", "raftmap log verify"),
@@ -95,7 +93,6 @@ mod tests {
 
     #[test]
     fn option_names_in_library_messages_are_translated_to_flags() {
-        assert!(with_flag_names(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
         for (library, command) in OPTION_NAMES_AS_FLAGS {
             assert_eq!(with_flag_names(library), *command);
             assert_eq!(with_flag_names(command), *command);

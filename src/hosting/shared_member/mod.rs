@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use raftmap_process::runtime::boxed;
 use raftmap_storage::os::absolute_path_if_accessible;
+use raftmap_storage::types::ClusterId;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -55,7 +56,7 @@ pub(crate) fn start(mut options: NodeOptions) -> StartFuture<FollowedNode> {
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let identity = preflight::load_identity(&options)?;
-        let cluster = preflight::cluster_name(&options, &identity);
+        let cluster = ClusterId(identity.cluster().0);
 
         // The client gets a runtime of its own, so that it outlives any one run of the node.
         let io_error = |source| StartError::Io { path: options.config.dir.clone(), source };

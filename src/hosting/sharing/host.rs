@@ -214,8 +214,7 @@ impl Host {
             self.dir.check_proof(proof.as_fd()).ok_or("the two processes see different files `NODE`")?;
 
         // A guest that may take over must understand everything that this host may write.
-        let written = self.node.admission().map_or(Version::NEWEST, |admission| admission.max_protocol());
-        if hello.may_host && hello.max_version < written {
+        if hello.may_host && hello.max_version < Version::NEWEST {
             return Err(
                 "this process is too old to take over: upgrade it, or use `OpenOptions::guest`".into()
             );

@@ -203,7 +203,7 @@ impl Monitor {
     }
 
     /// Sends a request to the node, and waits for the response or for the node to stop.
-    pub(super) async fn request(&self, body: RequestBody) -> Result<ResponseBody> {
+    pub(crate) async fn request(&self, body: RequestBody) -> Result<ResponseBody> {
         self.clerk.check_usable()?;
         match &self.access {
             NodeAccess::Own(link) => link.request(body).await,

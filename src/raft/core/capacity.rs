@@ -46,12 +46,7 @@ impl RaftCore {
     /// Returns the log's size limit if the log has reached that limit, and `None` otherwise.
     pub(in crate::raft) fn reached_log_limit(&self) -> Option<u64> {
         // A follower cannot accept half a span, so the size of one span is held in reserve.
-        let reserve = if self.configuration().cluster_version.has_multi_write_spans() {
-            self.span_frame_max()
-        } else {
-            0
-        };
-
+        let reserve = self.span_frame_max();
         self.config.log_bytes_max.filter(|max| self.raft_state_bytes().saturating_add(reserve) >= *max)
     }
 

@@ -107,10 +107,9 @@ impl LogComparison {
 }
 
 impl RaftCore {
-    /// Returns whether both this node and `peer` know the messages of a comparison.
-    pub(super) fn compares_logs_with(&self, peer: NodeId) -> bool {
-        let own = self.config.max_protocol.max(self.configuration().cluster_version);
-        self.hellos.get(&peer).is_some_and(|hello| hello.max_protocol.min(own).names_leaderships())
+    /// Returns whether `peer` has introduced itself, so that the two can compare their logs.
+    fn compares_logs_with(&self, peer: NodeId) -> bool {
+        self.hellos.contains_key(&peer)
     }
 
     /// Answers, as the leader, the question of a follower that has the leadership `theirs` at `index`.

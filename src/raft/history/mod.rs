@@ -43,17 +43,6 @@ impl RaftCore {
 }
 
 impl Raft {
-    /// Makes this node take equal terms for one history, as releases up to 0.6.0 do. The simulator models them that way.
-    #[cfg(feature = "model")]
-    pub fn imitate_release_0_6(&mut self) {
-        self.core.doubts_terms = false;
-    }
-
-    /// Returns `false` if the simulator has made this node imitate release 0.6.0.
-    pub fn doubts_terms(&self) -> bool {
-        self.core.doubts_terms
-    }
-
     /// Records that an earlier run of this node knew its log to be committed up to `index`.
     pub fn set_earlier_commit(&mut self, index: Index) {
         self.core.earlier_commit = index.min(self.core.log.last().index);

@@ -7,8 +7,6 @@
 //! - The leader's process remembers that the member has held the committed log up to the base. A rollback ends the
 //!   process, and that memory with it. This proof needs no ids, so it also serves below cluster version 6.
 //!
-//! A leader of release 0.6.0 or earlier asks for no proof. So the member does, before it tells that leader its base.
-//!
 //! The receiver checks each snapshot too. Even one that is not installed leaves its table in the directory, which the
 //! map adopts when it gets that far. So the check is repeated until the commit index has reached the snapshot.
 
@@ -18,9 +16,9 @@ use raftmap_storage::types::{Index, NodeId};
 
 use super::OtherHistory;
 use super::leaderships::Leaderships;
+use crate::raft::Raft;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::{Configuration, Incarnation};
-use crate::raft::{Raft, RaftRole};
 
 /// What a snapshot that has arrived says about the committed history.
 #[derive(Debug)]
@@ -92,17 +90,5 @@ impl Raft {
         self.remember_progress();
         let compared = self.core.hellos.get(&member.id).map_or(Index(0), |hello| hello.shared_through);
         compared.max(self.core.greetings.others.held_by(member))
-    }
-
-    /// Returns whether `peer` may learn this node's base: it would ask for a proof itself, or this node has one.
-    pub fn may_report_base_to(&self, peer: NodeId) -> bool {
-        let core = &self.core;
-        if !core.doubts_terms || core.compares_logs_with(peer) {
-            return true;
-        }
-
-        let remembered = core.hellos.get(&peer).map_or(Index(0), |hello| hello.remembers_through);
-        let follows = matches!(&self.role, RaftRole::Follower(follower) if follower.has_matched(peer));
-        follows || remembered >= core.log.snapshot_index()
     }
 }

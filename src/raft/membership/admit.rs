@@ -25,10 +25,8 @@
 //!
 //! - A *joiner* is a node that asks to become a member. It asks either for a vote (`JoinerWantedRole::Vote`), or only
 //!   for a copy of the map (`JoinerWantedRole::Copy`), which makes it a *learner*.
-//! - At cluster version 1, that of the first release, the membership is *static*: the log's first entry, the *bootstrap
-//!   entry*, lists the voters without disk ids, and cannot record any change. A request then begins with an extra step:
-//!   the leader appends `first_dynamic_configuration`, which has the same voters, their disk ids, and version 2 or
-//!   later.
+//! - A log that an earlier release has left at an *outdated* cluster version is [raised](super::upgrade) before any other
+//!   step. At version 1 the membership is *static*: the log's first entry lists the voters, without disk ids.
 //! - *Joint consensus* is the phase of a change in which every decision needs a majority of the old voters and a
 //!   majority of the new voters. The old voters are *outgoing*. Those that are no longer members are *leaving*.
 //! - A configuration's `closed` set holds the ids that an operator has removed, and that may not rejoin.
@@ -64,20 +62,19 @@ impl Leader {
                 }
                 wanted => wanted?,
             },
+            AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
+            _ if core.configuration().cluster_version.is_outdated() => {
+                Some(self.raised_configuration(core, &self.voters_given_up_by(core, admin_request))?)
+            }
             // A leaving voter's vote is needed until the joint configuration ends.
             AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaving, _)| leaving == id) => {
                 return Err(self.change_in_progress_error(core));
             }
-            AdminRequest::Remove(id) => self.configuration_without(core, *id)?,
+            AdminRequest::Remove(id) => configuration_without(core.configuration(), *id)?,
             AdminRequest::Allow(id) => {
                 changed_configuration(core.configuration(), |next| _ = next.closed.remove(id))
             }
-            AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
-            AdminRequest::Revoke(key) => self.configuration_with_revoked_key(core, *key)?,
-            // The bootstrap entry cannot hold a quota, so leave version 1 first. The repeated request sets the quota.
-            AdminRequest::Quota(Some(_)) if core.configuration().cluster_version.has_static_membership() => {
-                Some(self.first_dynamic_configuration(core, &[])?)
-            }
+            AdminRequest::Revoke(key) => configuration_with_revoked_key(core.configuration(), *key)?,
             AdminRequest::Quota(bytes) => {
                 changed_configuration(core.configuration(), |next| next.quota = *bytes)
             }
@@ -177,56 +174,12 @@ impl Leader {
         Err(self.change_in_progress_error(core))
     }
 
-    /// Returns the next configuration towards revoking the certificate with this `key`, or `None` if the key is already
-    /// revoked.
-    fn configuration_with_revoked_key(
-        &self,
-        core: &RaftCore,
-        key: [u8; 32],
-    ) -> Result<Option<Configuration>, AdminError> {
-        let configuration = core.configuration();
-        if configuration.cluster_version.has_static_membership() {
-            return self.first_dynamic_configuration(core, &[]).map(Some);
-        }
-
-        if configuration.revoked.len() == BAN_LIST_MAX && !configuration.revoked.contains(&key) {
-            return Err(AdminError::Refused(format!(
-                "{BAN_LIST_MAX} keys are already revoked, which is the limit: rotate the CA"
-            )));
-        }
-
-        Ok(changed_configuration(configuration, |next| _ = next.revoked.insert(key)))
-    }
-
-    /// Returns the next configuration towards removing node `id` and barring it from rejoining, or `None` if nothing is
-    /// left to do.
-    fn configuration_without(
-        &self,
-        core: &RaftCore,
-        id: NodeId,
-    ) -> Result<Option<Configuration>, AdminError> {
-        let configuration = core.configuration();
-        if configuration.voters().all(|voter| voter.id == id) {
-            return Err(AdminError::LastVoter);
-        }
-
-        if configuration.cluster_version.has_static_membership() {
-            if !configuration.members.contains_key(&id) {
-                return Ok(None);
-            }
-            return self.first_dynamic_configuration(core, &[id]).map(Some);
-        }
-
-        if configuration.closed.len() == BAN_LIST_MAX && !configuration.closed.contains(&id) {
-            return Err(AdminError::Refused(format!(
-                "{BAN_LIST_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
-            )));
-        }
-
-        Ok(changed_configuration(configuration, |next| {
-            next.remove(id);
-            next.closed.insert(id);
-        }))
+    /// Returns the voters of version 1 without which the log is raised for `admin_request`. Only one voter can be removed
+    /// at a time, and none before the raise, so the removal of one missing voter gives up all of them.
+    fn voters_given_up_by(&self, core: &RaftCore, admin_request: &AdminRequest) -> Vec<NodeId> {
+        let missing = self.missing_static_voters(core);
+        let removes_missing = matches!(admin_request, AdminRequest::Remove(id) if missing.contains(id));
+        if removes_missing { missing } else { Vec::new() }
     }
 
     /// Returns the next configuration towards making the joiner a member, or `None` if the joiner already is a member
@@ -238,12 +191,15 @@ impl Leader {
     ) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         let incarnation = joiner.incarnation;
-        if joiner.max_protocol < configuration.cluster_version.max(Version::V2) {
+        if joiner.max_protocol < configuration.cluster_version.max(Version::OLDEST_RUNNING) {
             return Err(AdminError::Older { ids: vec![incarnation.id] });
         }
 
         if configuration.cluster_version.has_static_membership() {
             return self.with_joiner_at_version_1(core, joiner);
+        }
+        if configuration.cluster_version.is_outdated() {
+            return self.raised_configuration(core, &[]).map(Some);
         }
 
         match configuration.disk_of(incarnation.id) {
@@ -264,7 +220,7 @@ impl Leader {
     }
 
     /// Handles a join request while the membership is still static. Returns `None` if the joiner is an initial member,
-    /// and otherwise the first dynamic configuration, to which a later request can add the joiner.
+    /// and otherwise the raised configuration, to which a later request can add the joiner.
     fn with_joiner_at_version_1(
         &self,
         core: &RaftCore,
@@ -281,8 +237,8 @@ impl Leader {
 
         // The request shows an empty log, but may be outdated:
         //
-        // 1. Node 3 starts with an empty log, and sends a join request.
-        // 2. Node 3 bootstraps the cluster together with nodes 1 and 2, and so becomes an initial member.
+        // 1. Node 3, of release 0.8.0, starts with an empty log, and sends a join request.
+        // 2. Node 3 writes the bootstrap entry by its list of peers, and so becomes an initial member.
         // 3. The old request reaches this leader, which must not replace node 3.
         //
         // The leader recognizes this case because it keeps hearing from the joiner's disk. A node whose log stays empty
@@ -297,7 +253,7 @@ impl Leader {
         self.check_id_is_free(core, incarnation.id)?;
         let replacing = joiner.wanted_role.member_to_replace();
         let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
-        self.first_dynamic_configuration(core, &lost).map(Some)
+        self.raised_configuration(core, &lost).map(Some)
     }
 
     /// Returns the role that a joiner asks for, but without the member to replace if that request may be outdated.
@@ -405,6 +361,43 @@ fn is_probe_usable(core: &RaftCore, probe: QuorumProbe) -> bool {
     let age_ticks = core.now.saturating_sub(probe.sent_at);
     let ticks_since_timeout = age_ticks.saturating_sub(u64::from(core.config.election_timeout_min()));
     ticks_since_timeout.saturating_mul(core.config.tick_ms) < QUORUM_CHECK_VALID_MS
+}
+
+/// Returns the next configuration towards revoking the certificate with this `key`, or `None` if the key is already
+/// revoked.
+fn configuration_with_revoked_key(
+    configuration: &Configuration,
+    key: [u8; 32],
+) -> Result<Option<Configuration>, AdminError> {
+    if configuration.revoked.len() == BAN_LIST_MAX && !configuration.revoked.contains(&key) {
+        return Err(AdminError::Refused(format!(
+            "{BAN_LIST_MAX} keys are already revoked, which is the limit: rotate the CA"
+        )));
+    }
+
+    Ok(changed_configuration(configuration, |next| _ = next.revoked.insert(key)))
+}
+
+/// Returns the next configuration towards removing node `id` and barring it from rejoining, or `None` if nothing is
+/// left to do.
+fn configuration_without(
+    configuration: &Configuration,
+    id: NodeId,
+) -> Result<Option<Configuration>, AdminError> {
+    if configuration.voters().all(|voter| voter.id == id) {
+        return Err(AdminError::LastVoter);
+    }
+
+    if configuration.closed.len() == BAN_LIST_MAX && !configuration.closed.contains(&id) {
+        return Err(AdminError::Refused(format!(
+            "{BAN_LIST_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
+        )));
+    }
+
+    Ok(changed_configuration(configuration, |next| {
+        next.remove(id);
+        next.closed.insert(id);
+    }))
 }
 
 /// Returns `configuration` with the joiner added as a new member without a vote, or the reason why the joiner is

@@ -6,12 +6,10 @@
 //!
 //! On every tick, [`Leader::advance_membership`] takes the first of these steps that is due:
 //!
-//! 1. At cluster version 1, append the first configuration that records each voter's *disk id*, the id of its data
-//!    directory.
-//! 2. End joint consensus, once the joint configuration is committed.
+//! 1. End joint consensus, once the joint configuration is committed.
+//! 2. [Raise](super::upgrade) a log that an earlier release has left at an outdated cluster version.
 //! 3. Promote the *joiners* (members that wait for a vote) that have caught up, which starts joint consensus.
-//! 4. [Raise](super::upgrade) the cluster version, once the upgrade is *final*: all members have supported the new
-//!    version for so long that no rollback is expected.
+//! 4. Raise the cluster version further, if all members support a later one.
 //!
 //! If a step would remove the leader, the leader transfers leadership instead. Every step depends only on the log and
 //! the followers' responses, so the next leader continues where this leader stopped.
@@ -23,7 +21,7 @@
 //! # Example
 //!
 //! Nodes 1, 2 and 3 vote, and node 4 has joined to replace node 3. Once node 4 has caught up, step 3 appends a *joint*
-//! configuration with the *incoming* voters 1, 2, 4 and the *outgoing* voters 1, 2, 3. Once that is committed, step 2
+//! configuration with the *incoming* voters 1, 2, 4 and the *outgoing* voters 1, 2, 3. Once that is committed, step 1
 //! appends the configuration with only 1, 2, 4.
 //!
 //! A follower is *active* if it has responded within the last one or two election timeouts.
@@ -32,11 +30,11 @@ use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::configuration::{Configuration, Incarnation, Role};
 use crate::raft::ChangeError;
+use crate::raft::Leadership;
 use crate::raft::core::RaftCore;
 use crate::raft::quorum;
 use crate::raft::role::leader::{Leader, inflight_limits};
 use crate::raft::role::progress::FollowerProgress;
-use crate::raft::{Leadership, Version};
 
 /// Changes of the cluster configuration.
 impl Leader {
@@ -139,17 +137,21 @@ impl Leader {
         }
     }
 
-    /// Takes the automatic membership steps. Called once per tick.
+    /// Takes the automatic membership steps. Called once per tick, and for an outdated log also when entries are applied.
     pub(in crate::raft) fn advance_membership(&mut self, core: &mut RaftCore) {
         if !self.may_append_configuration(core) {
             return;
         }
 
         // Find the step that is due, if any.
-        let next = match core.configuration().cluster_version {
-            Version::V1 if !self.all_ready_for_v2(core) => None,
-            Version::V1 => self.first_dynamic_configuration(core, &self.overdue_initial_members(core)).ok(),
-            _ => self.next_configuration(core).or_else(|| self.upgraded_configuration(core)),
+        let configuration = core.configuration();
+        let next = if configuration.is_joint() || !configuration.cluster_version.is_outdated() {
+            self.next_configuration(core).or_else(|| self.upgraded_configuration(core))
+        } else if core.is_disk_exhausted() {
+            // The raise could not become durable, and reads do not need it.
+            None
+        } else {
+            self.raised_configuration(core, &[]).ok()
         };
         let Some(next) = next else { return };
 

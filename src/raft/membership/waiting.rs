@@ -39,6 +39,9 @@ impl Leader {
         if configuration.is_joint() {
             return Some("joint consensus to end".into());
         }
+        if let Some(voter) = self.missing_static_voters(core).first() {
+            return Some(format!("node {voter} to be connected"));
+        }
 
         let mut members = configuration.members.iter();
         let (joiner, _) = members.find(|(_, member)| matches!(member.role, Role::Joining { .. }))?;

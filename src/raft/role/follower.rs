@@ -45,8 +45,6 @@ pub(in crate::raft) struct Follower {
     has_skipped_entries: bool,
     /// The comparison of this log with the leader's, for which appends wait.
     comparison: LogComparison,
-    /// Whether an append or a snapshot has been accepted on the current connection to the leader.
-    has_matched: bool,
 }
 
 impl Follower {
@@ -63,7 +61,6 @@ impl Follower {
             verified,
             has_skipped_entries: false,
             comparison: LogComparison::default(),
-            has_matched: false,
         }
     }
 
@@ -160,7 +157,6 @@ impl Follower {
         };
 
         if let AppendOutcome::Accepted { matched, full } = outcome {
-            self.has_matched = true;
             self.has_skipped_entries = full;
 
             // The log can end below `verified` only if a faulty leader has truncated its own entries.
@@ -195,13 +191,7 @@ impl Follower {
     pub(in crate::raft) fn on_peer_connected(&mut self, peer: NodeId) {
         if self.leader == Some(peer) {
             self.comparison = LogComparison::default();
-            self.has_matched = false;
         }
-    }
-
-    /// Returns whether `peer` leads, and this node has accepted its entries or its snapshot on the current connection.
-    pub(in crate::raft) fn has_matched(&self, peer: NodeId) -> bool {
-        self.has_matched && self.leader == Some(peer)
     }
 
     /// Tells the leader that there is space again, if entries were skipped. The leader can then resume without waiting
@@ -252,7 +242,6 @@ impl Follower {
         if is_ahead || is_repair {
             core.install(snapshot, configuration);
             self.verified = self.verified.max(position.index).min(core.log.last().index);
-            self.has_matched = true;
             self.comparison.restart(core, from);
         }
 

@@ -31,16 +31,6 @@
 //!   the data directory stores and each start raises, and a random number. `config.start` is the id of this node's run.
 //! - An [`Incarnation`] is a node id together with the id of one data directory.
 //! - A *hello* is the handshake that opens a connection. `core.hellos` has the hellos of the peers.
-//!
-//! # Versions
-//!
-//! Version 2 introduced both greetings and *dynamic membership*, by which a new incarnation can replace a stale one. So
-//! `has_dynamic_membership()` means "version 2 or later", and is asked of three versions:
-//!
-//! - `config.max_protocol`: may this node use greetings?
-//! - `hello.max_protocol`: may the peer use greetings?
-//! - the `cluster_version` of the *newest irrevocable* configuration, the newest that no leader can roll back: can the
-//!   cluster replace a stale directory?
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -84,12 +74,9 @@ pub(in crate::raft) struct StartupCheckState {
 }
 
 impl RaftCore {
-    /// Starts the startup check. The check is skipped if this node is limited to protocol 1, which has no greetings, if
-    /// its log is empty, or if there is no other voter.
+    /// Starts the startup check. The check is skipped if this node's log is empty, or if there is no other voter.
     pub(in crate::raft) fn begin_startup_check(&mut self) {
-        let needs_check = self.config.max_protocol.has_dynamic_membership()
-            && self.is_bootstrapped()
-            && !self.other_voters().is_empty();
+        let needs_check = self.is_bootstrapped() && !self.other_voters().is_empty();
         self.greetings.startup_check =
             if needs_check { Some(StartupCheck::new(self.config.startup_check_timeout())) } else { None };
     }
@@ -131,15 +118,11 @@ impl RaftCore {
     /// Followers can commit index 90 while the leader has synced only 88. If the leader announced 90 and then crashed,
     /// the followers would remember that it held 90, and would wrongly report its directory as stale.
     pub(in crate::raft) fn durable_commit_index(&self, committed: Index) -> Index {
-        if self.config.max_protocol.has_dynamic_membership() {
-            committed.min(self.disk.durable_index())
-        } else {
-            committed
-        }
+        committed.min(self.disk.durable_index())
     }
 
     /// Remembers that `leader` holds the log up to `commit`, the commit index in its heartbeat. Does nothing at cluster
-    /// version 1, where that index may not be durable on the leader.
+    /// version 1, where a stale directory cannot be rebuilt.
     pub(in crate::raft) fn remember_leader_log(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.newest_irrevocable(self.committed).cluster_version.has_dynamic_membership() {
             self.peers_with_record(leader).record_peer_leader_commit(leader, commit);
@@ -169,12 +152,6 @@ impl RaftCore {
     fn send_greeting_request(&mut self, other: NodeId) {
         self.greetings.awaited_peers.insert(other);
         self.send(other, MessageBody::GreetingRequest { start: self.config.start });
-    }
-
-    /// Returns whether a node's protocol version supports greetings. A node that has not connected yet is assumed to
-    /// support them.
-    fn supports_greetings(&self, id: NodeId) -> bool {
-        self.hellos.get(&id).is_none_or(|hello| hello.max_protocol.has_dynamic_membership())
     }
 }
 
@@ -212,9 +189,7 @@ impl Raft {
 
         // Ask for a greeting, unless this node's log is empty and so has nothing to lose. The peer's hello was not
         // recorded if too many peers are known.
-        let wants_greeting = core.config.max_protocol.has_dynamic_membership() && core.is_bootstrapped();
-        let can_greet = core.hellos.contains_key(&incarnation.id) && core.supports_greetings(incarnation.id);
-        if wants_greeting && can_greet {
+        if core.is_bootstrapped() && core.hellos.contains_key(&incarnation.id) {
             core.send_greeting_request(incarnation.id);
         }
     }
@@ -290,9 +265,6 @@ impl Raft {
             return;
         }
 
-        if let Some(hello) = core.hellos.get_mut(&by.id) {
-            hello.remembers_through = greeting.known.unwrap_or_default().held;
-        }
         if let Some(check) = &mut core.greetings.startup_check {
             check.on_greeting(by, term, greeting.last, &greeting.voters);
         }
@@ -335,9 +307,8 @@ impl Raft {
     fn maybe_end_startup_wait(&mut self) {
         let core = &mut self.core;
         let Some(check) = core.greetings.startup_check.as_ref().filter(|check| check.is_open) else { return };
-        let greets = |id: NodeId| core.supports_greetings(id);
         let has_time_left = core.now < check.until;
-        if has_time_left && check.has_outstanding_greeting(core.incarnation(), core.configuration(), greets) {
+        if has_time_left && check.has_outstanding_greeting(core.incarnation(), core.configuration()) {
             return;
         }
 

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeSet;
 
-use raftmap_storage::types::{Index, NodeId, Position, Term};
+use raftmap_storage::types::{Index, Position, Term};
 
 use crate::raft::membership::configuration::{Configuration, Incarnation, WILDCARD_DISK_ID};
 
@@ -69,16 +69,15 @@ impl StartupCheck {
     }
 
     /// Returns whether a greeting is still missing from any voter of `configuration`, or of a peer's configuration.
-    /// `own` is this node, and `greets` says whether a node supports greetings.
+    /// `own` is this node.
     pub(in crate::raft) fn has_outstanding_greeting(
         &self,
         own: Incarnation,
         configuration: &Configuration,
-        greets: impl Fn(NodeId) -> bool,
     ) -> bool {
         let own_voters = configuration.voters().chain(configuration.outgoing());
         let mut voters = own_voters.chain(self.voters.iter().copied());
-        voters.any(|voter| voter.id != own.id && greets(voter.id) && !self.has_greeted(voter))
+        voters.any(|voter| voter.id != own.id && !self.has_greeted(voter))
     }
 
     /// Returns whether a greeting has arrived from the data directory that a configuration records for `voter`. If the

@@ -107,11 +107,7 @@ impl Replica {
             return None;
         }
 
-        // A low member that cannot report its health may be as badly off as this node.
         let reported = self.reported_disk_of(voter);
-        if reported == DiskState::Low && !self.membership.accepts_health_notes(voter) {
-            return Some(reported.max(self.tables.disk().state()));
-        }
 
         // A lost connection may go unnoticed for seconds.
         let is_failing = self.raft.is_silent(voter) || self.health_notes.is_impaired(voter);

@@ -14,7 +14,7 @@
 //!
 //! After a writer on another mount, nothing shows whether its clients are alive. The cleanup then *spares* the leased
 //! keys: it sets each one's TTL again, to the same end but without the mark of a lease. Such a key lasts until its TTL
-//! ends, whatever opens follow, and of whatever release.
+//! ends, whatever opens follow.
 //!
 //! The cleanup works in rounds. Each round proposes ordinary log entries for what the applied map still holds. So a
 //! crash at any point leaves the rest to the next run, and a map without leftovers writes nothing. None of these
@@ -34,7 +34,6 @@ use crate::kv::{
     Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Transact,
     Transaction, Write,
 };
-use crate::raft::Version;
 use crate::replica::wall_clock::WallClockMapping;
 use crate::wire::client::Refusal;
 
@@ -74,10 +73,6 @@ impl Replica {
     ///
     /// With `wall_clock`, TTLs follow true time, and so also run while the map is closed.
     pub fn start_as_private_map(&mut self, wall_clock: Option<WallClockMapping>) {
-        // A private map has no option to stay at cluster version 1, and most of its calls need the transactions of
-        // version 2.
-        self.raft.skip_upgrade_wait(Version::V2);
-
         self.private_time = Some(PrivateMapClocks::new(wall_clock, &mut self.expiry));
         self.cleanup = Some(StartupCleanup::default());
         // A program that only reads should begin no snapshot and no merge.
@@ -147,10 +142,8 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> bool {
         let last_before = self.raft.last_index();
-        let may_begin_round = self.cleanup.is_some()
-            && self.is_leader()
-            && self.map.applied_index() >= last_before
-            && self.raft.configuration().cluster_version.has_transactions();
+        let may_begin_round =
+            self.cleanup.is_some() && self.is_leader() && self.map.applied_index() >= last_before;
         if !may_begin_round {
             return false;
         }

@@ -41,7 +41,6 @@ impl Replica {
             ReplicaInput::Peer { from, message } => {
                 if let Some(message) = self.membership.filter_message(from, message, effects) {
                     self.raft.step(from, message);
-                    self.widen_table_report(from.id, effects);
                 }
             }
             ReplicaInput::Connection(event) => self.on_peer_event(event, effects),
@@ -137,7 +136,7 @@ impl Replica {
         let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
 
         if let PeerEvent::Note(peer, PeerNote::Tables(report)) = event
-            && self.membership.accepts_table_reports(peer)
+            && self.membership.is_connected_peer(peer)
         {
             self.transfers.on_report(peer, report);
         }
@@ -150,7 +149,7 @@ impl Replica {
 
         if let Some(peer) = connected.or(disconnected) {
             self.reset_table_reports(peer, effects);
-            self.health_notes.reset(peer, self.membership.accepts_health_notes(peer));
+            self.health_notes.reset(peer, self.membership.is_connected_peer(peer));
         }
         if let Some(peer) = connected {
             self.membership.reprobe_peer(peer, effects);
@@ -277,7 +276,6 @@ impl Replica {
 
         // Membership, and what depends on the members and their disks.
         self.membership.tick(&mut self.raft, effects);
-        self.propose_cluster_id();
         self.poll_disk(now, effects);
         self.judge_disks(now);
         self.update_quota();

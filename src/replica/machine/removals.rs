@@ -143,11 +143,10 @@ impl Replica {
     }
 
     /// Returns how many keys a short tick should remove now. Returns `None` unless earlier entries have left expired keys
-    /// behind, clients are writing, and the cluster allows short ticks.
+    /// behind, and clients are writing.
     fn short_tick_keys(&self, now: Duration) -> Option<usize> {
-        let is_wanted = self.map.has_expired_keys()
-            && self.raft.newest_irrevocable_configuration().cluster_version.allows_short_ticks()
-            && Request::short_tick_fits(SHORT_TICK_KEYS_MAX, self.map.limits());
+        let is_wanted =
+            self.map.has_expired_keys() && Request::short_tick_fits(SHORT_TICK_KEYS_MAX, self.map.limits());
         if is_wanted { self.removals.keys_due(now) } else { None }
     }
 }

@@ -20,8 +20,7 @@ use super::pending::{ReadWaiter, WriteOrigin};
 use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
-use crate::raft::Version;
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
+use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 impl Replica {
@@ -251,24 +250,6 @@ impl Replica {
         ResponseBody::Addresses(Box::new(self.membership.address_report()))
     }
 
-    /// Returns whether `joiner` must wait until the cluster version allows *tables*, the sorted files of a map that is
-    /// larger than memory. That takes version 4.
-    ///
-    /// That is so if this node leads alone, keeps its map in tables, and has yet to raise the version, as after
-    /// restoring a backup of an earlier release. A joiner could not use tables, and would load the whole map whatever
-    /// its memory.
-    fn joiner_lacks_tables(&self, joiner: &JoinRequest) -> bool {
-        let Some(leader) = self.raft.soft_state().leader else { return false };
-        let leads_alone =
-            leader == self.raft.status().id && leader != joiner.incarnation.id && self.is_sole_member();
-        if !leads_alone || !self.tables.snapshot_flushes(&self.map, self.view()) {
-            return false;
-        }
-
-        let could_allow_tables = self.raft.max_protocol().min(joiner.max_protocol).allows_tables();
-        could_allow_tables && !self.raft.configuration().cluster_version.allows_tables()
-    }
-
     /// Checks an admin request against what only the replica knows, and passes it on to membership.
     fn handle_admin_request(
         &mut self,
@@ -296,16 +277,6 @@ impl Replica {
             let why =
                 format!("node {to} has a damaged table: wait until it is repaired, or name another node");
             return Err(admin_refusal(why));
-        }
-
-        if let AdminRequest::Join(joiner) = admin_request
-            && self.joiner_lacks_tables(joiner)
-        {
-            // A sole member delays upgrades so that it can return to an older release. Its tables already rule that
-            // out.
-            self.raft.skip_upgrade_wait(Version::V4);
-            let waits_for = "cluster version 4, which a map that is larger than memory needs";
-            return Err(Refusal::AdminRequest(AdminError::UnderWay { waits_for: waits_for.into() }));
         }
 
         if let AdminRequest::Revoke(key) = admin_request

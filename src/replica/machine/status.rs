@@ -178,6 +178,10 @@ impl Replica {
             return None;
         }
 
+        if let Some(outdated) = self.membership.describe_outdated_peer(&self.raft) {
+            return Some(outdated);
+        }
+
         if effects.failed_handshakes().is_none() {
             if !self.raft.is_bootstrapped() && !self.membership.is_joining() {
                 return None;
@@ -244,8 +248,7 @@ impl Replica {
         ];
 
         // Add the gauges that are not always present, and the lists of the replica's parts.
-        let blocks_upgrade =
-            self.membership.sole_member_blocking_upgrade(&self.raft).filter(|_| self.private_time.is_none());
+        let blocks_upgrade = self.membership.sole_member_blocking_upgrade(&self.raft);
         let own = own
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))

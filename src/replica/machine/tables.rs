@@ -88,7 +88,6 @@ impl Replica {
             is_leader: self.is_leader(),
             is_sole_member: self.is_sole_member(),
             has_other_voter: voters.any(|voter| voter.id != self.membership.node_id()),
-            protocol_allows_tables: self.raft.max_protocol().allows_tables(),
             cluster_allows_tables: self
                 .raft
                 .newest_irrevocable_configuration()

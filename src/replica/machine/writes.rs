@@ -13,8 +13,7 @@
 //! A write that fails a check gets a [`Refusal`] and does not enter the log.
 //!
 //! Each write belongs to a client's *session*, and has a sequence number in it. The session caches the reply, so a
-//! retry with the same number is answered without being applied twice. Some kinds of write need a minimum *cluster
-//! version*, which rises only once all members run a release that understands them.
+//! retry with the same number is answered without being applied twice.
 //!
 //! The `propose_…` methods decide whether something enters the log. The `append_…` methods put it there:
 //!
@@ -23,8 +22,7 @@
 //! - `append_at_current_time` chooses the log time and calls `append_proposal`. That method encodes the entry and calls
 //!   `append_payload`, which hands it to the Raft core.
 //!
-//! This module also proposes two entries that the replica needs for itself: a leader's final log time, and the entry
-//! that gives an old cluster its id.
+//! This module also proposes a leader's final log time.
 
 mod bounds;
 pub(super) mod rounds;
@@ -39,12 +37,11 @@ use raftmap_storage::types::Position;
 use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaEnvironment};
-use crate::kv::{self, FootprintGrowth, LogTime, Proposal, SessionId, WriteBatch, WriteOperation, WriteRef};
+use crate::kv::{self, FootprintGrowth, LogTime, Proposal, SessionId, WriteBatch, WriteRef};
+use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
-use crate::raft::membership::request::AdminError;
-use crate::raft::{ProposeError, Version};
 use crate::replica::bounds::Verdict;
-use crate::replica::membership::{NotServing, id_entry};
+use crate::replica::membership::NotServing;
 use crate::wire::client::{Refusal, ResponseBody};
 
 impl Replica {
@@ -214,7 +211,7 @@ impl Replica {
     ///
     /// The write meets the first of these outcomes that applies:
     ///
-    /// 1. It is refused as too large, or as unsupported.
+    /// 1. It is refused as too large.
     /// 2. It is a retry of a pending write, and shares that write's response.
     /// 3. On a full disk, it is answered from its session's cache, or it cancels an earlier attempt.
     /// 4. It is refused for lack of resources or by a bound, or waits for a job to measure its growth. A retry that a
@@ -233,7 +230,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
-        self.check_operation(operation)?;
+        operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
 
         // If this is a retry of a write that is still pending, let both wait for the same entry. They are matched by
         // `retry_id`. A write from a batch gets no `retry_id`, and a client always retries outside a batch. So the
@@ -306,20 +303,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Checks that a write is within the map's size limits, and that the cluster version supports it.
-    #[inline]
-    fn check_operation(&mut self, operation: WriteOperation<'_>) -> Result<(), Refusal> {
-        operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
-
-        if let WriteOperation::Transaction(transaction) = operation {
-            self.check_transactions_supported()?;
-            if transaction.is_wide() {
-                self.check_wide_transactions_supported()?;
-            }
-        }
-        Ok(())
-    }
-
     /// Proposes to open or close a session.
     fn propose_session_change(
         &mut self,
@@ -358,66 +341,6 @@ impl Replica {
             && self.map.sessions_len() < self.map.limits().sessions as usize
     }
 
-    /// Checks that the cluster version allows a *wide* transaction, which has many conditions and steps. The client is
-    /// told to retry if the version is about to allow it.
-    fn check_wide_transactions_supported(&mut self) -> Result<(), Refusal> {
-        if self.raft.configuration().cluster_version.has_wide_transactions() {
-            return Ok(());
-        }
-        if self.request_version_5() {
-            return Err(Refusal::Busy);
-        }
-
-        let what = format!(
-            "transaction of more than {} conditions and steps needs cluster version 5: upgrade all members, or split it",
-            kv::NARROW_TRANSACTION_PARTS_MAX
-        );
-        Err(Refusal::TooLarge { what })
-    }
-
-    /// Starts the upgrade to cluster version 5, which allows wide transactions and TTLs in tables. Returns whether that
-    /// version is reached or about to be.
-    ///
-    /// This changes state: a sole member normally delays upgrades so that it can return to an older release, and this
-    /// call ends the delay.
-    pub(super) fn request_version_5(&mut self) -> bool {
-        self.raft.skip_upgrade_wait(Version::V5);
-        self.raft.configuration().cluster_version >= Version::V5
-            || (self.is_sole_member() && self.raft.max_protocol() >= Version::V5)
-    }
-
-    /// Checks that the cluster version allows transactions. A member of release 0.1.0 would stop at an entry that holds
-    /// one.
-    fn check_transactions_supported(&self) -> Result<(), Refusal> {
-        self.raft.check_dynamic_membership().map_err(|error| match error {
-            AdminError::NotLeader { .. } => self.not_leader_refusal(),
-            error => Refusal::AdminRequest(error),
-        })
-    }
-
-    /// Gives a new cluster its id by an ordinary entry. This is needed only while the cluster stays at version 1, for
-    /// the sake of members of release 0.1.0.
-    pub(super) fn propose_cluster_id(&mut self) {
-        let Some(id) = self.membership.cluster_id_to_propose() else {
-            return;
-        };
-        if !self.is_leader() {
-            return;
-        }
-
-        // Apply the entries of earlier leaders first, because one of them may carry an id. Propose once per term.
-        let is_due = self.has_applied_current_term() && self.cluster_id_proposed_term < self.soft_state.term;
-        if !is_due || !self.raft.configuration().cluster_version.has_static_membership() {
-            return;
-        }
-
-        let proposed = self.append_proposal(id_entry::cluster_id_proposal(id));
-        if proposed.is_ok() {
-            sometimes!("a cluster id was proposed at cluster version 1");
-            self.cluster_id_proposed_term = self.soft_state.term;
-        }
-    }
-
     /// Appends an entry for `request`, with the current log time.
     pub(super) fn append_at_current_time(
         &mut self,
@@ -451,6 +374,10 @@ impl Replica {
                 sometimes!("a write was refused because a snapshot had no disk space");
                 Refusal::NoSpace
             }
+            ProposeError::Outdated => match self.membership.describe_wait_for_raise(&self.raft) {
+                Some(why) => Refusal::NotServing { leader: None, why },
+                None => Refusal::Busy,
+            },
             ProposeError::Busy { .. }
             | ProposeError::TransferringLeadership
             | ProposeError::LogFull { .. } => Refusal::Busy,

@@ -149,9 +149,8 @@ impl AddressEvidence<'_> {
         let is_in_doubt =
             if is_absent { now >= ABSENT_MEMBER_PROBE_DELAY_TICKS } else { !self.is_claim_confirmed(claim) };
 
-        // A node that is limited to the protocol of release 0.1.0 uses no handshake extension, and never probes. An
-        // address from which a node is connected needs no probe.
-        is_in_doubt && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
+        // An address from which a node is connected needs no probe.
+        is_in_doubt && self.node_connected_at(claim).is_none()
     }
 
     /// Returns the ids of the connected peers that this node has found at the addresses that they advertise.

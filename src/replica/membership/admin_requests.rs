@@ -2,7 +2,7 @@
 //!
 //! An *admin request* asks for a change of the configuration, such as adding a member or setting a quota. The Raft core
 //! checks what it can see in the log. This module adds the checks that depend on connections and on the node's own
-//! state: whether the cluster is still forming, whether all members can read the change, and whether a joining node is
+//! state: whether the cluster is still forming, and whether a joining node is
 //! really at the address that it claims.
 //!
 //! A request is not stored, so an error also serves as the signal to retry. [`AdminError::UnderWay`] means "not yet,
@@ -37,14 +37,10 @@ impl Membership {
         // If a backup was restored on several machines, the resulting clusters, the *siblings*, must first agree on
         // which of them goes on. A new member could change the outcome.
         if self.siblings.delays_change(&self.admission, self.now_tick) {
-            let waits_for = "the other restored nodes to answer or to give way".into();
+            let cause =
+                self.siblings.wait_message().map(|message| format!(" ({message})")).unwrap_or_default();
+            let waits_for = format!("the other restored nodes to answer or to give way{cause}");
             return Err(AdminError::UnderWay { waits_for });
-        }
-
-        // Older releases cannot read a configuration with a quota. Before the first quota, every member must be known
-        // to support it.
-        if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
-            self.admission.check_members_support_quota(raft.configuration())?;
         }
 
         // Before a join, the joiner must be the only process of its data directory, and must answer at the address that

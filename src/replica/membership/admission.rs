@@ -40,7 +40,6 @@ pub(super) use self::shared::SharedAdmission;
 use super::lineage::RestoreLineage;
 use super::peers::{HandshakeRefusalCause, PeerHandshake, PeerTable};
 use crate::raft::Incarnation;
-use crate::raft::Version;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
@@ -68,7 +67,7 @@ pub struct LocalHandshake {
     pub process: NodeProcess,
     /// The members that the command line lists, including this node.
     pub peers: BTreeMap<NodeId, Address>,
-    /// The addresses given with `--join`.
+    /// The addresses of `--join`, and those of the other nodes in `--peers`.
     pub join: Vec<Address>,
 }
 
@@ -76,17 +75,6 @@ impl LocalHandshake {
     /// Returns whether the command line lists this address, with `--join` or `--peers`.
     pub(super) fn is_on_command_line(&self, address: &Address) -> bool {
         self.join.contains(address) || self.peers.values().any(|listed| listed == address)
-    }
-
-    /// Returns the addresses of `--join`, followed by the other nodes' addresses in `--peers`.
-    fn join_and_peer_addresses(&self) -> Vec<Address> {
-        let mut addresses = self.join.clone();
-        for (id, address) in &self.peers {
-            if *id != self.hello.node && !self.join.contains(address) {
-                addresses.push(address.clone());
-            }
-        }
-        addresses
     }
 }
 
@@ -101,9 +89,6 @@ pub struct PeerAdmission {
     pub(super) peers: PeerTable,
     /// The bytes of memory that this node may use, if it knows of a limit.
     memory: Option<u64>,
-    /// The addresses that are dialled whichever node is there. They are those of `--join`, and also those of `--peers`
-    /// if the node started with a restored log.
-    seed_addresses: Arc<[Address]>,
     /// The clusters that this node has found at its addresses while its log was empty.
     dialled_clusters: DialledClusters,
     /// How new the backup was from which this log was restored, and whether the log has had a write since. `None` if
@@ -127,17 +112,11 @@ impl PeerAdmission {
         peers: PeerTable,
         lineage: Option<RestoreLineage>,
     ) -> Self {
-        // A restored node also dials its listed peers, which may have been restored too. A configuration's `era` counts
-        // how often the cluster was restored.
-        let is_restored = log.newest.era > 0;
-        let seed_addresses = if is_restored { local.join_and_peer_addresses() } else { local.join.clone() };
-
         Self {
             local: Arc::new(local),
             log,
             peers,
             memory: None,
-            seed_addresses: seed_addresses.into(),
             dialled_clusters: DialledClusters::new(),
             lineage,
             sibling_wait: SiblingWait::Nothing,
@@ -203,21 +182,5 @@ impl PeerAdmission {
                 && !newest.contains_incarnation(peer.incarnation())
         };
         self.peers.connected().filter(is_replaced).map(|peer| peer.id)
-    }
-
-    /// Returns whether this node's handshake has its second part, the *extension*. A node that is limited to protocol 1
-    /// sends none, and behaves like release 0.1.0, whose members are fixed.
-    pub fn uses_handshake_extension(&self) -> bool {
-        self.local.hello.protocol_max.has_dynamic_membership()
-    }
-
-    /// Returns the newest protocol version that this node uses.
-    pub fn max_protocol(&self) -> Version {
-        self.local.hello.protocol_max
-    }
-
-    /// Returns whether the membership may change: this node supports protocol 2, or its log requires that protocol.
-    pub fn members_may_change(&self) -> bool {
-        self.uses_handshake_extension() || self.log.committed.cluster_id().is_some()
     }
 }

@@ -1,13 +1,14 @@
 //! Keeps the state file `CLUSTER`, which records that a cluster exists, and the cluster's id once that is known.
 //!
-//! The file outlasts the log entries that it was learned from. A node that has the file never begins a new cluster on
-//! its own, even if its log is empty.
+//! The file outlasts the log entries that it was learned from. A node that has the file never begins a new cluster,
+//! even if its log is empty.
 //!
 //! [`ClusterFile`] holds the content in memory. A change is written at once. If the disk is full, the node carries on
 //! with the content in memory, and a later tick writes the file.
 
 use super::Membership;
 use super::files::{ClusterRecord, StateFileError, StateFileWrite};
+use crate::raft::Raft;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::StopReason;
@@ -61,9 +62,11 @@ impl Membership {
         self.cluster_file.exists() || self.quarantine.is_some()
     }
 
-    /// Creates `CLUSTER` if the file does not exist yet. A node with this file never bootstraps from its command line.
-    pub(super) fn record_that_cluster_exists(&mut self, effects: &mut impl MembershipEffects) {
-        self.update_cluster_record(effects, |_| {});
+    /// Creates `CLUSTER` if this node is empty, and a peer has a log. A node with this file takes no part in an `init`.
+    pub(super) fn note_existing_cluster(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
+        if !raft.is_bootstrapped() && self.admission.peers.connected().any(|peer| peer.hello().has_log()) {
+            self.update_cluster_record(effects, |_| {});
+        }
     }
 
     /// Applies `change` to the content of `CLUSTER`, and writes the file if it is new or has changed.

@@ -23,8 +23,7 @@ impl PeerAdmission {
         // Any stray node can call, so only a peer that was dialled at a configured address counts. The first cluster
         // found there wins.
         let dialled = contact.dialled_address.as_ref()?;
-        let is_listed =
-            self.local.join.contains(dialled) || self.local.peers.get(&contact.id) == Some(dialled);
+        let is_listed = self.local.join.contains(dialled);
         let is_undecided = !self.log.has_log() && !self.has_dialled_cluster();
 
         // The name of an empty peer is as provisional as this node's.
@@ -67,14 +66,7 @@ impl Membership {
             }
         }
 
-        // A late initial member must write the same first entry as the others, and that entry contains the name.
-        self.bootstrap.cluster = name;
-        let bootstrap_hash = self.bootstrap.hash();
-        let hello = self.admission.hello_mut();
-        hello.cluster = name;
-        if let Ok(hash) = bootstrap_hash {
-            hello.bootstrap = hash;
-        }
+        self.admission.hello_mut().cluster = name;
 
         // Remember the cluster, so that no other name is adopted, and drop the peers that have the old name.
         self.record_dialled_cluster(contact, effects);

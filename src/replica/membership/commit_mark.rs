@@ -68,7 +68,7 @@ impl CommitMarkTracker {
     /// Has the latest applied entry confirmed too, at a new connection in a cluster whose leaderships have no ids yet.
     /// The peers may have been rolled back while this node was paused or cut off.
     pub(super) fn on_connected(&mut self, raft: &Raft) {
-        if raft.doubts_terms() && !raft.configuration().cluster_version.names_leaderships() {
+        if !raft.configuration().cluster_version.names_leaderships() {
             self.unconfirmed = self.unconfirmed.or(self.applied);
         }
     }
@@ -102,12 +102,7 @@ impl CommitMarkTracker {
 
     /// Returns the latest durable mark, which the caller must write to `COMMIT`. Without `sync`, a mark that the file
     /// already has is skipped.
-    pub(super) fn take_due(
-        &mut self,
-        sync: bool,
-        durable_index: Index,
-        admission: &PeerAdmission,
-    ) -> Option<CommittedEntryFingerprint> {
+    pub(super) fn take_due(&mut self, sync: bool, durable_index: Index) -> Option<CommittedEntryFingerprint> {
         // A mark must name an entry that survives a crash. Prefer the latest candidate to the earlier one.
         let candidates = [self.applied, self.awaiting_sync];
         let durable = candidates.into_iter().flatten().find(|mark| mark.position.index <= durable_index);
@@ -129,18 +124,12 @@ impl CommitMarkTracker {
             durable
         };
 
-        // A node that is limited to the protocol of release 0.1.0 uses no handshake extension. It cannot ask a leader
-        // about its mark, and so keeps none.
-        if !admission.uses_handshake_extension() {
-            return None;
-        }
-
         self.written = due.or(self.written);
         due
     }
 
-    /// Returns the mark that `peer` has yet to confirm. Returns `None` if no mark needs confirming, if the peer has
-    /// confirmed it, or if the peer's release cannot answer the question.
+    /// Returns the mark that `peer` has yet to confirm. Returns `None` if no mark needs confirming, or if the peer has
+    /// confirmed it.
     pub(super) fn unconfirmed_by(
         &self,
         peer: NodeId,
@@ -148,9 +137,7 @@ impl CommitMarkTracker {
     ) -> Option<CommittedEntryFingerprint> {
         let mark = self.unconfirmed?;
         let peer = admission.peers.get(peer)?;
-        // The handshake extension came with release 0.3.0. A peer that sends none cannot answer.
-        let can_confirm = peer.contact.as_ref()?.extension().is_some();
-        if can_confirm && !peer.has_confirmed_mark { Some(mark) } else { None }
+        if peer.contact.is_some() && !peer.has_confirmed_mark { Some(mark) } else { None }
     }
 
     /// Returns whether `message` must be kept from Raft, because it comes from a leader that has yet to confirm the

@@ -14,8 +14,7 @@
 //!
 //! # Terms
 //!
-//! - A *handshake* has two parts. Every release sends the *hello*, with the node's ids and versions. Releases from
-//!   0.3.0 on add the *extension*.
+//! - A *handshake* has two parts: the *hello*, with the node's ids and versions, and the *extension*.
 //! - A `contact` is a peer's handshake together with the connection on which it arrived.
 //! - A *commit mark* is a log entry that a node knew to be committed before its restart. The node follows a leader only
 //!   once that leader has confirmed that it has the entry.
@@ -46,8 +45,6 @@
 //! - A question or an answer about a *mark*, an entry that a restarted node knows to be committed. That node follows a
 //!   leader only once the leader has confirmed that its log has the entry. The rules are in `commit_mark`.
 //! - A report on the sender's disk.
-//!
-//! Releases before 0.3.0 cannot read notes. A peer shows that it can by adding an *extension* to its handshake.
 
 mod refusals;
 mod start_records;
@@ -121,9 +118,9 @@ impl Membership {
             PeerEvent::Note(id, note) => self.on_note(id, note, raft, evicted, effects),
         }
 
-        // The event may have settled whether this node bootstraps, or whether it serves, waits or stops for a sibling.
+        // The event may have shown that a cluster exists, or whether this node serves, waits or stops for a sibling.
         // Act on that, and then bring this node's own handshake up to date.
-        self.apply_bootstrap_decision(raft, effects);
+        self.note_existing_cluster(raft, effects);
         self.resolve_restored_sibling_conflicts(raft, effects);
         self.refresh_from_raft(raft, effects);
     }
@@ -154,13 +151,11 @@ impl Membership {
         raft.on_peer_connected(contact.incarnation(), max_protocol, contact.socket);
         raft.set_peer_declines_leadership(id, hello.declines_leadership());
 
-        // Only a peer whose handshake has an extension can read notes. Send a new handshake, because the network's may
-        // be out of date. After a restart, also ask whether the peer has this node's commit mark.
-        if contact.extension().is_some() {
-            self.resend_handshake(&contact, effects);
-            self.commit_marks.on_connected(raft);
-            self.request_commit_mark_confirmation(id, effects);
-        }
+        // Send a new handshake, because the network's may be out of date. After a restart, also ask whether the peer has
+        // this node's commit mark.
+        self.resend_handshake(&contact, effects);
+        self.commit_marks.on_connected(raft);
+        self.request_commit_mark_confirmation(id, effects);
     }
 
     /// Records that the connection to peer `id` has ended. A connection that this node has closed stays `ClosedByUs`.
@@ -252,12 +247,10 @@ impl Membership {
 }
 
 impl Membership {
-    /// Sends this node's current handshake to a connected peer, if the peer can read notes.
+    /// Sends this node's current handshake to a connected peer.
     pub(super) fn resend_handshake(&self, peer: &PeerHandshake, effects: &mut impl MembershipEffects) {
-        if peer.extension().is_some() {
-            let handshake = self.admission.handshake_for(peer.id, peer.socket);
-            effects.send_peer_control_message(peer.id, PeerNote::Handshake(Box::new(handshake)));
-        }
+        let handshake = self.admission.handshake_for(peer.id, peer.socket);
+        effects.send_peer_control_message(peer.id, PeerNote::Handshake(Box::new(handshake)));
     }
 
     /// Handles a note from peer `id`. A note from a peer that is no longer connected is ignored.

@@ -16,7 +16,7 @@ use super::peers::PeerHandshake;
 use super::siblings::SiblingStop;
 use super::{AddressProbeResult, Membership};
 use crate::raft::membership::configuration::Address;
-use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, Raft, RoleKind, Version};
+use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, Raft, RoleKind};
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::{StopReason, chain};
 use crate::wire::addresses::{NodeAddresses, WrongAddress};
@@ -203,7 +203,7 @@ impl Membership {
 
     /// Writes the latest durable mark to `COMMIT`. Without `sync`, a mark that the file already has is skipped.
     fn store_commit_mark(&mut self, sync: bool, raft: &Raft, effects: &mut impl MembershipEffects) {
-        if let Some(mark) = self.commit_marks.take_due(sync, raft.durable_index(), &self.admission) {
+        if let Some(mark) = self.commit_marks.take_due(sync, raft.durable_index()) {
             let _nothing_depends_on_it = effects.store_state_file(StateFileWrite::Commit { mark, sync });
         }
     }
@@ -294,23 +294,5 @@ impl Membership {
         if let Some(why) = self.commit_marks.reason_to_fence(leader, term, mark, &self.admission) {
             self.fence(&why, effects);
         }
-    }
-}
-
-/// The cluster version.
-impl Membership {
-    /// Returns the newest protocol version of each other member that was met in this run, even if that member is down
-    /// now.
-    pub fn known_peer_protocols(&self, raft: &Raft) -> impl Iterator<Item = (NodeId, Version)> {
-        let members = raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
-        members
-            .filter(|id| *id != self.node_id())
-            .filter_map(|id| Some((id, self.admission.max_protocol_of(id)?)))
-    }
-
-    /// Returns the version holder: the one member without which the cluster version would rise. Returns `None` if there
-    /// are several such members or none.
-    pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
-        self.admission.version_holder(raft.configuration())
     }
 }

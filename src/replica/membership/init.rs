@@ -1,5 +1,7 @@
-//! Bootstraps a cluster at the request of `raftmap init`. A node that was started with `--join` bootstraps in no other
-//! way.
+//! *Bootstraps* a cluster: writes the first entries of its log.
+//!
+//! A member cannot tell its first start from a start without its volume. So it bootstraps only at the request of
+//! `raftmap init`, whatever its command line lists:
 //!
 //! 1. `init` sends the list of initial members to the node with the lowest id.
 //! 2. That node syncs the list to its file `CLUSTER`, and starts a log with itself as the only voter.
@@ -7,16 +9,52 @@
 //! 4. Once they have all caught up, Raft promotes them in a single change, and the node drops the list.
 //!
 //! The node refuses writes until all initial members vote, because an earlier write would be on only one disk.
+//!
+//! A *standalone* node, such as a private map, was given neither an id nor members. It takes step 2 by itself.
+
+use bytes::Bytes;
 
 use super::Membership;
 use super::files::{ClusterRecord, StateFileError, StateFileWrite};
+use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::membership::request::{AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{Raft, Version};
 use crate::replica::effects::MembershipEffects;
-use crate::replica::stop::StopReason;
+use crate::replica::stop::{StopReason, chain};
 use crate::wire::cluster::{BootstrapState, ClusterInitRequest};
 
+/// The cluster that a node begins if it bootstraps.
+#[derive(Clone, Debug)]
+pub struct NewCluster {
+    /// The random cluster id.
+    pub id: ClusterUuid,
+    /// The limits on keys, values and sessions, in the map's own encoding.
+    pub limits: Bytes,
+}
+
 impl Membership {
+    /// Begins the log, with this node as the only voter.
+    pub(super) fn bootstrap(&mut self, raft: &mut Raft) {
+        let NewCluster { id, limits } = self.new_cluster.clone();
+        if let Err(error) = raft.bootstrap(self.admission.local.hello.cluster, limits, id) {
+            self.fault = Some(StopReason::Storage(chain(&error)));
+        }
+        self.bootstrapped_alone = true;
+    }
+
+    /// Returns this node's progress in bootstrapping or joining.
+    pub(super) fn bootstrap_state(&self, raft: &Raft) -> BootstrapState {
+        if self.pending_init().is_some() {
+            BootstrapState::Initializing
+        } else if raft.is_bootstrapped() {
+            BootstrapState::HasLog
+        } else if self.has_heard_of_cluster() {
+            BootstrapState::AwaitsLeader
+        } else {
+            BootstrapState::AwaitsInit
+        }
+    }
+
     /// Bootstraps a cluster for `raftmap init`. The list of members is durable when this returns.
     ///
     /// # Errors
@@ -56,9 +94,8 @@ impl Membership {
             target: "raftmap::node::core::membership::init",
             "bootstrapping a new cluster for `admin::init`"
         );
-        self.apply_bootstrap_decision(raft, effects);
-        // Raft must know of the other members before it chooses a cluster version.
-        self.add_initial_members(raft, effects);
+        self.bootstrap(raft);
+        self.refresh_from_raft(raft, effects);
         Ok(())
     }
 

@@ -53,7 +53,7 @@ use crate::wire::members::{Address, AdminError, JoinRequest, JoinerWantedRole, M
 /// The ticks between two checks of this node's membership (1 s).
 const MEMBERSHIP_CHECK_INTERVAL_TICKS: u64 = 100;
 
-/// The ticks until the first check of a node that was started empty and with `--join`. Such a node has nothing else to
+/// The ticks until the first check of a node that was started empty. Such a node has nothing else to
 /// do.
 const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
 
@@ -240,17 +240,15 @@ impl Membership {
         raft: &Raft,
         effects: &mut (impl MembershipEffects + MeasurementEffects),
     ) {
-        // A node that is limited to the protocol of release 0.1.0 uses no handshake extension. It has fixed members,
-        // and never asks.
-        if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
+        if self.now_tick < self.join.next_check_tick {
             return;
         }
 
-        // At the first check, tell the operator why a node with `--join` does not bootstrap by itself.
+        // At the first check, tell the operator why the node does not bootstrap by itself.
         if self.join.checks == 0 && self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
             tracing::info!(
                 target: "raftmap::node::core::membership::join",
-                "this node joins the cluster at its `NodeOptions::join` addresses; to bootstrap a new one, run `admin::init`"
+                "this node has no log, and waits until its cluster adds it; to bootstrap a new cluster, run `admin::init` once"
             );
         }
 
@@ -343,7 +341,7 @@ impl Membership {
         let own = &self.admission.local;
         let is_answered = |address: &Address| {
             self.admission.peers.connected().any(|peer| {
-                let advertised = peer.extension().map(|extension| &extension.process.address);
+                let advertised = Some(&peer.extension().process.address);
                 [advertised, peer.dialled_address.as_ref()].contains(&Some(address))
                     || address.socket() == Some(peer.socket)
             })
@@ -500,8 +498,6 @@ impl Membership {
         // stops.
         let why_removed = match error {
             AdminError::NotLeader { .. } => return,
-            // A refusal for members that are too old, which names no member, gives the operator nothing to do.
-            AdminError::Older { ids } if ids.is_empty() => return,
             // The response is late, or concerns a new address.
             AdminError::UnderWay { .. } if is_settled || own_role == OwnMemberRole::Voter => return,
             AdminError::UnderWay { waits_for } => {

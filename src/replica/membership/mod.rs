@@ -8,8 +8,8 @@
 //! A node takes these steps:
 //!
 //! 1. *Admission*: the node exchanges handshakes with each peer, and refuses peers of other clusters (`admission`).
-//! 2. *Bootstrap*: if the node is *empty*, which means that it has no log, and no cluster exists, it writes the first
-//!    entry of a new log (`bootstrap`, `init`). The new cluster gets a random *cluster id* (`cluster_id`).
+//! 2. *Bootstrap*: if the node is *empty*, which means that it has no log, `init` may ask it to write the first entries of
+//!    a new log (`init`). The new cluster gets a random *cluster id* (`cluster_id`).
 //! 3. *Join*: if a cluster exists, the node asks the leader to add it instead (`join`).
 //! 4. If a peer proves that this node's log conflicts with the cluster's log, the node is *fenced*: it stops, keeps its
 //!    files, and refuses to start again.
@@ -39,19 +39,16 @@
 mod addresses;
 mod admin_requests;
 mod admission;
-mod bootstrap;
 mod cluster_file;
 mod cluster_id;
 mod cluster_name;
 mod commit_mark;
 mod connections;
-mod downgrade;
 pub mod files;
 mod guards;
 pub mod id_entry;
 mod init;
 mod join;
-mod join_advice;
 pub mod lineage;
 mod peer_errors;
 mod peers;
@@ -66,6 +63,7 @@ mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tick;
+mod versions;
 
 use std::sync::Arc;
 
@@ -78,8 +76,8 @@ pub use self::admission::{HandshakeRefusal, LocalHandshake, PeerAdmission, Sibli
 use self::cluster_file::ClusterFile;
 use self::commit_mark::CommitMarkTracker;
 pub use self::connections::PeerEvent;
-use self::downgrade::VersionWatch;
 use self::files::StateFileWrite;
+pub use self::init::NewCluster;
 use self::join::JoinState;
 pub use self::join::{LeaderResponse, RequestToLeader};
 pub use self::peers::{HandshakeRefusalCause, PeerHandshake};
@@ -88,8 +86,7 @@ use self::roster::Roster;
 use self::siblings::Siblings;
 pub use self::start::{MembershipSettings, RecoveredMembership};
 pub use self::status::NotServing;
-use crate::raft::entry::BootstrapEntry;
-use crate::raft::membership::configuration::ClusterUuid;
+use crate::raft::Version;
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::StopReason;
 
@@ -113,25 +110,16 @@ pub struct Membership {
     cluster_file: ClusterFile,
     /// The files of a corrupt or stale log that were found set aside at startup, if any.
     quarantine: Option<QuarantinedFiles>,
-    /// Whether the log is known to hold a client's command.
-    has_writes: bool,
 
     // Beginning a new cluster.
-    /// The first log entry, in case this node bootstraps.
-    bootstrap: BootstrapEntry,
-    /// The tick from which a majority of the initial members is enough to bootstrap. `None` if this node may not
-    /// bootstrap from its command line.
-    bootstrap_deadline_tick: Option<u64>,
+    /// The cluster that this node begins, if it is asked to.
+    new_cluster: NewCluster,
     /// Whether this process has bootstrapped the log, with no other voter.
     bootstrapped_alone: bool,
-    /// The random cluster id that this node would propose as leader. `None` once the log has any command.
-    proposed_cluster_id: Option<ClusterUuid>,
 
     // Joining an existing cluster.
     /// This node's progress in joining its cluster.
     join: JoinState,
-    /// Whether the advice to start with `--join` has been logged.
-    has_advised_join: bool,
 
     // Guards against an operator's mistakes.
     /// The probes that find out which node answers at each member's address.
@@ -142,8 +130,8 @@ pub struct Membership {
     commit_marks: CommitMarkTracker,
     /// What this node knows of other clusters that were restored from the same lost cluster.
     siblings: Siblings,
-    /// What is needed to warn when a downgrade to an older release becomes impossible.
-    versions: VersionWatch,
+    /// The highest cluster version that the log has had in this run. `None` while the log is empty.
+    highest_version: Option<Version>,
 }
 
 impl Membership {

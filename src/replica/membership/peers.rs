@@ -40,14 +40,14 @@ pub struct PeerHandshake {
 }
 
 impl PeerHandshake {
-    /// Returns the part of the handshake that every release sends.
+    /// Returns the first part of the handshake.
     pub fn hello(&self) -> &MemberHello {
         &self.handshake.hello
     }
 
-    /// Returns the part of the handshake that release 0.3.0 added, or `None` if either side does not use it.
-    pub fn extension(&self) -> Option<&HandshakeExtension> {
-        self.handshake.extension.as_ref()
+    /// Returns the second part of the handshake.
+    pub fn extension(&self) -> &HandshakeExtension {
+        &self.handshake.extension
     }
 
     /// Returns the peer's node id and disk id.
@@ -61,9 +61,6 @@ impl PeerHandshake {
 pub(super) struct Peer {
     /// The peer's latest incarnation that had a log. The file `PEERS` keeps this record across restarts.
     pub(super) last_start: Option<PeerStartRecord>,
-    /// Whether `last_start` was recorded before both sides had a cluster id, and so may yet turn out to belong to
-    /// another cluster.
-    pub(super) needs_confirmation: bool,
     /// The latest handshake that was admitted in this run. It stays after the peer has disconnected.
     pub(super) contact: Option<PeerHandshake>,
     pub(super) connection: ConnectionState,
@@ -81,8 +78,10 @@ pub(super) struct Peer {
 /// The consequence of a refusal for the node that refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandshakeRefusalCause {
-    /// The peer differs in version, certificate authority or settings. This has no consequence for this node.
+    /// The peer differs in its certificate authority or settings. This has no consequence for this node.
     Incompatible,
+    /// One side is too old for the other. This node logs an error.
+    OtherVersion,
     /// The peer belongs to another cluster. This node logs an error.
     OtherCluster,
     /// The peer may belong to another cluster, whose other members could not be told apart from this cluster's members.
@@ -98,8 +97,7 @@ pub enum HandshakeRefusalCause {
     SecondProcess,
     /// This node is already suspended, and leaves the peer to the other process. This has no further consequence.
     Suspended,
-    /// This node has no log, and was dialled by a cluster that does not list it as a member. Since a cluster exists,
-    /// this node never starts a new one.
+    /// This node has no log, and was dialled by a cluster that does not list it as a member.
     Uninvited,
 }
 
@@ -134,18 +132,8 @@ impl Peer {
     /// run.
     pub(super) fn memory_limit(&self) -> Option<u64> {
         match &self.contact {
-            Some(contact) => contact.extension()?.memory,
+            Some(contact) => contact.extension().memory,
             None => self.last_start?.memory,
-        }
-    }
-
-    /// Returns whether the peer ran release 0.3.0 or later when it was last met, and so can read a configuration with a
-    /// quota, a limit on the map's size.
-    pub(super) fn supports_quota(&self) -> bool {
-        match &self.contact {
-            Some(contact) => contact.extension().is_some(),
-            // In `PEERS`, only a memory limit shows that the peer sent an extension.
-            None => self.memory_limit().is_some(),
         }
     }
 

@@ -23,8 +23,6 @@ pub(super) struct LogHistory {
     pub(super) recorded_cluster_id: Option<ClusterUuid>,
     /// Whether the data directory shows that a cluster exists, even if the log is empty.
     pub(super) has_heard_of_cluster: bool,
-    /// Whether the log is known to hold a client's command.
-    pub(super) has_writes: bool,
     /// Whether this process has begun the log, with no other voter.
     pub(super) bootstrapped_alone: bool,
 }
@@ -46,7 +44,6 @@ impl LogHistory {
             committed: committed.clone(),
             configuration_positions,
             cluster_id: if has_log { committed.cluster_id().or(self.recorded_cluster_id) } else { None },
-            has_writes: self.has_writes,
             awaits_leader: !has_log && self.has_heard_of_cluster,
             bootstrapped_alone: self.bootstrapped_alone,
             leader: raft.soft_state().leader,
@@ -62,7 +59,6 @@ impl Membership {
         // Renew the summary.
         let summary = self.current_log_summary(raft);
         let has_new_identity = has_identity_changed(&self.admission.log, &summary);
-        let has_new_format = may_exclude_old_releases(&self.admission.log, &summary);
         self.admission.set_log(summary);
         self.record_committed_cluster_id(effects);
 
@@ -72,7 +68,7 @@ impl Membership {
         let is_newly_suspended = self.admission.is_suspended_cached() && !was_suspended;
 
         // Some connected peers may no longer be admissible, and the others need this node's new handshake.
-        if has_new_identity || has_new_format || is_newly_suspended {
+        if has_new_identity || is_newly_suspended {
             self.recheck_connections(effects);
         }
         if has_new_identity {
@@ -82,11 +78,11 @@ impl Membership {
         }
 
         self.admission.publish(effects);
-        self.versions.log_version_rise(raft.configuration());
+        self.log_version_rise(raft);
     }
 
     /// Summarizes the log as it is now.
-    fn current_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
+    pub(super) fn current_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
         // Look up the positions only if a configuration has changed.
         let before = &self.admission.log;
         let is_unchanged = Arc::ptr_eq(&before.newest, raft.configuration())
@@ -97,7 +93,6 @@ impl Membership {
         let history = LogHistory {
             recorded_cluster_id: self.cluster_file.cluster_id(),
             has_heard_of_cluster: self.has_heard_of_cluster(),
-            has_writes: self.has_writes,
             bootstrapped_alone: self.bootstrapped_alone,
         };
         history.summarize(raft, positions)
@@ -122,15 +117,4 @@ fn has_identity_changed(before: &AdmissionLogSummary, after: &AdmissionLogSummar
     before.cluster_id != after.cluster_id
         || before.has_log() != after.has_log()
         || before.awaits_leader != after.awaits_leader
-}
-
-/// Returns whether the log's committed format, its `cluster_version`, has risen to one that a connected peer may be
-/// unable to read.
-///
-/// A member that has just started learns its committed format late, and may have admitted a peer of an old release in
-/// the meantime. That matters from version 3 on, whose entries may hold several writes.
-#[inline]
-fn may_exclude_old_releases(before: &AdmissionLogSummary, after: &AdmissionLogSummary) -> bool {
-    let version = after.committed.cluster_version;
-    version.has_multi_write_spans() && version > before.committed.cluster_version
 }

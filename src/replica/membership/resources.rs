@@ -12,29 +12,9 @@ use crate::config::MEMBER_MEMORY_MIN;
 use crate::replica::effects::MembershipEffects;
 
 impl Membership {
-    /// Returns the connected peers to which this node can send table reports. Both sides need a protocol version with
-    /// tables, and the peer must have sent a handshake extension, which shows that it reads messages outside of Raft.
-    pub fn peers_accepting_table_reports(&self) -> impl Iterator<Item = NodeId> {
-        let can_send = self.admission.local.hello.protocol_max.allows_tables();
-        self.admission
-            .peers
-            .connected()
-            .filter(move |peer| {
-                can_send && peer.extension().is_some() && peer.hello().protocol_max.allows_tables()
-            })
-            .map(|peer| peer.id)
-    }
-
-    /// Returns whether `peer` is connected, and this node can send it table reports.
-    pub fn accepts_table_reports(&self, peer: NodeId) -> bool {
-        self.peers_accepting_table_reports().any(|connected| connected == peer)
-    }
-
-    /// Returns whether `peer` is connected, and both sides have a protocol version with notes on their health.
-    pub fn accepts_health_notes(&self, peer: NodeId) -> bool {
-        let Some(peer) = self.admission.connected_peer(peer) else { return false };
-        let common = peer.hello().protocol_max.min(self.admission.local.hello.protocol_max);
-        peer.extension().is_some() && common.has_health_notes()
+    /// Returns the peers to which this node has a connection.
+    pub fn connected_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.admission.peers.connected().map(|peer| peer.id)
     }
 
     /// Returns whether this node has a connection to `peer`.
@@ -52,7 +32,7 @@ impl Membership {
     pub fn voter_memory_limits(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let admission = &self.admission;
 
-        // Release 0.3.0 reports any limit that it is given, even a limit too small for a member to run in. Ignore such
+        // `PEERS` may hold a limit from release 0.3.0 that is too small for a member to run in. Ignore such
         // limits, unless this node itself runs below the minimum.
         let lowest_plausible =
             if admission.memory().is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };

@@ -36,7 +36,13 @@ impl Membership {
         if self.siblings.wait_message().is_some() {
             return Some(NotServing::Restored);
         }
-        self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
+        let awaits_id = self.cluster_id().is_none() && raft.configuration().cluster_id().is_some();
+        awaits_id.then_some(NotServing::NoClusterId)
+    }
+
+    /// Describes what a restored node waits for before it serves. Returns `None` for any other node.
+    pub fn describe_wait_after_restore(&self) -> Option<&str> {
+        self.siblings.wait_message()
     }
 
     /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
@@ -44,6 +50,8 @@ impl Membership {
         self.describe_second_process()
             .or_else(|| self.siblings.wait_message().map(String::from))
             .or_else(|| self.describe_init_wait(raft))
+            .or_else(|| self.describe_wait_for_raise(raft))
+            .or_else(|| self.describe_outdated_peer(raft))
             .or_else(|| self.join.waits_for.clone())
     }
 
@@ -52,6 +60,17 @@ impl Membership {
         let mut peers = self.admission.peers.iter();
         let (_, voter) = peers.find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))?;
         Some(voter.errors.latest()?.message.clone())
+    }
+
+    /// Returns the logged error about a peer that was refused as too old, if this node has no leader.
+    pub fn describe_outdated_peer(&self, raft: &Raft) -> Option<String> {
+        if raft.soft_state().leader.is_some() {
+            return None;
+        }
+
+        let mut peers = self.admission.peers.iter();
+        let (_, peer) = peers.find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::OtherVersion))?;
+        Some(peer.errors.latest()?.message.clone())
     }
 
     /// Describes what a cluster that `init` has bootstrapped waits for before all initial members vote.
@@ -129,7 +148,6 @@ impl Membership {
         let incarnation = self.admission.incarnation();
         let cluster_id = self.cluster_id();
         let state = self.bootstrap_state(raft);
-        let advises_join = self.should_recommend_join_option();
         // A learner holds a copy of the map, and does not vote.
         let is_learner = self.join.configured_role == JoinerWantedRole::Copy;
 
@@ -138,7 +156,7 @@ impl Membership {
             disk: incarnation.disk,
             cluster_id,
             state,
-            advises_join,
+            advises_join: false,
             is_learner,
         }
     }

@@ -3,8 +3,8 @@
 //! The replica calls [`Membership::tick`] once per *tick* of 10 ms. A tick does two kinds of work:
 //!
 //! - Upkeep at fixed intervals, such as forgetting old refusals and retrying a failed write.
-//! - The next step on the node's way into a cluster. A node without a log either *bootstraps*, which means that it
-//!   begins a new log, or asks a leader to add it. Each step returns at once unless it has work to do.
+//! - The next step on the node's way into a cluster. A node without a log asks a leader to add it.
+//!   Each step returns at once unless it has work to do.
 //!
 //! An idle node should not wake up a hundred times a second, so the replica asks [`Membership::needs_next_tick`] and
 //! [`Membership::is_quiescent`] before it skips ticks.
@@ -30,10 +30,8 @@ impl Membership {
         if self.now_tick.is_multiple_of(UPKEEP_INTERVAL_TICKS) {
             self.run_upkeep(effects);
         }
-        self.versions.warn_of_unblocked_upgrade(&self.admission, raft.configuration());
 
-        // Begin a new log if the peers' handshakes allow that, and catch up with Raft.
-        self.apply_bootstrap_decision(raft, effects);
+        self.note_existing_cluster(raft, effects);
         self.refresh_from_raft(raft, effects);
 
         // Probe doubtful addresses, and continue an `init` command, which adds the first members one step at a time.
@@ -52,12 +50,11 @@ impl Membership {
         self.maybe_store_commit_mark(raft, effects);
     }
 
-    /// Forgets old evidence about peers, retries a failed write, and logs advice that has become due.
+    /// Forgets old evidence about peers, retries a failed write, and logs a list of members that differs from the cluster.
     fn run_upkeep(&mut self, effects: &mut impl MembershipEffects) {
         self.expire_handshake_refusals();
         self.admission.expire_dialled_clusters(self.now_tick);
         self.store_cluster_record(effects);
-        self.advise_join_once();
         for mismatch in self.roster.check(&self.admission.log.newest) {
             tracing::warn!(target: "raftmap::node::core::membership::tick", "{mismatch}");
         }
@@ -65,19 +62,16 @@ impl Membership {
 
     /// Returns whether the next tick may have work to do, so that the replica must not skip it.
     pub fn needs_next_tick(&self) -> bool {
-        let may_bootstrap = self.bootstrap_deadline_tick.is_some();
         let is_adding_first_members = self.pending_init().is_some();
         let waits_after_restore = self.siblings.wait_message().is_some();
-        may_bootstrap || is_adding_first_members || waits_after_restore
+        is_adding_first_members || waits_after_restore
     }
 
     /// Returns whether ticks have no effect until the next input: no other node is known, and the configuration and the
     /// state files are up to date.
     pub fn is_quiescent(&self) -> bool {
         // A state file is still to be written.
-        let is_mark_pending =
-            self.admission.uses_handshake_extension() && !self.commit_marks.is_latest_mark_stored();
-        if is_mark_pending || self.cluster_file.needs_storing() {
+        if !self.commit_marks.is_latest_mark_stored() || self.cluster_file.needs_storing() {
             return false;
         }
 
@@ -87,10 +81,8 @@ impl Membership {
             return false;
         }
 
-        // Such a node may still have to change its address, delete files that were set aside, or commit its id.
-        !self.admission.advertises_new_address()
-            && self.quarantine.is_none()
-            && self.cluster_id_to_propose().is_none()
+        // Such a node may still have to change its address, or delete files that were set aside.
+        !self.admission.advertises_new_address() && self.quarantine.is_none()
     }
 
     /// Returns whether Raft must not be ticked. While another process runs from a copy of this data directory, no

@@ -127,13 +127,10 @@ impl Tables {
         self.snapshots.is_latest_whole = has_built_table;
     }
 
-    /// Returns whether the map has tables, or may move to them. Release 0.3.0 cannot read tables, so the move must wait
-    /// until no member can be downgraded to that release.
+    /// Returns whether the map has tables, or may move to them. A member with peers waits until an old log is raised,
+    /// because its snapshots must suit their configuration.
     pub fn are_allowed(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        // `protocol_allows_tables` is about this node alone, and `cluster_allows_tables` about the version that all
-        // members have committed to.
-        let sole_member_allows = view.is_sole_member && view.protocol_allows_tables;
-        let version_allows = sole_member_allows || view.cluster_allows_tables;
+        let version_allows = view.is_sole_member || view.cluster_allows_tables;
         map.has_tables() || (self.move_threshold().is_some() && version_allows)
     }
 

@@ -121,8 +121,6 @@ pub struct ReplicaView {
     pub is_sole_member: bool,
     /// Another member votes, and so has a copy of the map.
     pub has_other_voter: bool,
-    /// This node's own protocol version allows tables. A sole member needs no more than that to use them.
-    pub protocol_allows_tables: bool,
     /// The cluster version allows tables, and can no longer be lowered.
     pub cluster_allows_tables: bool,
     /// A snapshot is being written, or has been taken and waits to be written.

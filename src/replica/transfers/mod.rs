@@ -25,7 +25,6 @@
 //! Raft core asks for a snapshot, gives the returned [`Transfer`] to a background job, and passes the job's result to
 //! [`Transfers::on_sent`].
 
-mod disclosure;
 mod member;
 mod repairs;
 pub mod stream;
@@ -38,7 +37,6 @@ use std::sync::Arc;
 use raftmap_storage::table::{MergedTableView, Table};
 use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
-use self::disclosure::Disclosures;
 use self::member::{ConnectionState, MemberRecord, Stream};
 pub use self::repairs::RepairStep;
 use self::stream::OutgoingSnapshotStream;
@@ -51,8 +49,6 @@ use crate::wire::table_report::MemberTableReport;
 pub struct Transfers {
     /// The latest report that this node has sent.
     own_report: MemberTableReport,
-    /// How much of that report each peer is told.
-    pub disclosures: Disclosures,
     /// A record for each other member of which anything is known.
     members: BTreeMap<NodeId, MemberRecord>,
     /// The members that cannot use the latest snapshot and wait for the next, in the order of their requests.

@@ -7,15 +7,10 @@
 //! A directory that held a snapshot with another name than its own would never open again. So the name can change only
 //! until a snapshot is written or accepted under it.
 
-use std::fs::File;
 use std::sync::{Arc, Mutex};
 
-use raftmap_net::Identity;
-use raftmap_net::identity::record_dev_cluster_id_at_port;
-use raftmap_process::ParentOnly;
 use raftmap_storage::types::ClusterId;
 
-use crate::config::NodeConfig;
 use crate::server::io::node_state::lock;
 
 /// A handle to the name, shared by the replica's effects and the threads that write or receive snapshots.
@@ -69,40 +64,6 @@ impl ClusterName {
 impl From<ClusterId> for ClusterName {
     fn from(name: ClusterId) -> Self {
         Self(Arc::new(Mutex::new(NameState { name, is_final: true })))
-    }
-}
-
-/// The published cluster name of a node with the development identity. The record is a locked file that belongs to the
-/// node's port, and is valid until this value is dropped.
-///
-/// A joining node reads the record when it starts, which saves it a refused handshake. Releases up to 0.5.0 cannot
-/// learn the name from a handshake, and depend on the record.
-pub(crate) struct DevNameRecord {
-    /// The port that the node listens on, under which other nodes look for the record.
-    port: u16,
-    /// The cluster name in the development certificate. Other nodes assume this name, so it needs no record.
-    identity_name: ClusterId,
-    /// The locked file. `None` if the name needs no record, or if the file could not be written.
-    _lock: Option<ParentOnly<File>>,
-}
-
-impl DevNameRecord {
-    /// Publishes `name`. Returns `None` if the node has a configured identity, whose certificate carries the name.
-    pub(crate) fn new(config: &NodeConfig, identity: &Identity, name: ClusterId) -> Option<Self> {
-        if config.identity.is_some() {
-            return None;
-        }
-
-        let identity_name = ClusterId(identity.cluster().0);
-        let mut record = Self { port: config.listen.port(), identity_name, _lock: None };
-        record.publish(name);
-        Some(record)
-    }
-
-    /// Replaces the published name.
-    pub(crate) fn publish(&mut self, name: ClusterId) {
-        let other_name = (name != self.identity_name).then_some(raftmap_net::ClusterId(name.0));
-        self._lock = record_dev_cluster_id_at_port(self.port, other_name);
     }
 }
 

@@ -41,7 +41,7 @@ use crate::replica::membership::revocation;
 use crate::replica::membership::{PeerAdmission, RequestToLeader};
 use crate::replica::stop::StopReason;
 use crate::replica::tables::memory::MapUsage;
-use crate::server::io::cluster_name::{ClusterName, DevNameRecord};
+use crate::server::io::cluster_name::ClusterName;
 use crate::server::io::jobs::JobSender;
 use crate::server::io::log_threads::LogWriterHandle;
 use crate::server::io::memory;
@@ -86,9 +86,6 @@ pub(crate) struct ProductionEffects<F: Fs> {
     pub(crate) hello: MemberHello,
     /// The current name of the cluster. `hello` has the name from the node's start, which may have changed since.
     pub(crate) cluster_name: ClusterName,
-    /// Publishes a changed cluster name under the development identity, which is used in place of certificate files.
-    /// `None` if the node has another identity, or no network.
-    pub(crate) dev_name_record: Option<DevNameRecord>,
     /// The progress of an incoming snapshot.
     pub(crate) receive_progress: SnapshotProgressGauge,
     /// The configured memory limit in bytes. See [`NodeOptions::memory`](crate::server::NodeOptions::memory).
@@ -215,12 +212,6 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
         }
     }
 
-    fn reconnect_peers(&mut self) {
-        if let Some(peers) = self.network() {
-            peers.reconnect_all_peers();
-        }
-    }
-
     fn send_to_leader(&mut self, request: RequestToLeader) {
         let _asked_again_in_a_second = self.leader_requests.try_send(request);
     }
@@ -250,11 +241,7 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
     }
 
     fn rename_cluster(&mut self, name: ClusterId) -> Result<bool, String> {
-        let is_renamed = self.cluster_name.change(name, || self.files.store_cluster_name(name))?;
-        if is_renamed && let Some(record) = &mut self.dev_name_record {
-            record.publish(name);
-        }
-        Ok(is_renamed)
+        self.cluster_name.change(name, || self.files.store_cluster_name(name))
     }
 
     fn delete_quarantine(&mut self) {

@@ -24,7 +24,7 @@ fn directory_format_for_version(version: Version) -> Option<DataDirFormat> {
         Some(DataDirFormat::Fifth)
     } else if version >= Version::V4 {
         Some(DataDirFormat::Fourth)
-    } else if version.has_multi_write_spans() {
+    } else if version >= Version::V3 {
         Some(DataDirFormat::Spans)
     } else {
         None

@@ -13,7 +13,6 @@ use tokio::sync::watch;
 
 use crate::clerk::connection::inline::CallerThreadReplica;
 use crate::clerk::connection::shelf::LentMapCell;
-use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::replica::membership::PeerAdmission;
 use crate::replica::stop::StopReason;
@@ -68,8 +67,6 @@ pub struct SharedNodeState {
 pub struct ConnectedPeer {
     /// The id of the member's data directory.
     pub disk: DiskId,
-    /// The newest protocol version that the member supports.
-    pub max_protocol: Version,
 }
 
 impl SharedNodeState {

@@ -42,7 +42,7 @@ use crate::replica::membership::SiblingWait;
 use crate::replica::stop::StopReason;
 use crate::server::error::StartError;
 use crate::server::io::board::Board;
-use crate::server::io::cluster_name::{ClusterName, DevNameRecord};
+use crate::server::io::cluster_name::ClusterName;
 use crate::server::io::driver::ReplicaDriver;
 use crate::server::io::effects::{self, ProductionEffects};
 use crate::server::io::inbox::InboxLimits;
@@ -109,8 +109,6 @@ struct ReplicaLinks<F: Fs> {
     soft_state_sender: watch::Sender<SoftState>,
     snapshot_receiver: SnapshotReceiver<F>,
     cluster_name: ClusterName,
-    /// Publishes the cluster name of a node without a configured identity. `None` for any other node.
-    dev_name_record: Option<DevNameRecord>,
 }
 
 /// The results of steps 3 and 4.
@@ -188,9 +186,6 @@ fn assemble_node<F: Fs>(
         registration.attach(shared);
     }
 
-    // The open may have raised the protocol version to what the log needs.
-    let options = options.max_protocol(opened.hello.protocol_max.0);
-
     // Steps 1 to 4.
     let (connectivity, links) = start_connectivity(&fs, &options, network, &dir_guard, &opened, shared)?;
     let RunningReplica { threads, views } =
@@ -223,14 +218,10 @@ fn start_connectivity<F: Fs>(
     let dir = &options.config.dir;
     let io_error = |source| StartError::Io { path: dir.clone(), source };
 
-    // A node without a configured identity publishes its cluster name, and may still learn another name from its peers.
-    let dev_name_record = network
-        .as_ref()
-        .and_then(|network| DevNameRecord::new(&options.config, &network.identity, hello.cluster));
-    let cluster_name = match dev_name_record {
-        Some(_) => ClusterName::provisional(hello.cluster),
-        None => hello.cluster.into(),
-    };
+    // A node without a configured identity may still learn another cluster name from its peers.
+    let may_be_renamed = network.is_some() && options.config.identity.is_none();
+    let cluster_name =
+        if may_be_renamed { ClusterName::provisional(hello.cluster) } else { hello.cluster.into() };
 
     // Publish the admission, the rules by which the network accepts peers, before the network starts.
     let admission = replica.membership().admission().clone();
@@ -266,7 +257,7 @@ fn start_connectivity<F: Fs>(
         _ => None,
     };
 
-    let links = ReplicaLinks { soft_state_sender, snapshot_receiver, cluster_name, dev_name_record };
+    let links = ReplicaLinks { soft_state_sender, snapshot_receiver, cluster_name };
     Ok((Connectivity { network, soft_state, runtime, client }, links))
 }
 
@@ -330,7 +321,6 @@ fn start_replica<F: Fs>(
         started: Instant::now(),
         hello,
         cluster_name: links.cluster_name,
-        dev_name_record: links.dev_name_record,
         receive_progress,
         memory: options.memory,
         memory_at_start: memory.into(),

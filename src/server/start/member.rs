@@ -1,6 +1,7 @@
 //! Starts a member of a cluster, by the steps that the parent module lists.
 
 use raftmap_storage::fs::Fs;
+use raftmap_storage::types::ClusterId;
 use tokio::runtime::Handle;
 
 use super::assemble::{self, BoundNetwork};
@@ -11,7 +12,6 @@ use crate::server::error::StartError;
 use crate::server::io::node_state::lock;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
-use crate::wire::cluster::BootstrapState;
 
 impl RunningNode {
     /// Begins to start a member on the real file system.
@@ -47,7 +47,7 @@ impl RunningNode {
         // Recover the data directory. If it is damaged, and the other members can rebuild this node, move the files
         // aside and join with an empty directory.
         let mut repaired_damage = None;
-        let cluster = preflight::cluster_name(&options, &identity);
+        let cluster = ClusterId(identity.cluster().0);
         let opened = match open_on_blocking_thread(&fs, &options, cluster).await {
             Ok(opened) => opened,
             Err(error) => {
@@ -55,24 +55,17 @@ impl RunningNode {
                 let members = repair::members_to_rebuild_from(&fs, error, &options, &identity).await?;
                 repair::quarantine_files(&fs, &options).await?;
                 options = options.join(members);
-                open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
+                open_on_blocking_thread(&fs, &options, cluster).await?
             }
         };
 
         let network = BoundNetwork { port, identity };
-        let bootstrap_state = opened.replica.membership().cluster_info(opened.replica.raft()).state;
-        let listens_alone = bootstrap_state == BootstrapState::AwaitsPeers && options.members().len() == 1;
         let node = assemble::start_node(fs, options, Some(network), opened)?;
         lock(&node.link.shared.node_info).forgot = repaired_damage;
 
         // A node that is shared or was started with a list of members picks up renewed certificates by itself.
         if node.options.is_shared || !node.options.listed_members.is_empty() {
             node.follow_identity_files();
-        }
-
-        // Callers expect a single node to serve once it has started, so wait while it listens for peers.
-        if listens_alone {
-            preflight::wait_for_leader(node.soft_state.clone()).await;
         }
         Ok(node)
     }

@@ -22,8 +22,8 @@
 //!
 //! Other starts differ from the example as follows:
 //!
-//! - **The directory is empty.** `bootstrap` writes the log's first entry, unless the node must first hear from its
-//!   peers whether a cluster exists already.
+//! - **The directory is empty.** The node waits for a leader or for `init`. Only a standalone node, such as a
+//!   private map, begins a log by itself.
 //! - **The directory is damaged.** Step 4 fails. If the other members can rebuild the node, `repair` moves its files
 //!   aside, and the start continues with an empty directory.
 //! - **The directory was restored from a backup.** Several machines may have been restored from the same backup, and

@@ -152,7 +152,7 @@ pub(crate) fn private_map_node_options(dir: PathBuf, private: OpenOptions) -> No
     let mut config = NodeConfig::new(PRIVATE_NODE_ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
     config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
 
-    let mut options = NodeOptions::of(config);
+    let mut options = NodeOptions::of(config).standalone();
     options.log_growth =
         if private.max_raft_state.is_some() { LogGrowthPolicy::Fixed } else { LogGrowthPolicy::Long };
     options.memory = private.memory;

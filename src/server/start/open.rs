@@ -4,11 +4,9 @@
 //! takes these steps:
 //!
 //! 1. Lock the directory, and recover the log and the small *state files* beside it.
-//! 2. If the log is empty, either write the *bootstrap entry*, the first entry of a new cluster's log, or leave the log
-//!    empty until peers or a leader say which cluster to join.
-//! 3. Load the map from the log's snapshot, or create an empty map.
-//! 4. If the directory was restored from a backup, check whether its log has writes of its own.
-//! 5. Check the options against the log, and build the Raft core and the replica, in the submodule `build`.
+//! 2. Load the map from the log's snapshot, or create an empty map.
+//! 3. If the directory was restored from a backup, check whether its log has writes of its own.
+//! 4. Check the options against the log, and build the Raft core and the replica, in the submodule `build`.
 //!
 //! # Kinds of node
 //!
@@ -35,10 +33,8 @@ use raftmap_storage::table::{BlockCache, TableDir};
 use raftmap_storage::types::{ClusterId, Index, NodeId, Position};
 use raftmap_storage::{DataDirIdentity, InspectedLog, LogCheck, OpenError, RecoveredLog, Wal, boots};
 
+use super::bootstrap::read_bootstrap_entry;
 pub use super::bootstrap::sync_all_queued;
-use super::bootstrap::{
-    bootstrap_error, bootstrap_from_options, read_bootstrap_entry, write_bootstrap_entry,
-};
 use super::recovered::{decode_configurations, read_membership_files};
 use super::settings::LOG_PEAK_TO_BOUND_RATIO;
 use super::sizes::NodeSizeLimits;
@@ -46,7 +42,7 @@ use super::snapshot::{LoadedSnapshot, SnapshotLoader};
 use super::{directory, restored, whole};
 use crate::kv::{Limits, StateMachine};
 use crate::raft::Incarnation;
-use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION};
+use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
 use crate::replica::machine::{LogGrowthPolicy, Replica};
 use crate::replica::membership::RecoveredMembership;
@@ -273,9 +269,8 @@ struct NodeOpener<'a, F: Fs> {
 
 /// A locked data directory whose log and state files have been read.
 ///
-/// Step 1 creates this value, and three later methods complete it:
+/// Step 1 creates this value, and two later methods complete it:
 ///
-/// - `bootstrap_or_wait` may add the first entry to `log` and `wal`, and notes that in `membership`.
 /// - `complete_configurations` adds the snapshot's configuration to `configurations`.
 /// - `update_lineage` sets `membership.lineage`.
 struct RecoveredDirectory<F: Fs> {
@@ -293,17 +288,6 @@ struct RecoveredDirectory<F: Fs> {
     wal: Wal<F>,
 }
 
-/// Whether a node starts with a log, or else whom it waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LogState {
-    /// The log has entries or a snapshot, or has just been bootstrapped.
-    Begun,
-    /// The log is empty. The node learns from its peers whether to join a cluster or to bootstrap one.
-    AwaitsPeers,
-    /// The log is empty, but the node knows that its cluster exists. It waits for that cluster's leader.
-    AwaitsLeader,
-}
-
 /// What becomes of the recovered files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FilesVerdict {
@@ -314,7 +298,7 @@ enum FilesVerdict {
 }
 
 impl<F: Fs> NodeOpener<'_, F> {
-    /// Recovers the data directory. If step 4 decides to set the files aside, moves them to `damaged/`, and starts over
+    /// Recovers the data directory. If step 3 decides to set the files aside, moves them to `damaged/`, and starts over
     /// with the empty directory.
     fn open(&self) -> Result<OpenedNode<F>, StartError> {
         loop {
@@ -329,22 +313,20 @@ impl<F: Fs> NodeOpener<'_, F> {
     /// aside.
     fn try_open(&self) -> Result<Option<OpenedNode<F>>, StartError> {
         self.check_not_fenced()?;
-        let bootstrap = bootstrap_from_options(self.options, self.cluster)?;
 
-        // Steps 1 and 2: the log.
+        // Step 1: the log.
         let mut recovered = self.recover_directory()?;
-        let log_state = self.bootstrap_or_wait(&mut recovered, &bootstrap)?;
         self.warn_of_hidden_quota();
 
-        // Step 3: the map. A snapshot does not tell which keys are held by leases, so a state file adds that.
+        // Step 2: the map. A snapshot does not tell which keys are held by leases, so a state file adds that.
         let tables = self.open_table_dir(&recovered.wal);
-        let mut loaded = self.load_map(&recovered.log, &tables, log_state)?;
+        let mut loaded = self.load_map(&recovered.log, &tables)?;
         recovered.files.load_leased_keys(&mut loaded.map);
         self.complete_configurations(&mut recovered, &loaded.configuration)?;
 
-        // Steps 4 and 5: the check of a restored directory, and the replica.
+        // Steps 3 and 4: the check of a restored directory, and the replica.
         match self.update_lineage(&mut recovered, loaded.map.limits())? {
-            FilesVerdict::Keep => self.build_node(recovered, tables, loaded, bootstrap, log_state).map(Some),
+            FilesVerdict::Keep => self.build_node(recovered, tables, loaded).map(Some),
             FilesVerdict::SetAside => Ok(None),
         }
     }
@@ -372,8 +354,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         // Recover the log. The module `whole` refuses an incomplete directory, such as that of an interrupted restore.
         // Storage runs `check_whole` before it changes any file. `keep` makes storage also return the log's
         // configuration entries.
-        let starts_alone =
-            options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
+        let starts_alone = options.seed_addresses().is_empty();
         super::state::check_not_restoring(fs, dir)?;
         let check_whole = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, starts_alone);
         let check = LogCheck { keep: Some(CONFIGURATION), check: &check_whole };
@@ -392,8 +373,8 @@ impl<F: Fs> NodeOpener<'_, F> {
         let boot_count = self.count_boot(log.fresh).map_err(|error| self.io_error(error))?;
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         files.hold().map_err(|error| self.io_error(error))?;
-        let membership = read_membership_files(fs, dir, &files, &log, configurations.len())
-            .map_err(|error| self.io_error(error))?;
+        let membership =
+            read_membership_files(fs, dir, &files, &log).map_err(|error| self.io_error(error))?;
 
         Ok(RecoveredDirectory { membership, files, boot_count, configurations, log, wal })
     }
@@ -447,31 +428,6 @@ impl<F: Fs> NodeOpener<'_, F> {
         boots::count_from(self.fs, dir, count_without_counter)
     }
 
-    /// Writes `bootstrap` to an empty log, unless the node must wait for its cluster. Returns the resulting state.
-    fn bootstrap_or_wait(
-        &self,
-        recovered: &mut RecoveredDirectory<F>,
-        bootstrap: &BootstrapEntry,
-    ) -> Result<LogState, StartError> {
-        let RecoveredDirectory { membership, log, wal, .. } = recovered;
-        let is_empty = log.last == Position::ZERO && log.snapshot.is_none();
-        if !is_empty {
-            return Ok(LogState::Begun);
-        }
-
-        // The record of a cluster, or files that a repair has moved aside, show that the cluster exists already.
-        if membership.cluster_record.is_some() || membership.quarantine.is_some() {
-            return Ok(LogState::AwaitsLeader);
-        }
-        if waits_for_peer_handshakes(self.options) {
-            return Ok(LogState::AwaitsPeers);
-        }
-
-        write_bootstrap_entry(wal, log, bootstrap.entry().map_err(bootstrap_error)?)?;
-        membership.bootstrapped_alone = bootstrap.voters.len() == 1;
-        Ok(LogState::Begun)
-    }
-
     /// Logs a warning if the file system has a quota that the node cannot see in the free space.
     fn warn_of_hidden_quota(&self) {
         if let Some(quota) = self.fs.hidden_quota(&self.options.config.dir)
@@ -495,12 +451,7 @@ impl<F: Fs> NodeOpener<'_, F> {
 
     /// Returns the map and the configuration to which the log's entries apply: those of the log's snapshot, or else an
     /// empty map with the initial voters.
-    fn load_map(
-        &self,
-        log: &RecoveredLog,
-        table_dir: &TableDir<F>,
-        log_state: LogState,
-    ) -> Result<LoadedSnapshot, StartError> {
+    fn load_map(&self, log: &RecoveredLog, table_dir: &TableDir<F>) -> Result<LoadedSnapshot, StartError> {
         let Self { fs, options, cluster, sizes, registration } = *self;
         if let Some(snapshot) = &log.snapshot {
             let loader =
@@ -516,10 +467,9 @@ impl<F: Fs> NodeOpener<'_, F> {
             })?;
         }
 
-        let (voters, limits) = match log_state {
-            LogState::Begun => read_bootstrap_entry(log)?,
-            LogState::AwaitsPeers | LogState::AwaitsLeader => (BTreeSet::new(), options.config.limits),
-        };
+        let is_empty = log.last == Position::ZERO;
+        let (voters, limits) =
+            if is_empty { (BTreeSet::new(), options.config.limits) } else { read_bootstrap_entry(log)? };
         let configuration = Configuration::from_bootstrap_voters(&voters).into();
         Ok(LoadedSnapshot { configuration, map: StateMachine::new(limits), has_built_table: false })
     }
@@ -584,7 +534,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         // Otherwise the node keeps its files, and `has_yielded` stays cleared.
         let has_yielded = std::mem::take(&mut lineage.has_yielded);
         let has_no_writes = lineage.no_writes_through.is_some();
-        let knows_other_nodes = !options.join.is_empty() || options.members().len() > 1;
+        let knows_other_nodes = !options.seed_addresses().is_empty();
         let can_join = recovered.membership.quarantine.is_none() && knows_other_nodes;
         if has_yielded && has_no_writes && can_join {
             tracing::warn!(
@@ -613,19 +563,6 @@ impl<F: Fs> NodeOpener<'_, F> {
     }
 }
 
-/// Returns whether a node with an empty log must hear from its peers before it may bootstrap a cluster. The directory
-/// may have been wiped, and the peers may have a log already.
-///
-/// A joining node always waits. An initial member bootstraps at once if it is limited to protocol 1, or if it is alone
-/// and no other machine can reach it.
-fn waits_for_peer_handshakes(options: &NodeOptions) -> bool {
-    let Some(initial_members) = options.initial_members() else { return true };
-    if !options.max_protocol.has_dynamic_membership() {
-        return false;
-    }
-    initial_members.len() > 1 || options.is_reachable_from_other_hosts()
-}
-
 /// Logs that the data directory is new. This message is the only sign of a volume that is not mounted, or of a relative
 /// path that resolves to another place than at the last start.
 fn log_new_directory(options: &NodeOptions) {
@@ -634,20 +571,13 @@ fn log_new_directory(options: &NodeOptions) {
     let node = config.id;
     let dir = dir.display();
 
-    if waits_for_peer_handshakes(options) {
+    if !options.bootstraps_alone() {
         tracing::warn!(
             target: "raftmap::node::start::open",
             node,
             %dir,
             "this directory is empty: the node catches up from the other members if they have a log; if this member has run \
              before, its volume is not where it was"
-        );
-    } else if options.members().len() > 1 {
-        tracing::warn!(
-            target: "raftmap::node::start::open",
-            node,
-            %dir,
-            "a new log begins in this directory; if this member has run before, stop it: its volume is not where it was"
         );
     } else {
         tracing::info!(

@@ -4,24 +4,20 @@
 //! A node's *identity* is its certificate, its key and the authorities that it trusts. The certificate also carries the
 //! *cluster name*, which must be the same on all members. A node without a configured identity uses the *development
 //! identity*, which works only on loopback addresses. All such nodes on a machine share one authority, so their cluster
-//! name comes from their log instead. They publish that name in a
-//! [`DevNameRecord`](crate::server::io::cluster_name::DevNameRecord).
+//! name comes from their log instead.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap_net::identity::recorded_dev_cluster_id_at_port;
 use raftmap_net::{BoundPort, CertificateRole, Identity, dev_identity_beside, is_loopback};
 use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::is_dir_held_by_running_node_in_process;
-use raftmap_storage::types::{ClusterId, NodeId};
-use tokio::sync::watch;
+use raftmap_storage::types::NodeId;
 
 use crate::config::NodeConfig;
-use crate::raft::SoftState;
 use crate::raft::membership::configuration::Address;
 use crate::server::StartError;
 use crate::server::options::NodeOptions;
@@ -32,10 +28,6 @@ const PORT_RELEASE_TIMEOUT_IN_PROCESS: Duration = Duration::from_millis(250);
 /// How long to wait for a killed process to release the address. The process first frees its memory, which takes a
 /// second for 4 GiB.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long the start of a single node waits for its election. The node listens for peers for three seconds before it
-/// bootstraps, and the election follows.
-const SOLE_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the first address that the node listens on or dials and that is not on loopback. A single such address rules
 /// out the development identity. Returns the listen address if there is no such address.
@@ -57,22 +49,6 @@ pub(crate) fn load_identity(options: &NodeOptions) -> Result<Identity, StartErro
         return Ok(dev_identity_beside(&config.dir, &role)?);
     }
     Ok(Identity::resolve(config.identity.as_deref(), address, &role)?)
-}
-
-/// Returns the cluster name that a new log gets, which is normally the name in the certificate.
-///
-/// A node that joins under the development identity takes the name that a node at one of its join addresses has
-/// published. If none of those nodes is running yet, it starts with the certificate's name, and learns the right name
-/// from a handshake.
-pub(crate) fn cluster_name(options: &NodeOptions, identity: &Identity) -> ClusterId {
-    if options.config.identity.is_some() {
-        return ClusterId(identity.cluster().0);
-    }
-
-    let mut join_ports =
-        options.join.iter().filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
-    let published = join_ports.find_map(recorded_dev_cluster_id_at_port);
-    ClusterId(published.unwrap_or(identity.cluster()).0)
 }
 
 /// Binds the node's listen address. If the address is in use, waits for its release, because the holder is probably an
@@ -109,15 +85,6 @@ pub(crate) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Boun
         Some(in_use) => Err(StartError::Storage(in_use)),
         None => Err(bind_error.into()),
     }
-}
-
-/// Waits until the node knows a leader, for at most [`SOLE_LEADER_TIMEOUT`].
-///
-/// Callers expect a single node to serve once it has started, but such a node first listens for peers. If a peer turns
-/// out to have a log, the node catches up from that cluster instead, and the wait may time out.
-pub(crate) async fn wait_for_leader(mut soft: watch::Receiver<SoftState>) {
-    let _may_time_out =
-        tokio::time::timeout(SOLE_LEADER_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some())).await;
 }
 
 /// Returns an error that names the process which holds the node's directory, or `None` if no process holds it.

@@ -21,14 +21,12 @@ use crate::server::StartError;
 use crate::server::io::state_files::StateFiles;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
-/// Gathers what the membership logic needs at a start, mostly from the state files. `configurations` is the number of
-/// configuration entries in `log`. The caller fills in `bootstrapped_alone` and `lineage`.
+/// Gathers what the membership logic needs at a start, mostly from the state files. The caller fills in `lineage`.
 pub(super) fn read_membership_files<F: Fs>(
     fs: &F,
     dir: &Path,
     files: &StateFiles<F>,
     log: &RecoveredLog,
-    configurations: usize,
 ) -> io::Result<RecoveredMembership> {
     // The file `CLUSTER` records the cluster's id, and the log entry that carried that id.
     let cluster_record = files.read_cluster_record()?;
@@ -51,27 +49,8 @@ pub(super) fn read_membership_files<F: Fs>(
         last_starts: files.read_peer_start_records()?,
         // The files that an earlier repair has moved aside.
         quarantine: repair::read_quarantine(fs, dir)?,
-        has_writes: has_client_writes(log, configurations),
-        bootstrapped_alone: false,
         lineage: None,
     })
-}
-
-/// Returns whether `log` holds a client's write, judging by the lengths of its payloads alone. `configurations` is the
-/// number of its configuration entries.
-///
-/// For example, a log without a snapshot has the bootstrap entry, one configuration, and the command that set the
-/// cluster id. With those three long entries it has no write, and with a fourth it is taken to have one.
-fn has_client_writes(log: &RecoveredLog, configurations: usize) -> bool {
-    // A no-op has one byte. Any longer entry is a command, unless it is a no-op with an id, a configuration, or the
-    // bootstrap entry, which is in the log until the first snapshot.
-    let bootstrap_entries = usize::from(log.snapshot.is_none());
-    let non_commands = named_no_ops(log).count() + configurations + bootstrap_entries;
-
-    // Two commands are needed. A single command may be the entry with the cluster id, whereas a write is never alone,
-    // because its client first opens a session.
-    let needed = non_commands + 2;
-    log.log.iter().filter(|entry| entry.payload_len > 1).take(needed).count() == needed
 }
 
 /// Returns the indexes of the no-ops that have an id. Every leader begins its term with a no-op, so the lengths suffice.

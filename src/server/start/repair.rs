@@ -67,7 +67,7 @@ pub(crate) async fn members_to_rebuild_from<F: Fs>(
     let Some(damage) = as_damage(&error) else { return Err(error) };
     let node = options.config.id;
     let dir = options.config.dir.display();
-    if options.repair == Repair::Never || options.max_protocol.has_static_membership() {
+    if options.repair == Repair::Never {
         return Err(error);
     }
 

@@ -6,21 +6,20 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use raftmap_storage::Wal;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::types::{DiskId, Index, NodeId};
+use raftmap_storage::types::{DiskId, NodeId};
 
 use super::bootstrap::{bootstrap_error, describe_settings};
 use super::sizes::NodeSizeLimits;
 use crate::config::{RAFT_TICK, duration_to_ticks};
 use crate::kv::Limits;
 use crate::raft::entry::BootstrapEntry;
-use crate::raft::membership::configuration::{ClusterUuid, Configuration};
+use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{NodeRunId, RaftConfig, Version};
 use crate::replica::machine::ReplicaConfig;
-use crate::replica::membership::{LocalHandshake, MembershipSettings};
+use crate::replica::membership::{LocalHandshake, MembershipSettings, NewCluster};
 use crate::replica::sizes::entry_payload_max;
 use crate::server::StartError;
 use crate::server::options::{NodeOptions, Repair};
@@ -90,7 +89,7 @@ pub(super) fn raft_config(
         id: NodeId(config.id),
         disk,
         start,
-        max_protocol: options.max_protocol,
+        max_protocol: Version::NEWEST,
         addresses: options.members(),
         tick_ms: RAFT_TICK.as_millis() as u64,
         election_ticks: (duration_to_ticks(timing.election_min), duration_to_ticks(timing.election_max)),
@@ -109,39 +108,6 @@ pub(super) fn raft_config(
     }
 }
 
-/// Returns `options` with `max_protocol` raised to what the data directory needs, and warns if that overrides the
-/// option. A private map gets no later protocol than it has use for.
-///
-/// A log with `configurations` needs the cluster version of the newest of them, which is at least 2. An empty log that
-/// `awaits_leader` also needs protocol 2, because protocol 1 cannot send it a snapshot.
-pub(super) fn with_required_protocol(
-    options: &NodeOptions,
-    configurations: &[(Index, Arc<Configuration>)],
-    awaits_leader: bool,
-) -> NodeOptions {
-    let least = if awaits_leader { Version::V2 } else { Version::V1 };
-    let cluster_version = match configurations.last() {
-        Some((_, newest)) => newest.cluster_version,
-        None => least,
-    };
-
-    if options.private.is_some() {
-        let newest = options.max_protocol.min(Version::NEWEST_FOR_PRIVATE_MAPS);
-        return options.clone().max_protocol(newest.max(cluster_version).0);
-    }
-
-    if options.max_protocol < cluster_version {
-        tracing::warn!(
-            target: "raftmap::node::start::settings",
-            "`NodeOptions::max_protocol` {} has no effect: this data directory needs protocol {cluster_version}, and the way back \
-             to an older release is an export into a new cluster",
-            options.max_protocol
-        );
-    }
-
-    options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
-}
-
 /// Returns the hello for this run. `boot` is the number of starts from this data directory. `bootstrap` is the
 /// bootstrap entry, whose hash lets peers check that they were created with the same settings.
 pub(super) fn initial_hello<F: Fs>(
@@ -153,7 +119,7 @@ pub(super) fn initial_hello<F: Fs>(
 ) -> Result<MemberHello, StartError> {
     Ok(MemberHello {
         protocol_min: Version::V1,
-        protocol_max: options.max_protocol,
+        protocol_max: Version::NEWEST,
         features: 0,
         cluster: bootstrap.cluster,
         node: NodeId(options.config.id),
@@ -166,7 +132,7 @@ pub(super) fn initial_hello<F: Fs>(
 }
 
 /// Returns the settings of the replica's membership logic, which admits peers, and bootstraps or joins a cluster.
-/// `bootstrap` is the entry that the node writes if it bootstraps a cluster later.
+/// `bootstrap` has the limits of the cluster that the node may bootstrap.
 pub(super) fn membership_settings(
     options: &NodeOptions,
     hello: MemberHello,
@@ -178,14 +144,13 @@ pub(super) fn membership_settings(
     let startup_wait_min = config.timing.election_max.saturating_mul(STARTUP_WAIT_MIN_ELECTION_TIMEOUTS);
 
     MembershipSettings {
-        local: LocalHandshake { hello, process, peers: options.members(), join: options.join.clone() },
+        local: LocalHandshake { hello, process, peers: options.members(), join: options.seed_addresses() },
         listen: options.private.is_none().then_some(config.listen),
         listed: options.listed_members.iter().map(|(id, _)| NodeId(*id)).collect(),
         dir: config.dir.display().to_string(),
         wanted_role: options.wanted_role,
-        bootstrap,
-        wait_unit_ticks: options.wait_unit_ticks(),
-        random_cluster_id: entropy.cluster_id,
+        new_cluster: NewCluster { id: entropy.cluster_id, limits: bootstrap.limits },
+        is_standalone: options.bootstraps_alone(),
         startup_wait_ticks: duration_to_ticks(options.startup_wait.max(startup_wait_min)),
     }
 }
@@ -196,7 +161,7 @@ pub(super) struct RunEntropy {
     pub(super) seed: u64,
     /// The id by which peers tell this process from another process that claims to be the same node.
     pub(super) process_id: u64,
-    /// The cluster id that this node proposes if it leads a cluster that has no id yet.
+    /// The id of the cluster that this node may bootstrap.
     pub(super) cluster_id: ClusterUuid,
 }
 

@@ -227,13 +227,12 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         Ok(true)
     }
 
-    /// Returns whether the cluster and the node's settings allow tables. Tables came with protocol 4, so a cluster
-    /// needs that cluster version. A node that is alone needs only to allow that protocol itself.
+    /// Returns whether the cluster and the node's settings allow tables. Unless the node is alone, they need
+    /// cluster version 4.
     fn may_move_to_tables(&self, configuration: &Configuration) -> bool {
         let members = configuration.members_and_leaving_voters().map(|(id, _)| id.0);
         let is_alone = members.eq([self.options.config.id]);
-        let version_allows_tables = configuration.cluster_version.allows_tables()
-            || (is_alone && self.options.max_protocol.allows_tables());
+        let version_allows_tables = configuration.cluster_version.allows_tables() || is_alone;
 
         let never_moves = self.sizes.map_bytes == u64::MAX;
         version_allows_tables && !never_moves

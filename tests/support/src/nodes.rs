@@ -20,7 +20,7 @@ pub const TIMING: Timing = Timing {
     election_max: Duration::from_millis(1_500),
 };
 
-/// For `NodeOptions::wait_unit`: a majority bootstraps after 2 s, and a silent member is replaced after 4 s.
+/// For `NodeOptions::wait_unit`: a silent member is replaced after 4 s.
 pub const WAIT_UNIT: Duration = Duration::from_millis(200);
 
 /// Like `NodeConfig::new`, but with [`TIMING`].
@@ -36,8 +36,9 @@ pub struct Member {
 }
 
 impl Member {
+    /// Starts a node. One that lists no other node is standalone, and so needs no `init`.
     pub async fn start(options: impl Into<NodeOptions>) -> Self {
-        Node::start(options).await.unwrap().into()
+        Node::start(options.into().standalone()).await.unwrap().into()
     }
 
     /// Opens a private map, without a network, as `Node::open` does.
@@ -117,12 +118,21 @@ impl Nodes {
         Self { running: BTreeMap::new(), configs: peers.iter().map(config).collect(), dir }
     }
 
-    /// Starts all nodes, and waits until they serve.
+    /// Starts all nodes, bootstraps their cluster if they are new, and waits until they serve.
     pub async fn spawn_all(&mut self) {
+        let is_new = !self.configs.values().any(|config| config.dir.join("NODE").exists());
         for id in Vec::from_iter(self.configs.keys().copied()) {
             self.spawn(id).await;
         }
+        if is_new && self.running.len() > 1 {
+            self.init().await;
+        }
         self.wait_all_applied().await;
+    }
+
+    /// Bootstraps the cluster of the first running node's peers.
+    pub async fn init(&self) {
+        self.running.values().next().unwrap().node.init_cluster(DEADLINE).await.unwrap();
     }
 
     pub async fn spawn(&mut self, id: u64) {

@@ -38,7 +38,7 @@ pub struct Cluster {
     pub dir: TempDir,
     layout: ClusterFiles,
     pub addresses: BTreeMap<u64, SocketAddr>,
-    /// The initial members; the others join them. If there are none, each node has `--join` with the addresses of all.
+    /// The members that run with `--peers`; the others join them. If there are none, each node has `--join` with the addresses of all.
     pub initial_members: Vec<u64>,
     /// The nodes that join with `--learner`.
     pub learners: Vec<u64>,
@@ -103,12 +103,27 @@ impl Cluster {
         self.addresses.keys().copied().collect()
     }
 
-    /// Starts all nodes, and waits until they serve.
+    /// Starts all nodes, bootstraps the cluster of the initial members if they are new, and waits until all serve.
     pub async fn spawn_all(&mut self) {
+        let is_new = !self.ids().iter().any(|id| self.node_dir(*id).join("NODE").exists());
         for id in self.ids() {
             self.spawn(id);
         }
+
+        // With `--peers`, the members of release 0.8.0 bootstrap by themselves.
+        let is_this_build = self.programs.values().all(|program| *program == Program::current());
+        if is_new && is_this_build && !self.initial_members.is_empty() {
+            self.bootstrap();
+        }
         self.wait_all_applied().await;
+    }
+
+    /// Runs `init` on the initial members, which must be running.
+    pub fn bootstrap(&self) {
+        let peers = self.initial_members.iter().map(|id| format!("{id}={}", self.addresses[id]));
+        let mut init = self.operator_command(&Program::current());
+        init.args(["init", "--peers", &Vec::from_iter(peers).join(","), "--timeout", TIMEOUT]);
+        CommandOutput::run(&mut init).expect_code(0);
     }
 
     /// The nodes that command lines and clients name.
@@ -151,13 +166,8 @@ impl Cluster {
         }
         let [min, max] =
             [TIMING.election_min, TIMING.election_max].map(|time| format!("{}ms", time.as_millis()));
-        if program == Program::current() {
-            // The timeouts are set in the environment, so that a test's own flags take precedence. Releases before
-            // 0.3.0 ignore these variables.
-            command.env("RAFTMAP_ELECTION_MIN", min).env("RAFTMAP_ELECTION_MAX", max);
-        } else {
-            command.args(["--election-min", &min, "--election-max", &max]);
-        }
+        // The timeouts are set in the environment, so that a test's own flags take precedence.
+        command.env("RAFTMAP_ELECTION_MIN", min).env("RAFTMAP_ELECTION_MAX", max);
         command.args(&self.serve_args).stdin(Stdio::piped());
         match &self.layout.nodes {
             Identities::Issued(prefix) => command.arg("--identity").arg(format!("{}{id}", prefix.display())),

@@ -117,7 +117,7 @@ impl Drop for RunningProcess {
     }
 }
 
-/// A `raftmap serve` process without peers, in a temporary directory.
+/// A standalone `raftmap serve` process, in a temporary directory.
 pub struct SingleNode {
     pub node: RunningProcess,
     pub address: String,
@@ -127,7 +127,7 @@ pub struct SingleNode {
 impl SingleNode {
     pub fn start(more: &[&str]) -> Self {
         let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
-        let mut serve = raftmap_command(&["serve", "--id", "1", "--listen", &address]);
+        let mut serve = raftmap_command(&["serve", "--listen", &address]);
         let node = RunningProcess::start(serve.arg("--dir").arg(dir.path().join("data")).args(more));
         Self { node, address, dir }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::errors::StartError;
 use raftmap::mapreduce::{FOLDER, Job, NODE};
-use raftmap::{Clerk, Node, NodeConfig, free_addresses};
+use raftmap::{Clerk, Node, NodeConfig, NodeOptions, free_addresses};
 
 use crate::cli::exit::{CliExitCode, CliFailure, chain};
 
@@ -40,7 +40,7 @@ impl EmbeddedJobNode {
         let mut config = NodeConfig::new(1, dir, address);
         config.max_raft_state = Some(JOB_NODE_LOG_BYTES_MAX);
 
-        let node = Node::start(config).await.map_err(to_failure)?;
+        let node = Node::start(NodeOptions::of(config).standalone()).await.map_err(to_failure)?;
         node.wait_ready(JOB_NODE_READY_TIMEOUT).await?;
         tracing::info!(target: "raftmap::cli::commands::mapreduce::node", %address, "the job's node listens");
         Ok(Self { clerk: node.clerk(), node })

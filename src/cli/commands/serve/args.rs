@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use raftmap::net::listen::{ListenAddress, all_interfaces};
 use raftmap::settings::Repair;
+use raftmap::status::NEWEST_CLUSTER_VERSION;
 use raftmap::{Address, NodeConfig, NodeOptions, redis};
 
 use crate::cli::args::commas::{CommaList, comma_list_parser};
@@ -28,6 +29,8 @@ use crate::cli::args::{duration, members, standalone};
 use crate::cli::exit::{CliFailure, chain};
 use crate::cli::terminal::systemd;
 
+/// The variable with which release 0.8.0 held the cluster version back.
+const MAX_PROTOCOL_VARIABLE: &str = "RAFTMAP_MAX_PROTOCOL";
 /// The shortest `--session-ttl`.
 const SESSION_TTL_MIN: Duration = Duration::from_millis(100);
 /// The smallest `--max-raft-state` that causes no warning, in bytes.
@@ -43,7 +46,7 @@ const MONITORING_FLAGS: &str = "Monitoring";
 const REDIS_FLAGS: &str = "Redis listener";
 const TIMING_FLAGS: &str = "Timing";
 const LIMITS_FLAGS: &str = "Limits fixed at bootstrap";
-const MAINTENANCE_FLAGS: &str = "Repair and upgrades";
+const MAINTENANCE_FLAGS: &str = "Repair";
 
 const SERVE_HELP: &str = "\
 Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending requests are answered unless the disk takes longer), 2 invalid \
@@ -59,7 +62,7 @@ On several machines, start each member with --join and the addresses of all memb
 member, start it with --join too. To replace a member, run its command line on a machine with an empty data directory: the node \
 catches up from the others, and then becomes a voter.
 
-Without --id and --peers the node runs standalone. Its data directory is raftmap/data in the user's state directory \
+Without --id the node runs standalone: on loopback, it bootstraps a cluster of one by itself. Its data directory is raftmap/data in the user's state directory \
 (XDG_STATE_HOME, or else ~/.local/state), unless --dir is given. It listens on 127.0.0.1:7238, or on RAFTMAP_ADDRESS, which is \
 also where commands without --servers connect.
 
@@ -74,9 +77,7 @@ seconds to learn of its new flags. If node 4 was started with `--replace 3`, and
 restart, node 3 is still removed.
 
 The state directory is XDG_STATE_HOME, or else ~/.local/state; without HOME, the account's home directory is used. If none is \
-available, the development identity is kept in dev-identity beside the node's data, and commands need RAFTMAP_DEV_DIR. A node \
-whose log has another cluster name, such as a private map's, records that name in RAFTMAP_DEV_DIR or the state directory. \
-Nodes that join it take the name from there, and may start before or after it.
+available, the development identity is kept in dev-identity beside the node's data, and commands need RAFTMAP_DEV_DIR.
 
 Clients learn the timing from the members, and find a new leader within about one heartbeat of its election, or 25 ms if that is \
 less. They leave any server that has been silent for 300 ms.
@@ -87,9 +88,9 @@ Examples:
       --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = SERVE_HELP)]
+#[command(after_help = SERVE_HELP, group = clap::ArgGroup::new("members").multiple(true))]
 pub(crate) struct ServeArgs {
-    /// This member's id
+    /// This member's id. With an id, the node never bootstraps a cluster by itself: `raftmap init` does that
     #[arg(long, env = "RAFTMAP_ID", value_parser = clap::value_parser!(u64).range(1..), requires_all = ["dir", "listen"])]
     #[arg(help_heading = NODE_FLAGS)]
     pub(super) id: Option<u64>,
@@ -106,14 +107,14 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = NODE_FLAGS)]
     identity: Option<PathBuf>,
 
-    /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
+    /// The members with their ids, including this one: this node joins their cluster, as with --join
     #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member))]
-    #[arg(requires_all = ["id", "dir", "listen"])]
+    #[arg(requires_all = ["id", "dir", "listen"], group = "members")]
     #[arg(help_heading = CLUSTER_FLAGS)]
     peers: Vec<CommaList<(u64, Address)>>,
-    /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
+    /// Addresses of members: this node joins their cluster, or waits for `raftmap init`
     #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = comma_list_parser(parse_server_address))]
-    #[arg(requires_all = ["id", "dir", "listen"])]
+    #[arg(requires_all = ["id", "dir", "listen"], group = "members")]
     #[arg(help_heading = CLUSTER_FLAGS)]
     join: Vec<CommaList<Address>>,
     /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
@@ -121,11 +122,11 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = CLUSTER_FLAGS)]
     advertise: Option<Address>,
     /// Replace the member with this id: that member is removed when this node becomes a voter
-    #[arg(long, env = "RAFTMAP_REPLACE", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
+    #[arg(long, env = "RAFTMAP_REPLACE", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "members")]
     #[arg(help_heading = CLUSTER_FLAGS)]
     replace: Option<u64>,
     /// Join as a learner: hold a replica for reads, and never vote
-    #[arg(long, env = "RAFTMAP_LEARNER", requires = "join", conflicts_with = "replace")]
+    #[arg(long, env = "RAFTMAP_LEARNER", requires = "members", conflicts_with = "replace")]
     #[arg(help_heading = CLUSTER_FLAGS)]
     learner: bool,
     /// Vote, but transfer leadership as soon as another voter can take it: for a small third machine beside two large ones
@@ -203,8 +204,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_short_duration)]
     #[arg(help_heading = TIMING_FLAGS)]
     election_max: Option<Duration>,
-    /// How long the startup check waits for voters that are down: they may know that this data directory is stale. A restored
-    /// node waits as long for its --join addresses. Default and minimum: twice --election-max
+    /// How long the startup check waits for voters that are down: they may know that this data directory is stale. Default
+    /// and minimum: twice --election-max
     #[arg(long, env = "RAFTMAP_STARTUP_WAIT", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     #[arg(help_heading = TIMING_FLAGS)]
     startup_wait: Option<Duration>,
@@ -230,16 +231,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_SCRUB_PERIOD", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     #[arg(help_heading = MAINTENANCE_FLAGS)]
     scrub_period: Option<Duration>,
-    /// Hold the cluster at this version, so that you can downgrade. Use 5 to be able to return to release 0.5.0 or 0.6.0. The
-    /// upgrade guide lists the other versions
-    #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", value_name = "VERSION")]
-    #[arg(help_heading = MAINTENANCE_FLAGS)]
-    max_protocol: Option<u32>,
 
     /// Stop at EOF on standard input, so that the node exits with a parent that holds the pipe, even if the parent is killed
     #[arg(long, hide = true)]
     pub(super) exit_with_stdin: bool,
-    /// For tests: count the waits for bootstrap and replacement in this unit, not in maximum election timeouts
+    /// For tests: count the wait before a replacement in this unit, not in maximum election timeouts
     #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     wait_unit: Option<Duration>,
     /// For tests: the time for a Redis command
@@ -260,7 +256,7 @@ pub(in crate::cli) fn serve_environment_variables() -> Vec<OsString> {
     command
         .get_arguments()
         .filter_map(|arg| arg.get_env().map(OsString::from))
-        .chain([systemd::SYSTEMD_SOCKET_VARIABLE.into()])
+        .chain([systemd::SYSTEMD_SOCKET_VARIABLE.into(), MAX_PROTOCOL_VARIABLE.into()])
         .collect()
 }
 
@@ -405,7 +401,18 @@ impl ServeArgs {
 
     /// Combines `config` with the remaining flags, and validates the result.
     pub(super) fn options(self, config: NodeConfig) -> Result<NodeOptions, CliFailure> {
+        // Ignoring the variable would raise a cluster version that the operator means to hold back.
+        if std::env::var_os(MAX_PROTOCOL_VARIABLE).is_some_and(|value| !value.is_empty()) {
+            return Err(CliFailure::usage(format!(
+                "{MAX_PROTOCOL_VARIABLE} is set, but this release cannot hold the cluster version back: it raises the data to \
+                 version {NEWEST_CLUSTER_VERSION}, which cannot be undone; to go on, take a backup and unset the variable"
+            )));
+        }
+
         let mut options = NodeOptions::of(config).join(self.join.concat());
+        if self.id.is_none() {
+            options = options.standalone();
+        }
         if !self.peers.is_empty() {
             options = options
                 .peers(members::collect_addresses_by_id(self.peers.concat()).map_err(CliFailure::usage)?);
@@ -446,9 +453,6 @@ impl ServeArgs {
         }
         if let Some(bytes) = self.memory {
             options = options.memory(bytes);
-        }
-        if let Some(protocol) = self.max_protocol {
-            options = options.max_protocol(protocol);
         }
 
         options.validate().map_err(|error| CliFailure::usage(chain(&error)))?;

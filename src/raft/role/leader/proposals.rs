@@ -3,8 +3,7 @@
 //! Nothing is sent from here. An entry stays in the *backlog* until it is both committed and synced to this node's
 //! disk. The backlog is limited, so that clients cannot write faster than the disks and the network can follow.
 //!
-//! A [*span*](entry) is a single entry that carries several writes, with a log index for each. The *cluster version*
-//! in the configuration tells whether every member can read spans.
+//! A [*span*](entry) is a single entry that carries several writes, with a log index for each.
 
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, Position};
@@ -35,13 +34,17 @@ impl Leader {
         bound_reached: Option<u64>,
         payload: Bytes,
     ) -> Result<Position, ProposeError> {
-        // Only Raft itself appends no-ops and configurations. A span needs every member to understand it.
+        // Only Raft itself appends no-ops and configurations.
         match entry::entry_kind(&payload)? {
-            EntryKind::Command => {}
-            EntryKind::Span if allows_multi_write_spans(core) => {}
-            EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration | EntryKind::Span => {
+            EntryKind::Command | EntryKind::Span => {}
+            EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration => {
                 return Err(ProposeError::OwnKind);
             }
+        }
+
+        // The raise need not have committed: a log that loses the raise loses all later entries too.
+        if core.configuration().cluster_version.is_outdated() {
+            return Err(ProposeError::Outdated);
         }
 
         // The successor must hold the whole log, so the log must not grow during a transfer.
@@ -81,16 +84,11 @@ impl Leader {
     /// Returns the payload size of the largest span that can be proposed now, or 0 if spans are refused. See
     /// [`Raft::free_span_bytes`](crate::raft::Raft::free_span_bytes).
     pub(in crate::raft) fn free_span_bytes(&self, core: &RaftCore) -> u64 {
-        if self.is_transferring_leadership() || !allows_multi_write_spans(core) {
+        if self.is_transferring_leadership() || core.configuration().cluster_version.is_outdated() {
             return 0;
         }
 
         let left_in_backlog = core.config.uncommitted_bytes_max.saturating_sub(self.backlog_bytes(core));
         core.free_span_bytes().min(left_in_backlog)
     }
-}
-
-/// Returns whether every member can read spans, according to a configuration that cannot be rolled back.
-fn allows_multi_write_spans(core: &RaftCore) -> bool {
-    core.configurations.newest_irrevocable(core.committed).cluster_version.has_multi_write_spans()
 }

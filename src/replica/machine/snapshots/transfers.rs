@@ -46,33 +46,9 @@ impl Replica {
         let report = self.tables.report(&self.map, self.view());
         let has_changed = self.transfers.set_own_report(report);
         if has_changed {
-            for peer in self.membership.peers_accepting_table_reports() {
-                self.send_table_report(peer, report, effects);
+            for peer in self.membership.connected_peers() {
+                effects.send_peer_control_message(peer, PeerNote::Tables(report));
             }
-        }
-    }
-
-    /// Repeats the table report if the latest message of `peer` has shown that it may be told more.
-    #[inline]
-    pub(in crate::replica::machine) fn widen_table_report(
-        &mut self,
-        peer: NodeId,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        let has_grown = self.transfers.disclosures.widen(peer, &self.raft);
-        if has_grown {
-            self.send_table_report(peer, self.tables.report(&self.map, self.view()), effects);
-        }
-    }
-
-    fn send_table_report(
-        &self,
-        peer: NodeId,
-        report: MemberTableReport,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        if let Some(report) = self.transfers.disclosures.report_for(peer, report) {
-            effects.send_peer_control_message(peer, PeerNote::Tables(report));
         }
     }
 
@@ -82,24 +58,23 @@ impl Replica {
         peer: NodeId,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        let accepts_reports = self.membership.accepts_table_reports(peer);
+        let is_connected = self.membership.is_connected_peer(peer);
         // A node without a memory limit may never use tables, and so may have nothing to report. Only a peer with a
         // limit is sure to send a report, which its first transfer then waits for.
-        let expects_report = accepts_reports && self.membership.memory_limit_of(peer).is_some();
-        if self.membership.is_connected_peer(peer) {
+        let expects_report = self.membership.memory_limit_of(peer).is_some();
+        if is_connected {
             self.transfers.on_connected(peer, expects_report);
         } else {
             self.transfers.on_disconnected(peer);
         }
-        self.transfers.disclosures.reset(peer, accepts_reports, &self.raft);
 
         let report = self.tables.report(&self.map, self.view());
         // A peer assumes the default report, so that one need not be sent. But a node with a memory limit may have
         // reported a disk in an earlier run, and must correct that.
-        if accepts_reports
+        if is_connected
             && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
-            self.send_table_report(peer, report, effects);
+            effects.send_peer_control_message(peer, PeerNote::Tables(report));
         }
 
         // The report may also have changed since the last broadcast, and then all peers need it. `peer` may get it

@@ -31,7 +31,6 @@ use raftmap_storage::types::{Index, SnapshotId};
 
 use super::next::SnapshotContent;
 use crate::kv::SnapshotImage;
-use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 use crate::replica::disk::DiskState;
 use crate::replica::machine::{BackgroundJob, Replica, ReplicaEnvironment};
@@ -233,13 +232,6 @@ impl Replica {
         // A client in this process may have been *lent* a clone of the map to read from. Take the clone back before the
         // map changes.
         self.withdraw_lent_map(effects);
-
-        // The *cluster version* says which formats and features may be used. A sole member delays raising it, so that
-        // it can return to an older release. The first table rules that return out anyway. So end the delay here, which
-        // allows the newer table format of version 5.
-        if self.map.tables().is_empty() {
-            self.raft.skip_upgrade_wait(Version::V5);
-        }
 
         self.tables.freeze(&mut self.map);
     }

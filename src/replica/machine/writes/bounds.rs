@@ -28,7 +28,7 @@ use crate::replica::bounds::{BoundsView, Disks, Resources, Verdict, Voter};
 use crate::replica::machine::{Replica, ReplicaEnvironment, Requester};
 use crate::replica::tables::ChangeOutlook;
 use crate::wire::client::{Refusal, response_for_outcome};
-use crate::wire::quota::{Quota, QuotaSource};
+use crate::wire::quota::Quota;
 use crate::wire::table_report::marked_size;
 
 /// The quota is updated at every tick. With up to this many voters, that allocates nothing.
@@ -53,15 +53,7 @@ impl Replica {
         measured: Option<FootprintGrowth>,
     ) -> Result<Verdict, Refusal> {
         let view = self.bounds_view(&self.map);
-        let checked = self.bounds.check(&view, write, measured);
-
-        // At cluster version 5, TTLs go into tables and need no bound.
-        if let Err(Refusal::AtQuota { set_by: QuotaSource::Ttls, .. }) = checked
-            && self.request_version_5()
-        {
-            return Err(Refusal::Busy);
-        }
-        checked
+        self.bounds.check(&view, write, measured)
     }
 
     /// Recomputes the automatic quota, and the other limits that depend on the voters' memory and disks.
@@ -221,6 +213,7 @@ impl Replica {
             ProposeError::Busy { .. }
             | ProposeError::TransferringLeadership
             | ProposeError::LogFull { .. }
+            | ProposeError::Outdated
             | ProposeError::OwnKind
             | ProposeError::Kind(_) => Refusal::NoSpace,
         })?;

@@ -52,12 +52,6 @@ impl Replica {
         write: WriteRef<'_>,
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<Position, Refusal> {
-        let may_join = !write.operation.is_transaction()
-            || self.raft.newest_irrevocable_configuration().cluster_version.has_transaction_spans();
-        if !may_join && self.open_span.writes.count() > 0 {
-            sometimes!("a transaction ended a span below cluster version 4");
-        }
-
         // Begin a new span if none is open, or the open span is full.
         if self.open_span.writes.count() == 0 || !self.open_span.fits(write.operation) {
             self.propose_open_span(effects);
@@ -68,7 +62,7 @@ impl Replica {
             self.open_span.amplifying_writes_left = self.bounds.amplifying_writes_max();
         }
 
-        if !may_join || !self.open_span.fits(write.operation) {
+        if !self.open_span.fits(write.operation) {
             return self.append_entry(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), effects);
         }
 

@@ -68,7 +68,7 @@ impl AddressEvidence<'_> {
     pub(super) fn claims_to_verify(&self) -> Vec<Claim<'_>> {
         let mut claims = vec![self.own_address_claim()];
         for peer in self.admission.peers.connected() {
-            claims.extend(advertised_claim(peer));
+            claims.push(advertised_claim(peer));
         }
         for (id, member) in self.admission.log.newest.members_and_leaving_voters() {
             claims.extend(self.listed_claim(*id, member));
@@ -125,11 +125,9 @@ impl AddressEvidence<'_> {
     }
 }
 
-/// Returns the claim that a connected peer is at the address that it advertises. Returns `None` for a release before
-/// 0.3.0, whose handshake has no extension and thus no address.
-fn advertised_claim(peer: &PeerHandshake) -> Option<Claim<'_>> {
-    let address = &peer.extension()?.process.address;
-    Some(Claim { id: peer.id, address, liveness: Liveness::Connected(peer) })
+/// Returns the claim that a connected peer is at the address that it advertises.
+fn advertised_claim(peer: &PeerHandshake) -> Claim<'_> {
+    Claim { id: peer.id, address: &peer.extension().process.address, liveness: Liveness::Connected(peer) }
 }
 
 /// Returns whether `node` has the disk id `disk`, or the wildcard that matches any disk id.
@@ -191,9 +189,7 @@ impl AddressEvidence<'_> {
         let AddressVerdict::Wrong(fault) = self.judge_claim(claim) else { return None };
         let is_advertised = match claim.liveness {
             Liveness::ThisNode => *claim.address == self.admission.local.process.address,
-            Liveness::Connected(contact) => {
-                contact.extension().is_some_and(|extension| extension.process.address == *claim.address)
-            }
+            Liveness::Connected(contact) => contact.extension().process.address == *claim.address,
             Liveness::Joining(_) => true,
             Liveness::Unknown => false,
         };

@@ -33,10 +33,9 @@ impl PeerAdmission {
             return Ok(());
         }
 
-        // `receiver.disk` is this node's entry in the caller's configuration. An old release sends no extension, and is
-        // given the benefit of the doubt.
+        // `receiver.disk` is this node's entry in the caller's configuration.
         let has_cluster = contact.hello().cluster_id_fingerprint().is_some();
-        let omits_this_node = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
+        let omits_this_node = contact.extension().receiver.disk.is_none();
         let is_stranger = has_cluster && omits_this_node;
         if !is_stranger {
             return Ok(());

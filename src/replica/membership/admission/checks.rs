@@ -4,13 +4,12 @@
 //! changed, for example once it has a log. The checks run in this order, and the first refusal counts:
 //!
 //! 1. The handshake must not prove that this node's own log is wrong (`fencing`).
-//! 2. The peer's settings must be compatible, and its release must be able to read this cluster's log.
+//! 2. The peer's version and settings must be compatible.
 //! 3. The peer must belong to the same cluster (see below).
 //! 4. A node without a log admits only the cluster that it is meant to join (`callers`).
 //! 5. This process must not be a duplicate of one to which the peer is already connected (`duplicates`).
 //!
-//! A `contact` is a peer's handshake together with its connection. The handshake consists of the *hello*, which every
-//! release sends, and the *extension*, which release 0.3.0 added.
+//! A `contact` is a peer's handshake together with its connection.
 //!
 //! # The same cluster
 //!
@@ -19,7 +18,7 @@
 //! Each cluster draws a random *cluster id* when it is created or restored from a backup, and a handshake carries that
 //! id. Equal ids mean one cluster, and different ids mean two. There are two special cases:
 //!
-//! - One side has no id yet, or is too old to send it. `without_id` then decides by weaker evidence.
+//! - One side has no id yet. `without_id` then decides by weaker evidence.
 //! - An upgrade has replaced the id, and one side still reports the earlier id. See
 //!   [`PeerAdmission::is_id_replaced_by_upgrade`].
 //!
@@ -63,18 +62,14 @@ impl HandshakeRefusalCause {
 }
 
 impl PeerAdmission {
-    /// Combines a peer's handshake with the details of its connection. Drops the extension if this node does not use
-    /// extensions.
+    /// Combines a peer's handshake with the details of its connection.
     pub fn wrap_peer_handshake(
         &self,
         id: NodeId,
         socket: SocketAddr,
         dialled_address: Option<Address>,
-        mut handshake: Handshake,
+        handshake: Handshake,
     ) -> PeerHandshake {
-        if !self.uses_handshake_extension() {
-            handshake.extension = None;
-        }
         // Clients are redirected to this address, and may have no IPv6.
         let socket = raftmap_net::listen::unmapped(socket);
         PeerHandshake { id, socket, dialled_address, handshake: Arc::new(handshake) }
@@ -106,42 +101,15 @@ impl PeerAdmission {
         }
 
         // Check 2.
+        ours.check_version(theirs)
+            .map_err(|message| HandshakeRefusalCause::OtherVersion.with_message(message))?;
         ours.check_compatible(theirs, contact.id)
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
-        self.check_peer_can_read_log(contact)?;
 
         // Checks 3 to 5.
         self.check_same_cluster(contact, &ours)?;
         self.check_cluster_was_dialled(contact)?;
         self.check_not_duplicate_process(contact)
-    }
-
-    /// Refuses a peer whose release is too old for this cluster's log.
-    fn check_peer_can_read_log(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        // A quota, a limit on the map's size, came with the same release as the extension.
-        let lacks_extension = contact.extension().is_none();
-        if self.log.newest.quota.is_some() && lacks_extension {
-            return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
-                "this cluster has a quota, which node {} is too old to read: upgrade it",
-                contact.id
-            )));
-        }
-
-        // The *cluster version* is the format of the log. Releases 0.2.0 and 0.3.0 claim to support any version that
-        // they find in their logs, so look for other signs:
-        // - A peer that can read version 3 (entries with several writes) sends an extension.
-        // - A peer that can read version 4 (entries with several transactions) says so in its hello.
-        let version = self.log.committed.cluster_version;
-        let is_too_old = (version.has_multi_write_spans() && lacks_extension)
-            || (version.has_transaction_spans() && !contact.hello().supports_version_4());
-        if is_too_old {
-            return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
-                "this cluster has cluster version {version}, for which node {} is too old: upgrade it",
-                contact.id
-            )));
-        }
-
-        Ok(())
     }
 }
 
@@ -152,7 +120,7 @@ enum IdComparison {
     Same,
     /// The nodes belong to two clusters, which have these ids.
     Different { our_id: ClusterUuid, their_id: ClusterUuid },
-    /// One side has no id, or does not send it.
+    /// One side has no id.
     Unknown,
 }
 
@@ -173,7 +141,7 @@ impl PeerAdmission {
     }
 
     /// Returns whether the cluster ids show that the peer belongs to this node's cluster. Returns `None` if either side
-    /// has no id, or does not send it.
+    /// has no id.
     pub(in crate::replica::membership) fn is_same_cluster(&self, contact: &PeerHandshake) -> Option<bool> {
         match self.compare_cluster_ids(contact) {
             IdComparison::Same => Some(true),
@@ -184,7 +152,7 @@ impl PeerAdmission {
 
     /// Compares this node's committed cluster id with the id in the peer's handshake.
     fn compare_cluster_ids(&self, contact: &PeerHandshake) -> IdComparison {
-        let Some(extension) = contact.extension() else { return IdComparison::Unknown };
+        let extension = contact.extension();
         let (Some(our_id), Some((their_id, _))) = (self.log.cluster_id, extension.cluster_id) else {
             return IdComparison::Unknown;
         };

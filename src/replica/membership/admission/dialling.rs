@@ -2,7 +2,7 @@
 //!
 //! There are two kinds of address. A *member's address* is dialled to reach one particular node, and comes from the
 //! configuration in the log or from `--peers`. A *seed address* is dialled to reach whichever node is there, and
-//! usually comes from `--join`. Seed addresses let a node find its cluster before it has a configuration, or after the
+//! comes from `--join` or `--peers`. Seed addresses let a node find its cluster before it has a configuration, or after the
 //! members have moved.
 
 use std::collections::BTreeMap;
@@ -57,7 +57,7 @@ impl PeerAdmission {
 
     /// Returns the addresses to dial whichever node is there.
     pub fn seed_addresses(&self) -> &[Address] {
-        &self.seed_addresses
+        &self.local.join
     }
 
     /// Returns the address that a peer advertises in its handshake. `peer` names a node id and one data directory.
@@ -71,7 +71,7 @@ impl PeerAdmission {
             return None;
         }
 
-        let address = &contact.extension()?.process.address;
+        let address = &contact.extension().process.address;
         can_be_dialled(address).then_some(address)
     }
 

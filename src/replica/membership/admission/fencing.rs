@@ -2,11 +2,10 @@
 //! `FENCED` exists.
 //!
 //! A node may start a new cluster, or lead alone, because no peer responds. A later handshake can prove that decision
-//! wrong, and the node must then stop before it accepts more writes. There are three such proofs:
+//! wrong, and the node must then stop before it accepts more writes. There are two such proofs:
 //!
 //! - A successor: this node's cluster has been replaced by a cluster that was restored from it.
 //! - A sole voter: this node leads alone, but is in fact one member of a larger cluster.
-//! - A second bootstrap: this node has helped to start a new cluster, although the cluster already existed.
 //!
 //! The list is short on purpose. Any other foreign peer is only refused, because otherwise a stray process could stop a
 //! working cluster.
@@ -34,25 +33,11 @@
 //! and keeps its files. The mistake comes about in two ways:
 //!
 //! - The node runs on a stale copy of its data directory, from the time before its cluster gained voters.
-//! - The node has lost its data directory, and has begun a new log alone.
+//! - The node has lost its data directory, and has begun a new log alone: it is standalone, or `init` listed only it.
 //!
 //! A sole voter has no other voter's address to dial, so the handshake of any peer counts, whichever side has dialled.
-//!
-//! # A second bootstrap
-//!
-//! Recognizes that this node has bootstrapped a cluster which already existed.
-//!
-//! To *bootstrap* is to write the first entry of a new log, which names the initial members. Nodes without a log may do
-//! so while some initial members are absent. An absent member may later turn up with the real log, and this node is
-//! then *fenced*: it stops, and keeps its files.
-//!
-//! For example, nodes 1 to 3 form a cluster, and nodes 1 and 2 restart without their volumes while node 3 is down. They
-//! find no log, and bootstrap a second cluster. Once they reach node 3 and see its writes, they are fenced.
-
-use raftmap_storage::types::NodeId;
 
 use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
-use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::replica::membership::peers::PeerHandshake;
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
@@ -66,7 +51,6 @@ impl PeerAdmission {
         // Only a cluster that shares no history with this node can show that this node's log should never have begun.
         let is_unrelated = self.is_of_other_cluster(contact) && !is_restored_from_us(self, contact);
         if is_unrelated {
-            check_no_second_bootstrap(self, contact)?;
             check_not_member_elsewhere(self, contact)?;
         }
         Ok(())
@@ -80,7 +64,7 @@ impl PeerAdmission {
         }
     }
 
-    /// Returns whether the peer's hello, the part of a handshake that every release sends, shows another cluster. This
+    /// Returns whether the peer's hello shows another cluster. This
     /// is the fallback for when the full cluster ids cannot be compared: a hello has only a few bits of the id, its
     /// *fingerprint*.
     fn hello_shows_other_cluster(&self, theirs: &MemberHello) -> bool {
@@ -129,8 +113,7 @@ fn check_no_successor(admission: &PeerAdmission, contact: &PeerHandshake) -> Res
 fn is_restored_from_us(admission: &PeerAdmission, contact: &PeerHandshake) -> bool {
     // A restored cluster reports the id of its original as `parent_id`. This node's own id counts even if it is not
     // known to be committed.
-    let Some(extension) = contact.extension() else { return false };
-    let Some(original) = extension.parent_id else { return false };
+    let Some(original) = contact.extension().parent_id else { return false };
     admission.log.tentative_cluster_id() == Some(original)
 }
 
@@ -165,7 +148,7 @@ fn check_not_stale(admission: &PeerAdmission, contact: &PeerHandshake) -> Result
 /// Returns whether the peer is of this node's cluster, and has committed a later configuration with several voters that
 /// lists this node.
 fn has_cluster_grown(admission: &PeerAdmission, contact: &PeerHandshake) -> bool {
-    let Some(extension) = contact.extension() else { return false };
+    let extension = contact.extension();
     let Some(their_cluster) = contact.handshake.cluster_id() else { return false };
     let is_our_cluster = admission.log.tentative_cluster_id() == Some(their_cluster);
 
@@ -202,61 +185,4 @@ fn check_not_member_elsewhere(
         "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
          mounted; start it with that volume, or with a new data directory and `NodeOptions::join`"
     )))
-}
-
-/// Fences this node if the peer is an initial member that was absent from the bootstrap, and has the real log. The peer
-/// must belong to an unrelated cluster.
-fn check_no_second_bootstrap(
-    admission: &PeerAdmission,
-    contact: &PeerHandshake,
-) -> Result<(), HandshakeRefusal> {
-    let is_second_bootstrap = is_absent_since_bootstrap(admission, contact.id)
-        && has_writes_and_expects_us(contact)
-        && admission.was_dialled_at_voter_address(contact);
-    if !is_second_bootstrap {
-        return Ok(());
-    }
-
-    let own = admission.local.hello.node;
-    let peer = contact.id;
-    Err(HandshakeRefusalCause::Fenced.with_message(format!(
-        "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
-         volumes not mounted, or was `NodeConfig::peers` extended? Start node {own} with its own volume, or with a new \
-         data directory and `NodeOptions::join`"
-    )))
-}
-
-/// Returns whether node `id` is an initial member that was absent from the bootstrap, and has not been met since.
-fn is_absent_since_bootstrap(admission: &PeerAdmission, id: NodeId) -> bool {
-    let configuration = &admission.log.newest;
-    let Some(disk) = configuration.disk_of(id) else { return false };
-
-    // A configuration has the id of each member's data directory, or a placeholder if the member was never met. The
-    // oldest log format has no such ids, so there only this node's own record of its peers can tell.
-    if configuration.cluster_version.has_static_membership() {
-        !has_met(admission, id)
-    } else {
-        disk == LOST_MEMBER_PLACEHOLDER_DISK_ID
-    }
-}
-
-/// Returns whether this node has ever met node `id` with a log that was confirmed to be of this cluster.
-fn has_met(admission: &PeerAdmission, id: NodeId) -> bool {
-    let Some(peer) = admission.peers.get(id) else { return false };
-    peer.last_start.is_some() && !peer.needs_confirmation
-}
-
-/// Returns whether the peer's cluster has writes, and expects this node as a member.
-fn has_writes_and_expects_us(contact: &PeerHandshake) -> bool {
-    let Some(extension) = contact.extension() else { return legacy_peer_has_met_us(contact) };
-
-    // `receiver` is what the peer knows about this node.
-    let is_in_configuration = extension.receiver.disk.is_some();
-    extension.has_writes && (is_in_configuration || extension.receiver.is_in_command_line)
-}
-
-/// Returns whether a peer of a release before 0.3.0 knows a data directory of this node. Such a peer does not report
-/// its writes, so this weaker evidence must suffice.
-fn legacy_peer_has_met_us(contact: &PeerHandshake) -> bool {
-    contact.hello().receiver_disk().is_some()
 }

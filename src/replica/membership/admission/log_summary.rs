@@ -24,8 +24,6 @@ pub(in crate::replica::membership) struct AdmissionLogSummary {
     pub(crate) configuration_positions: [Position; 2],
     /// The cluster id, once it is known to be committed.
     pub(crate) cluster_id: Option<ClusterUuid>,
-    /// Whether the log is known to hold a client's command.
-    pub(crate) has_writes: bool,
     /// Whether the log is empty, and this node has heard of a cluster.
     pub(crate) awaits_leader: bool,
     /// Whether this process has bootstrapped the log, as the only voter.
@@ -62,7 +60,6 @@ impl AdmissionLogSummary {
             && Arc::ptr_eq(&self.committed, &other.committed)
             && self.cluster_id == other.cluster_id
             && self.leader == other.leader
-            && self.has_writes == other.has_writes
             && self.awaits_leader == other.awaits_leader
             && self.bootstrapped_alone == other.bootstrapped_alone
             && self.is_in_startup_check == other.is_in_startup_check

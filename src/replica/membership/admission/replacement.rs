@@ -77,13 +77,8 @@ impl PeerAdmission {
         newer: &PeerHandshake,
     ) -> ConnectionChoice {
         let is_same_disk = existing.incarnation() == newer.incarnation();
-        if is_same_disk && is_same_process(existing, newer) {
+        if is_same_disk && existing.extension().process.id == newer.extension().process.id {
             return ConnectionChoice::SameProcess;
-        }
-
-        // A node that is limited to the oldest protocol knows members by node id alone, and takes any newer process.
-        if self.local.hello.protocol_max.has_static_membership() {
-            return ConnectionChoice::TakeNewer;
         }
 
         if is_same_disk {
@@ -124,15 +119,6 @@ fn choose_between_processes(existing: &PeerHandshake, newer: &PeerHandshake) -> 
          by then",
         newer.socket
     ))
-}
-
-/// Returns whether two handshakes with the same disk id come from one process.
-fn is_same_process(existing: &PeerHandshake, newer: &PeerHandshake) -> bool {
-    match (existing.extension(), newer.extension()) {
-        (Some(one), Some(other)) => one.process.id == other.process.id,
-        // Releases before 0.3.0 send no extension, and thus no process id.
-        (None, _) | (_, None) => existing.hello().is_from_same_process(newer.hello()),
-    }
 }
 
 impl PeerAdmission {
@@ -177,9 +163,8 @@ impl PeerAdmission {
     /// Returns the term and the index of the peer's committed configuration, if that configuration is later than this
     /// node's and lists this node as a member. `None` compares below any such position.
     fn later_configuration_of(&self, peer: &PeerHandshake) -> Option<(Term, Index)> {
-        // The extension is the part of a handshake that old releases lack. Its `receiver` field describes this node, as
-        // the peer's configuration lists it.
-        let extension = peer.extension()?;
+        // The field `receiver` describes this node, as the peer's configuration lists it.
+        let extension = peer.extension();
         let own = self.incarnation();
 
         // The peer must list this node at its own address. A copy of the cluster that runs elsewhere lists the address

@@ -1,8 +1,8 @@
 //! Tells the logs of different clusters apart when their random *cluster ids* cannot be compared.
 //!
-//! Admission normally compares the ids in two handshakes. It falls back on [`check_same_cluster`] if one side has no id
-//! yet, or runs release 0.1.0 or 0.2.0, which cannot send an id. Only the *hello* is then left, the part of the
-//! handshake that every release sends. A hello offers three kinds of evidence, from the strongest to the weakest:
+//! Admission normally compares the ids in two handshakes. It falls back on [`check_same_cluster`] if one side has no
+//! id: its log is empty, or is a stored log of cluster version 1. The *hello*, the first part of a handshake, then
+//! offers three kinds of evidence, from the strongest to the weakest:
 //!
 //! 1. A *fingerprint*, which is 19 bits of the cluster id, once the sender's committed configuration has an id.
 //! 2. The hash of the log's first entry, the *bootstrap* entry. Clusters with the same initial members and settings
@@ -47,15 +47,13 @@
 //!
 //! For example, node 2 was last met on disk B with boot counter 7. If it returns on disk B with counter 5, it runs from
 //! a stale copy, and the operator is warned.
-//!
-//! Release 0.1.0 kept no such records, so [`initial_start_records`] makes up for them after an upgrade.
 
-use raftmap_storage::types::{DiskId, Index};
+use raftmap_storage::types::DiskId;
 
 use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
+use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID};
-use crate::raft::{Incarnation, Raft};
-use crate::replica::membership::files::{PeerStartRecord, PeerStartRecords};
+use crate::replica::membership::files::PeerStartRecord;
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 /// Refuses a peer whose hello, `theirs`, shows that its log belongs to another cluster. `ours` is this node's hello for
@@ -87,9 +85,9 @@ fn other_fingerprint_refusal(theirs: &MemberHello) -> HandshakeRefusal {
     ))
 }
 
-/// Refuses a peer whose log begins, or would begin, with another entry than this node's log.
+/// Refuses a peer whose log begins with another entry than this node's log.
 fn check_same_bootstrap(ours: &MemberHello, theirs: &MemberHello) -> Result<(), HandshakeRefusal> {
-    if ours.bootstrap == theirs.bootstrap || only_joins(ours) || only_joins(theirs) {
+    if ours.bootstrap == theirs.bootstrap || !ours.has_log() || !theirs.has_log() {
         return Ok(());
     }
 
@@ -99,14 +97,6 @@ fn check_same_bootstrap(ours: &MemberHello, theirs: &MemberHello) -> Result<(), 
         ours.readable_settings(),
         theirs.readable_settings()
     )))
-}
-
-/// Returns whether the sender of `hello` has no log and will never write a first entry.
-fn only_joins(hello: &MemberHello) -> bool {
-    // Every new log begins with protocol 1, the only protocol without dynamic membership. A node says that it will not
-    // begin a log by refusing that protocol.
-    let refuses_protocol_1 = hello.protocol_min.has_dynamic_membership();
-    !hello.has_log() && refuses_protocol_1
 }
 
 /// Refuses a peer whose log has no cluster id, if this cluster was restored from a backup. Every log of a restored
@@ -177,14 +167,10 @@ fn is_stranger_at_version_1(ours: &MemberHello, theirs: &MemberHello) -> bool {
     theirs.receiver_disk().is_none() && has_version_1_log(ours) && has_version_1_log(theirs)
 }
 
-/// Returns whether the sender of `hello` supports later formats, but has a log that is still at version 1.
-///
-/// A hello does not name the log's version. But a sender that supports *dynamic membership*, which came with version 2,
-/// sends a fingerprint as soon as its log has settled on a later format. A log without a fingerprint is therefore taken
-/// for version 1.
+/// Returns whether the sender of `hello` has a log that is still at version 1. A log sends a fingerprint as soon as it has
+/// settled on a later version.
 fn has_version_1_log(hello: &MemberHello) -> bool {
-    let supports_later_formats = hello.protocol_max.has_dynamic_membership();
-    supports_later_formats && hello.has_log() && hello.cluster_id_fingerprint().is_none()
+    hello.has_log() && hello.cluster_id_fingerprint().is_none()
 }
 
 /// Returns whether the peer has a log without the cluster id of `configuration`, in a data directory that
@@ -287,34 +273,4 @@ pub(in crate::replica::membership) fn directory_change_warning(
              its volume not mounted?"
         )
     })
-}
-
-/// Returns the peers' start records with which this node begins: the records that `PEERS` has `remembered`, or
-/// placeholders if the log was written by release 0.1.0.
-///
-/// That release kept no start records. After an upgrade, a wiped member would find that no peer remembers it, take
-/// itself for a late initial member, and start a new log. To prevent that, this node claims to have met every member,
-/// under the disk id [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], which no real directory has.
-pub(in crate::replica::membership) fn initial_start_records(
-    remembered: PeerStartRecords,
-    has_cluster_id: bool,
-    raft: &Raft,
-) -> PeerStartRecords {
-    let configuration = raft.configuration();
-    let status = raft.status();
-
-    // A log is of release 0.1.0 if it has fixed members and has had a leader, but the node remembers no peer and has no
-    // cluster id. Each node writes entry 1 itself, and any later entry comes from a leader.
-    let is_of_first_release = remembered.is_empty()
-        && !has_cluster_id
-        && !configuration.cluster_version.has_dynamic_membership()
-        && status.last.index > Index(1);
-    if !is_of_first_release {
-        return remembered;
-    }
-
-    let placeholder =
-        PeerStartRecord { disk: LOST_MEMBER_PLACEHOLDER_DISK_ID, boot: 0, memory: None, disk_space: None };
-    let others = configuration.members.keys().filter(|id| **id != status.id);
-    others.map(|id| (*id, placeholder)).collect()
 }

@@ -29,15 +29,10 @@ impl Membership {
             return;
         }
 
-        let may_be_other_cluster = self.is_cluster_undecided(contact);
         let peer = self.admission.peer_mut(contact.id);
         let previous = peer.last_start;
         let current = start_record_of(contact, previous);
         peer.last_start = Some(current);
-
-        // A first record stays unconfirmed until the peer is known to belong to this cluster.
-        let was_unconfirmed = previous.is_none() || peer.needs_confirmation;
-        peer.needs_confirmation = was_unconfirmed && may_be_other_cluster;
 
         if previous == Some(current) {
             return;
@@ -46,13 +41,6 @@ impl Membership {
             self.report_wrong_directory(contact, previous);
         }
         self.store_peers_file(effects);
-    }
-
-    /// Returns whether a later handshake may yet show that the peer is of another cluster, because one side has no
-    /// cluster id so far.
-    fn is_cluster_undecided(&self, contact: &PeerHandshake) -> bool {
-        // The cluster id is in the handshake's extension. An old release sends none, so there is nothing to wait for.
-        contact.extension().is_some() && self.admission.is_same_cluster(contact).is_none()
     }
 
     /// Logs an error if the peer has restarted since `previous`, on a directory that lacks acknowledged writes.
@@ -102,14 +90,12 @@ impl Membership {
 /// Builds the start record that a peer's handshake describes. `previous` is the peer's record so far.
 fn start_record_of(contact: &PeerHandshake, previous: Option<PeerStartRecord>) -> PeerStartRecord {
     let theirs = contact.hello();
-    let memory = contact.extension().and_then(|extension| extension.memory);
+    let memory = contact.extension().memory;
 
     // A handshake has no disk capacity. Keep the known capacity until the peer reports it again, because otherwise each
     // restart of the peer would briefly lower the map's size limit.
     let disk_space = match previous {
-        Some(previous) if previous.disk == theirs.disk && theirs.protocol_max.allows_tables() => {
-            previous.disk_space
-        }
+        Some(previous) if previous.disk == theirs.disk => previous.disk_space,
         Some(_) | None => None,
     };
 

@@ -234,20 +234,27 @@ impl Siblings {
         let ttl = SIBLING_CLUSTER_TTL_TICKS.max(self.startup_wait_ticks);
         let ours = admission.as_restored_node();
 
-        let Sightings(sightings) = &mut self.sightings;
+        let Self { sightings: Sightings(sightings), seeds, .. } = self;
         sightings.retain(|(address, _), sighting| {
             if now < sighting.seen_tick + ttl {
                 return true;
             }
+            let Some(ours) = ours else { return false };
+            if !admission.local.is_on_command_line(address) {
+                return false;
+            }
 
             // Suppose that a sibling at an address on the command line has served clients, and then goes down. It may
-            // hold acknowledged writes that this node lacks. If its sighting expired, this node would begin to serve
-            // without those writes. So if only an operator can choose between the two clusters, the sighting stays
-            // until a handshake makes it obsolete or this node restarts.
-            let Some(ours) = ours else { return false };
-            admission.local.is_on_command_line(address)
-                && sighting.relation.is_sibling_that_may_have_acknowledged_writes()
-                && sighting.verdict_without_calls(ours) == Verdict::AwaitOperator
+            // hold acknowledged writes that this node lacks. So if only an operator can choose between the two clusters,
+            // the sighting stays until a handshake makes it obsolete or this node restarts.
+            let needs_operator = sighting.relation.is_sibling_that_may_have_acknowledged_writes()
+                && sighting.verdict_without_calls(ours) == Verdict::AwaitOperator;
+
+            // Any other sibling may merely be cut off, and about to forget this node too.
+            if !needs_operator && matches!(sighting.relation, Relation::Sibling(_)) {
+                seeds.await_again(address.clone());
+            }
+            needs_operator
         });
     }
 

@@ -89,8 +89,6 @@ pub(super) fn judge(ours: RestoredNode, other: Relation, dials_us: DialsUs) -> V
             judge_lower_sibling(ours, theirs, dials_us)
         }
         Relation::Sibling(theirs) => judge_higher_sibling(ours, theirs, dials_us),
-        // The sibling runs release 0.3.0, which reports no rank.
-        Relation::LegacySibling => Verdict::AwaitOperator,
         // Clusters that were restored from different originals cannot be ranked.
         Relation::OtherParent if dials_us == DialsUs::Now && !ours.has_writes() => Verdict::AwaitOperator,
         Relation::OtherParent => Verdict::Serve,
@@ -138,8 +136,6 @@ fn judge_higher_sibling(ours: RestoredNode, theirs: RestoredNode, dials_us: Dial
 pub(super) enum Relation {
     /// The cluster is a sibling, and this node of it has described its restore.
     Sibling(RestoredNode),
-    /// The cluster is a sibling that runs release 0.3.0, whose handshake does not describe the restore.
-    LegacySibling,
     /// The cluster has another parent or era.
     OtherParent,
 }
@@ -149,7 +145,6 @@ impl Relation {
     pub(super) fn is_sibling_that_may_have_acknowledged_writes(&self) -> bool {
         match self {
             Self::Sibling(node) => node.may_have_acknowledged_writes(),
-            Self::LegacySibling => true,
             Self::OtherParent => false,
         }
     }
@@ -165,7 +160,7 @@ impl PeerAdmission {
     /// restored, and neither from the other.
     pub(super) fn separately_restored_cluster_id(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
         let ours = &self.log.newest;
-        let their_parent = contact.extension()?.parent_id;
+        let their_parent = contact.extension().parent_id;
         let their_id = contact.handshake.cluster_id()?;
 
         // The cluster name comes from the certificate authority. Unlike the cluster id, it survives a restore.
@@ -184,13 +179,11 @@ impl PeerAdmission {
 
     /// Returns the relation to a peer whose cluster was restored separately.
     pub(super) fn relation_to(&self, contact: &PeerHandshake) -> Relation {
-        if !self.has_same_parent(contact) {
-            return Relation::OtherParent;
-        }
-
         match contact.hello().restored_info() {
-            Some(info) => Relation::Sibling(RestoredNode { id: contact.id, info }),
-            None => Relation::LegacySibling,
+            Some(info) if self.has_same_parent(contact) => {
+                Relation::Sibling(RestoredNode { id: contact.id, info })
+            }
+            Some(_) | None => Relation::OtherParent,
         }
     }
 
@@ -201,22 +194,17 @@ impl PeerAdmission {
         }
 
         let ours = &self.log.newest;
-        let has_our_parent = named_parent(contact) == ours.restored_from_cluster_id();
+        let has_our_parent = contact.extension().parent_id == ours.restored_from_cluster_id();
         let has_our_era = contact.hello().restored_info().is_none_or(|info| info.era == ours.era);
         (has_our_parent || may_hide_parent(contact)) && has_our_era
     }
 }
 
-/// Returns the parent that the peer names in its handshake, if any.
-fn named_parent(contact: &PeerHandshake) -> Option<ClusterUuid> {
-    contact.extension()?.parent_id
-}
-
-/// Returns whether the peer may have left its parent out of the handshake. A sole voter does so whenever it dials,
-/// because a member of the parent that runs release 0.3.0 would stop for good on seeing that id.
+/// Returns whether the peer may have left its parent out of the handshake. A sole voter of release 0.8.0 does so
+/// whenever it dials.
 fn may_hide_parent(contact: &PeerHandshake) -> bool {
     let has_peer_dialled = contact.dialled_address.is_none();
-    has_peer_dialled && named_parent(contact).is_none()
+    has_peer_dialled && contact.extension().parent_id.is_none()
 }
 
 /// The standing of a restored cluster. Ranks are compared field by field, and the first difference decides.

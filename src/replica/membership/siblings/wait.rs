@@ -10,8 +10,7 @@
 //! 1. [`SiblingWait::Sibling`], if it has found another restored cluster, and the two have yet to settle which goes on.
 //! 2. [`SiblingWait::Sibling`] too, if it has found a *twin*, a node of another cluster that has this node's id. Here
 //!    as well, one of two clusters must go, so only the message differs.
-//! 3. [`SiblingWait::Answers`], if a seed has not answered, and the *startup wait*, a time limit from the node's start,
-//!    is not over.
+//! 3. [`SiblingWait::Answers`], if a seed has not answered.
 //! 4. [`SiblingWait::Nothing`] otherwise. The node serves.
 //!
 //! The outcome is stored twice: as the state `admission.sibling_wait`, which the network reads, and as the text
@@ -21,8 +20,12 @@
 //!
 //! Tracks which of the addresses on a restored node's command line, its *seeds*, keep the node from serving.
 //!
-//! The same backup may have been restored at any seed. A restored node therefore waits until each seed has answered, or
-//! until its startup wait is over.
+//! The same backup may have been restored at any seed. A restored node therefore waits until each seed has answered,
+//! however long that takes: a silent seed may have served, and hold writes. A sibling that falls silent is awaited again.
+//! So of two siblings that list each other, the one that starts later never serves beside the other.
+//!
+//! Only two kinds of seed are given up after the *startup wait*, a time limit from the node's start. One is the node's own
+//! address, which it may be unable to reach. The others are all seeds of a node that has writes, and so has been chosen.
 //!
 //! A seed may answer with this node's own id. The responder is then either this node itself, or a *twin*: a node of
 //! another cluster that was started with the same id. Nodes with one id exchange no handshake, so this node sends a
@@ -58,7 +61,7 @@ impl Siblings {
         now: u64,
     ) -> SiblingWait {
         if self.is_startup_wait_over(admission, now) {
-            self.seeds.give_up_on_unanswered();
+            self.seeds.give_up(admission);
         }
 
         let (wait, message) = match self.sibling_wait_reason(admission) {
@@ -70,14 +73,14 @@ impl Siblings {
         let is_new_wait = wait != admission.sibling_wait();
         let is_new_message = message != self.wait_message;
 
-        // Log each change of state. A wait for a sibling may need an operator, so it is a warning, and is logged again
-        // whenever its text changes. A wait for answers is routine, and is logged only when it begins.
+        // Log each change of state. A wait for a sibling may need an operator, so it is a warning. A wait for answers is
+        // routine.
         match &message {
             Some(message) if wait == SiblingWait::Sibling && is_new_message => tracing::warn!(
                 target: "raftmap::node::core::membership::siblings::wait",
                 "{message}"
             ),
-            Some(message) if is_new_wait => tracing::info!(
+            Some(message) if is_new_message => tracing::info!(
                 target: "raftmap::node::core::membership::siblings::wait",
                 "{message}"
             ),
@@ -98,7 +101,7 @@ impl Siblings {
         self.wait_message.is_some() || self.has_new_restored_caller(admission, now)
     }
 
-    /// Returns whether this node no longer waits for seeds that have not answered.
+    /// Returns whether the startup wait is over.
     fn is_startup_wait_over(&self, admission: &PeerAdmission, now: u64) -> bool {
         // A cluster that has just dialled this node is running, and may be at a seed. Allow the time to dial it back.
         let mut deadline = self.startup_wait_ticks;
@@ -174,8 +177,8 @@ impl WaitReason {
     /// Explains that node `own` has had no answer from the seeds `addresses`.
     fn unanswered(own: NodeId, addresses: &[&str]) -> Self {
         let message = format!(
-            "node {own} was restored, and looks for other restored nodes: it serves after an answer from {}, or once \
-             its startup wait is over",
+            "node {own} was restored, and does not serve until a node answers at {}, where the same backup may have been \
+             restored: start the members there; if one is permanently lost, restart node {own} without that address in its list",
             addresses.join(", ")
         );
         Self { wait: SiblingWait::Answers, message }
@@ -212,9 +215,18 @@ impl Seeds {
         self.twins.iter().map(Address::as_str).collect()
     }
 
-    /// Stops waiting for the seeds that have not answered. Twins are still waited for.
-    fn give_up_on_unanswered(&mut self) {
-        self.unanswered.clear();
+    /// Stops waiting for the seeds that are not awaited beyond the startup wait. Twins are still waited for.
+    fn give_up(&mut self, admission: &PeerAdmission) {
+        if admission.is_restored_sole_voter() && !admission.may_have_writes_since_restore() {
+            self.unanswered.remove(&admission.local.process.address);
+        } else {
+            self.unanswered.clear();
+        }
+    }
+
+    /// Waits for a new answer from `address`.
+    pub(super) fn await_again(&mut self, address: Address) {
+        self.unanswered.insert(address);
     }
 
     /// Returns whether `address` keeps this node from serving.

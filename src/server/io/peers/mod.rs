@@ -40,6 +40,7 @@ use crate::replica::membership::{PeerAdmission, PeerEvent, PeerHandshake, Siblin
 use crate::server::io::node_state::{ConnectedPeer, SharedNodeState, lock};
 use crate::server::io::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
 use crate::wire::handshake::{Handshake, PeerNote};
+use crate::wire::hello::MemberHello;
 use crate::wire::peer::{self};
 use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT};
 
@@ -75,11 +76,6 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         self.admission().dials_all_seed_addresses()
     }
 
-    /// Returns the extended hello for a connection that this node has dialled.
-    fn hello_when_dialling(&self, peer: u64, socket: SocketAddr) -> Bytes {
-        self.admission().outbound_handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
-    }
-
     /// Returns whether this node must see the hello of every node that discovery finds. An empty node needs that to
     /// find its cluster, and a restored node to find its siblings.
     fn checks_all_discovery_addresses(&self) -> bool {
@@ -108,10 +104,6 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     /// Returns whether the process that is connected as `peer` may be keeping out the right process with that id.
     fn doubts_connection(&self, peer: u64) -> bool {
         self.admission().doubts_connection(NodeId(peer))
-    }
-
-    fn members_may_change(&self) -> bool {
-        self.admission().members_may_change()
     }
 
     /// Checks a hello like `check_peer`, for a connection whose address is unknown.
@@ -160,8 +152,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             boot = theirs.boot,
             "connected"
         );
-        lock(&self.shared.connected_peers)
-            .insert(handshake.id, ConnectedPeer { disk: theirs.disk, max_protocol: theirs.protocol_max });
+        lock(&self.shared.connected_peers).insert(handshake.id, ConnectedPeer { disk: theirs.disk });
         self.report_event(PeerEvent::Connected(handshake));
     }
 
@@ -207,19 +198,6 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
         let from = NodeId(offer.peer);
 
-        // A sender that supports only protocol 1 knows members by node id alone, so it would take an empty directory
-        // for the voter that had this id before.
-        let sender_has_static_membership = self
-            .shared
-            .connected_peer(from)
-            .is_some_and(|connected| connected.max_protocol.has_static_membership());
-        let has_empty_log = self.admission().restore_epoch().is_none();
-        if sender_has_static_membership && has_empty_log {
-            return Err(
-                "an empty data directory cannot become a voter until all members support protocol 2".into()
-            );
-        }
-
         // The offset is above 0 if an interrupted transfer is resumed.
         let transfer = self.snapshot_receiver.accept(from, &offer.announcement, offer.length);
         let transfer =
@@ -260,7 +238,12 @@ impl<F: Fs> InboundPeerHandler<F> {
         connection: &PeerProcess,
         dialled: Option<&str>,
     ) -> Result<PeerHandshake, String> {
-        let handshake = Handshake::decode(&connection.hello).map_err(|error| error.to_string())?;
+        let handshake = Handshake::decode(&connection.hello).map_err(|error| {
+            // A peer that is too old may send the hello alone.
+            let Ok(theirs) = MemberHello::decode(&connection.hello) else { return error.to_string() };
+            let versions = self.admission().hello_for(NodeId(peer)).check_version(&theirs);
+            versions.err().unwrap_or_else(|| error.to_string())
+        })?;
         Ok(self.admission().wrap_peer_handshake(
             NodeId(peer),
             connection.addr,

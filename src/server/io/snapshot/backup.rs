@@ -22,7 +22,6 @@ use raftmap_storage::table::TableError;
 use super::lease_marks::LeaseMarks;
 use super::save::encode_configuration;
 use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
-use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::replica::effects::ReplicaInput;
 use crate::replica::effects::Requester;
@@ -94,7 +93,6 @@ impl BackupImages {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
         let mut configuration = configuration.clone();
-        configuration.cluster_version = configuration.cluster_version.min(Version::NEWEST_IN_BACKUPS);
         LeaseMarks::add_to(&mut configuration, image.keys_held_by_leases());
         let configuration = encode_configuration(&configuration).map_err(bad_request)?;
 

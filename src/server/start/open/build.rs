@@ -20,22 +20,21 @@ use std::sync::Arc;
 use raftmap_storage::RecoveredLog;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::table::TableDir;
-use raftmap_storage::types::{Index, StaticMembership as Voters};
+use raftmap_storage::types::{Index, Position, StaticMembership as Voters};
 
-use super::{LogState, NodeOpener, OpenedNode, RecoveredDirectory};
+use super::{NodeOpener, OpenedNode, RecoveredDirectory};
 use crate::kv::Limits;
-use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
+use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig};
 use crate::replica::machine::Replica;
 use crate::replica::membership::Membership;
 use crate::replica::stop::chain;
 use crate::server::io::private_files::read_machine_clocks;
 use crate::server::io::state_files::StateFiles;
-use crate::server::start::bootstrap::{bootstrap_error, check_against_bootstrap};
+use crate::server::start::bootstrap::{bootstrap_error, bootstrap_from_options, check_limits};
 use crate::server::start::recovered::{last_sealed_index, read_leaderships};
 use crate::server::start::settings::{
-    RunEntropy, initial_hello, membership_settings, raft_config, replica_config, with_required_protocol,
+    RunEntropy, initial_hello, membership_settings, raft_config, replica_config,
 };
 use crate::server::start::snapshot::LoadedSnapshot;
 use crate::server::{OpenOptions, StartError};
@@ -45,20 +44,11 @@ const SUPPORTED_DISK_BYTES_MIN: u64 = 64 << 20;
 
 impl<F: Fs> NodeOpener<'_, F> {
     /// Builds the Raft core and the replica from the recovered state.
-    ///
-    /// `bootstrap` is the bootstrap entry as the node's options would have it, which may differ from the logged entry.
-    /// `log_state` is one of:
-    ///
-    /// - `Begun`: the log has entries or a snapshot, or has just been bootstrapped.
-    /// - `AwaitsPeers`: the log is empty, and the peers will tell whether to join a cluster or to bootstrap one.
-    /// - `AwaitsLeader`: the log is empty, but the cluster is known to exist, so the node waits for its leader.
     pub(super) fn build_node(
         &self,
         recovered: RecoveredDirectory<F>,
         tables: Arc<TableDir<F>>,
         loaded: LoadedSnapshot,
-        bootstrap: BootstrapEntry,
-        log_state: LogState,
     ) -> Result<OpenedNode<F>, StartError> {
         let RecoveredDirectory {
             wal,
@@ -71,40 +61,30 @@ impl<F: Fs> NodeOpener<'_, F> {
         let LoadedSnapshot { configuration, map, has_built_table } = loaded;
         let first_voters = configuration.membership();
         let sizes = self.sizes;
+        let options = self.options;
+        let has_log = log.last != Position::ZERO || log.snapshot.is_some();
 
         // Check the options against the log. `logged_bootstrap` takes the voters and limits from the log, because peers
         // are told those, even if the options have changed since.
+        let bootstrap = bootstrap_from_options(options, self.cluster)?;
         let mut logged_bootstrap = bootstrap.clone();
-        if log_state == LogState::Begun {
-            // Once the log has configurations, they alone define the members.
-            let fixed_members = configurations.is_empty().then_some(&first_voters.voters);
-            check_against_bootstrap(self.options, fixed_members, map.limits())?;
+        if has_log {
+            check_limits(options, map.limits())?;
             logged_bootstrap.voters = first_voters.voters.clone();
             logged_bootstrap.limits = map.limits().encode().map_err(bootstrap_error)?.into();
         }
-
-        // From here on, use `options`: a copy of `self.options` whose `max_protocol` is raised to what the log needs.
-        let options =
-            &with_required_protocol(self.options, &configurations, log_state == LogState::AwaitsLeader);
 
         // Identify this run to the peers. A copy of the directory would have the same boot count, so the run also gets
         // a random `mark`, for which any bits of the seed will do.
         let entropy =
             RunEntropy::new(self.fs.entropy().map_err(|error| self.io_error(error))?, options.config.id);
         let run_id = NodeRunId { count: boot_count, mark: entropy.seed as u16 };
-        let mut hello = initial_hello(options, &wal, boot_count, &logged_bootstrap, map.limits())?
-            .with_run_nonce(run_id.mark)
+        let hello = initial_hello(options, &wal, boot_count, &logged_bootstrap, map.limits())?
             .with_no_lead(options.no_lead);
-
-        // A joining node demands protocol 2. Protocol 1 could not add it, and would mistake it for an initial member.
-        let is_joining = log_state != LogState::Begun && options.initial_members().is_none();
-        if is_joining {
-            hello.protocol_min = Version::V2;
-        }
         let settings = membership_settings(options, hello.clone(), bootstrap, &entropy);
 
         // Build the Raft core. An empty log may catch up from a cluster with any limits.
-        let limits = if log_state == LogState::Begun { map.limits() } else { &Limits::WIDEST };
+        let limits = if has_log { map.limits() } else { &Limits::WIDEST };
         let raft_config = raft_config(options, limits, sizes, wal.disk_id(), run_id, entropy.seed);
         let leaderships = read_leaderships(&log)?;
 
@@ -114,7 +94,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         let mut raft = restore_raft(raft_config, log, first_voters, configurations, leaderships)?;
 
         // Build the replica around the core and the map.
-        let membership = Membership::new(settings, recovered_membership, &mut raft, &map);
+        let membership = Membership::new(settings, recovered_membership, &mut raft);
         let mut replica =
             Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
         replica.set_recovered_file_bytes(wal.disk_bytes());

@@ -1,0 +1,60 @@
+//! Reports on the *cluster version*, which says what features the log may use.
+//!
+//! The leader raises the version once every member supports a later one, and the rise cannot be undone. A member that
+//! alone prevents the rise is the *version holder*.
+
+use raftmap_storage::types::NodeId;
+
+use super::Membership;
+use crate::raft::{Raft, Version};
+
+impl Membership {
+    /// Logs a cluster version that is new to this node's log, whether or not it is committed.
+    pub(super) fn log_version_rise(&mut self, raft: &Raft) {
+        let version = raft.configuration().cluster_version;
+        let before = self.highest_version;
+        self.highest_version =
+            raft.is_bootstrapped().then(|| before.map_or(version, |before| before.max(version)));
+
+        if before.is_some_and(|before| version > before) {
+            tracing::info!(
+                target: "raftmap::node::core::membership::downgrade",
+                "the cluster version has risen to {version}, which cannot be undone: no member can go back to a release that lacks it"
+            );
+        }
+    }
+
+    /// Describes the voters without which this leader cannot raise a log of version 1, and so takes no writes. Returns
+    /// `None` if there is no such voter.
+    pub fn describe_wait_for_raise(&self, raft: &Raft) -> Option<String> {
+        let missing = raft.missing_static_voters();
+        let first = missing.first()?;
+        let names = Vec::from_iter(missing.iter().map(|id| format!("node {id}"))).join(", ");
+        Some(format!(
+            "the data has cluster version 1, and takes no writes until all its voters have answered, but there is no answer \
+             from {names}: start each with this release; if none of them will return, use `Clerk::remove_member` for {first}"
+        ))
+    }
+
+    /// Returns the newest protocol version of each other member that was met in this run, even if that member is down
+    /// now.
+    pub fn known_peer_protocols(&self, raft: &Raft) -> impl Iterator<Item = (NodeId, Version)> {
+        let members = raft.configuration().members_and_leaving_voters();
+        members.filter_map(|(id, _)| {
+            let contact = self.admission.peers.get(*id)?.contact.as_ref()?;
+            Some((*id, contact.hello().protocol_max))
+        })
+    }
+
+    /// Returns the version holder. Returns `None` if several members prevent the rise, or none does.
+    pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
+        let version = raft.configuration().cluster_version;
+        if version >= Version::NEWEST {
+            return None;
+        }
+
+        let mut holders = self.known_peer_protocols(raft).filter(|(_, protocol)| *protocol <= version);
+        let (first, _) = holders.next()?;
+        holders.next().is_none().then_some(first)
+    }
+}
