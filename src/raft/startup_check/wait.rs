@@ -100,7 +100,7 @@ fn log_rank(last: Position) -> (Term, Index) {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::DiskId;
+    use raftmap_storage::types::{DiskId, NodeId};
 
     use super::*;
 
@@ -113,16 +113,15 @@ mod tests {
     }
 
     #[test]
-    fn the_startup_check_waits_for_every_voter_that_supports_greetings() {
+    fn the_startup_check_waits_for_every_voter() {
         let mut call = StartupCheck::new(9);
-        let waits = |call: &StartupCheck| {
-            call.has_outstanding_greeting(incarnation(1, 1), &first(3), |id| id != NodeId(3))
-        };
+        let waits = |call: &StartupCheck| call.has_outstanding_greeting(incarnation(1, 1), &first(3));
         assert!(waits(&call));
-        assert!(!call.has_outstanding_greeting(incarnation(1, 1), &first(1), |_| true), "a node alone");
+        assert!(!call.has_outstanding_greeting(incarnation(1, 1), &first(1)), "a node alone");
         call.on_greeting(incarnation(2, 2), Term(1), Position::ZERO, &[]);
-        assert!(!waits(&call), "node 3 supports only protocol 1");
-        assert!(call.has_outstanding_greeting(incarnation(1, 1), &first(3), |_| true));
+        assert!(waits(&call));
+        call.on_greeting(incarnation(3, 3), Term(1), Position::ZERO, &[]);
+        assert!(!waits(&call));
     }
 
     #[test]
@@ -130,8 +129,7 @@ mod tests {
         let mut call = StartupCheck::new(9);
         let mut configuration = first(2);
         configuration.members.get_mut(&NodeId(2)).unwrap().disk = incarnation(2, 2).disk;
-        let waits =
-            |call: &StartupCheck| call.has_outstanding_greeting(incarnation(1, 1), &configuration, |_| true);
+        let waits = |call: &StartupCheck| call.has_outstanding_greeting(incarnation(1, 1), &configuration);
         call.on_greeting(incarnation(2, 7), Term(1), Position::ZERO, &[]);
         assert!(waits(&call), "another disk of node 2 is not the configured voter");
         call.on_greeting(

@@ -3,8 +3,8 @@
 use raftmap_storage::types::NodeId;
 
 use super::harness::steady::{
-    LEADER, UNRESPONSIVE_TICKS, commit, configuration, dynamic_cluster, incarnation, node, request,
-    request_twice, run_ticks, settle, static_cluster,
+    LEADER, UNRESPONSIVE_TICKS, commit, configuration, incarnation, led_cluster, node, request,
+    request_twice, run_ticks, settle,
 };
 use super::members::request_change;
 use crate::raft::membership::configuration::BAN_LIST_MAX;
@@ -21,29 +21,8 @@ fn assert_refused(response: Result<(), AdminError>, reason: &str) {
 }
 
 #[test]
-fn setting_a_quota_raises_the_cluster_version_first() {
-    let (mut cluster, quota) = (static_cluster(3, Version::V2), AdminRequest::Quota(Some(4096)));
-    assert!(matches!(node(&mut cluster, 1).check_dynamic_membership(), Err(AdminError::UnderWay { .. })));
-    assert_eq!(request(&mut cluster, &quota), under_way("a quorum to commit entry 3"));
-    let raised = configuration(&mut cluster);
-    assert_eq!((raised.cluster_version, raised.quota), (Version::V2, None));
-    assert_eq!(node(&mut cluster, 1).check_dynamic_membership(), Ok(()));
-    assert_eq!(request_twice(&mut cluster, &quota), Ok(()));
-    assert_eq!(node(&mut cluster, 2).configuration().quota, Some(4096));
-}
-
-#[test]
-fn setting_a_quota_is_refused_while_a_member_supports_only_protocol_1() {
-    let mut cluster = static_cluster(3, Version::V1);
-    let older = Err(AdminError::Older { ids: vec![LEADER] });
-    assert_eq!(request(&mut cluster, &AdminRequest::Quota(Some(4096))), older);
-    assert_eq!(node(&mut cluster, 1).check_dynamic_membership(), older);
-    assert_eq!(request(&mut cluster, &AdminRequest::Quota(None)), Ok(()), "it is the default");
-}
-
-#[test]
 fn a_request_to_keep_the_leader_is_not_granted_during_a_leadership_transfer() {
-    let (mut cluster, stay) = (dynamic_cluster(3), AdminRequest::Lead(Some(LEADER)));
+    let (mut cluster, stay) = (led_cluster(3), AdminRequest::Lead(Some(LEADER)));
     let leader = node(&mut cluster, 1);
     assert_eq!(leader.admin_request(&stay), Ok(()));
     assert!(!leader.is_transferring_leadership());
@@ -58,7 +37,7 @@ fn a_request_to_keep_the_leader_is_not_granted_during_a_leadership_transfer() {
 
 #[test]
 fn a_leadership_transfer_to_an_unresponsive_voter_does_not_start() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     cluster.crash(NodeId(3), 0);
     run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     assert_eq!(request(&mut cluster, &AdminRequest::Lead(Some(NodeId(3)))), under_way("node 3 to answer"));
@@ -67,14 +46,14 @@ fn a_leadership_transfer_to_an_unresponsive_voter_does_not_start() {
 
 #[test]
 fn a_sole_member_refuses_a_leadership_transfer() {
-    let mut cluster = dynamic_cluster(1);
+    let mut cluster = led_cluster(1);
     assert_refused(request(&mut cluster, &AdminRequest::Lead(None)), "no other node");
     assert!(!node(&mut cluster, 1).is_transferring_leadership());
 }
 
 #[test]
 fn the_limit_on_revoked_keys_refuses_only_new_keys() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let mut next = configuration(&mut cluster);
     next.revoked = (1..BAN_LIST_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
     commit(&mut cluster, next);
@@ -90,7 +69,7 @@ fn the_limit_on_revoked_keys_refuses_only_new_keys() {
 
 #[test]
 fn the_limit_on_removed_nodes_refuses_only_new_removals() {
-    let (mut cluster, remove) = (dynamic_cluster(3), |id| AdminRequest::Remove(NodeId(id)));
+    let (mut cluster, remove) = (led_cluster(3), |id| AdminRequest::Remove(NodeId(id)));
     let mut full = configuration(&mut cluster);
     full.closed = (100..).take(BAN_LIST_MAX).map(NodeId).collect();
     commit(&mut cluster, full.clone());
@@ -104,7 +83,7 @@ fn the_limit_on_removed_nodes_refuses_only_new_removals() {
 
 #[test]
 fn a_second_membership_change_waits_until_joint_consensus_ends() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(3));
     let joint = request_change(&mut cluster, LEADER, next.clone()).unwrap();
@@ -119,7 +98,7 @@ fn a_second_membership_change_waits_until_joint_consensus_ends() {
 
 #[test]
 fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     cluster.crash(NodeId(3), 0);
     run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     let mut without = |id| {
@@ -134,10 +113,10 @@ fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
 #[test]
 fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
     for (no_lead, crashed, successor) in [(2, None, 3), (3, None, 2), (2, Some(3), 2)] {
-        let mut cluster = dynamic_cluster(3);
+        let mut cluster = led_cluster(3);
         node(&mut cluster, 1).on_peer_connected(
             incarnation(no_lead),
-            Version::V2,
+            Version::OLDEST_RUNNING,
             ([127, 0, 0, 1], 7000).into(),
         );
         node(&mut cluster, 1).set_peer_declines_leadership(NodeId(no_lead), true);
@@ -154,7 +133,7 @@ fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
 
 #[test]
 fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit() {
-    let mut cluster = dynamic_cluster(5);
+    let mut cluster = led_cluster(5);
     (3..=5).for_each(|id| node(&mut cluster, id).set_disk_full(true));
     node(&mut cluster, 1).propose(entry::command_payload(b"stuck")).unwrap();
     settle(&mut cluster);
@@ -168,7 +147,7 @@ fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit
 
 #[test]
 fn a_leader_that_needs_a_snapshot_transfers_leadership_to_an_outgoing_voter() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(3));
     commit(&mut cluster, next);
@@ -185,34 +164,15 @@ fn a_leader_that_needs_a_snapshot_transfers_leadership_to_an_outgoing_voter() {
 /// Proposals would be refused for an election timeout.
 #[test]
 fn no_leadership_transfer_begins_if_the_only_other_member_is_a_learner() {
-    let mut cluster = dynamic_cluster(1);
+    let mut cluster = led_cluster(1);
     let leader = node(&mut cluster, 1);
     let _under_way = leader.admin_request(&AdminRequest::Join(JoinRequest {
         incarnation: incarnation(2),
-        max_protocol: Version::V2,
+        max_protocol: Version::OLDEST_RUNNING,
         address: "a:2".parse().unwrap(),
         wanted_role: JoinerWantedRole::Copy,
         origin: None,
     }));
     assert_eq!(leader.configuration().members.len(), 2);
     assert!(!leader.transfer_leadership());
-}
-
-#[test]
-fn only_a_sole_member_skips_the_wait_before_an_upgrade_is_final() {
-    for (size, skips, expected) in [(1, true, Version::V2), (1, false, Version::V1), (3, true, Version::V1)] {
-        let mut cluster = static_cluster(size, Version::V1);
-        for id in cluster.ids() {
-            cluster.crash(id, 0);
-            cluster.member(id).config.max_protocol = Version::V2;
-            cluster.start(id);
-        }
-        cluster.ids().into_iter().for_each(|id| cluster.connect(id));
-        if skips {
-            (1..=size).for_each(|id| node(&mut cluster, id).skip_upgrade_wait(Version::V2));
-        }
-        run_ticks(&mut cluster, 100);
-        assert!(cluster.leader().is_some());
-        assert_eq!(configuration(&mut cluster).cluster_version, expected, "{size} members");
-    }
 }

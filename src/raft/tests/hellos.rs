@@ -2,14 +2,14 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::harness::cluster::{config, disk_id};
+use super::harness::cluster::disk_id;
 use super::harness::steady::incarnation;
-use super::units::{drain_messages, follower_of_two, restored};
+use super::units::{drain_messages, follower_of_two};
 use crate::raft::membership::configuration::{MEMBERS_MAX, WILDCARD_DISK_ID};
-use crate::raft::{Incarnation, MessageBody, Raft, RaftConfig, Version};
+use crate::raft::{Incarnation, MessageBody, Raft, Version};
 
 fn hello(raft: &mut Raft, from: Incarnation) {
-    raft.on_peer_connected(from, Version::V2, ([127, 0, 0, 1], 7000).into());
+    raft.on_peer_connected(from, Version::OLDEST_RUNNING, ([127, 0, 0, 1], 7000).into());
 }
 
 fn on_second_disk(id: u64) -> Incarnation {
@@ -31,13 +31,11 @@ fn a_hello_with_a_new_disk_id_marks_the_old_incarnation_as_displaced() {
     assert!(raft.is_superseded_incarnation(incarnation(2)));
     assert!(!raft.is_superseded_incarnation(on_second_disk(2)));
     assert!(!raft.is_superseded_incarnation(Incarnation { id: NodeId(2), disk: WILDCARD_DISK_ID }));
-    assert!(called_peers(&mut raft).is_empty(), "protocol 1 has no calls");
 }
 
 #[test]
 fn a_full_table_of_peers_records_only_the_hellos_of_known_nodes() {
-    let config = RaftConfig { max_protocol: Version::V2, ..config(NodeId(1)) };
-    let mut raft = Raft::new(config, restored(&[1], 1)).unwrap();
+    let mut raft = follower_of_two(&[1], 1000);
     let known: Vec<u64> = (2..).take(MEMBERS_MAX).collect();
     known.iter().for_each(|id| hello(&mut raft, incarnation(*id)));
     assert_eq!(called_peers(&mut raft), known);

@@ -9,8 +9,8 @@ use super::harness::steady::incarnation;
 use super::units::{NoStore, drain_messages, from_leader, restored};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{
-    Append, Greeting, Leadership, Leaderships, MessageBody, PersistedRaftState, Raft, RaftConfig,
-    RememberedPeerProgress, SNAPSHOT_LEADERSHIPS_MAX, Version,
+    Append, Greeting, Leadership, Leaderships, MessageBody, PersistedRaftState, Raft,
+    SNAPSHOT_LEADERSHIPS_MAX, Version,
 };
 
 const LEADER: NodeId = NodeId(2);
@@ -27,20 +27,16 @@ fn leaderships(list: &[(u64, u64)]) -> Leaderships {
 fn follower(earlier_commit: u64) -> Raft {
     let leaderships = leaderships(OURS).as_slice().to_vec();
     let restored = PersistedRaftState { leaderships, ..restored(&[1, 2, 2, 2, 3, 3, 3], TERM) };
-    let mut raft =
-        Raft::new(RaftConfig { max_protocol: Version::V6, ..config(NodeId(1)) }, restored).unwrap();
+    let mut raft = Raft::new(config(NodeId(1)), restored).unwrap();
     raft.set_earlier_commit(Index(earlier_commit));
     connect(&mut raft);
     raft
 }
 
 fn connect(raft: &mut Raft) {
-    connect_as(raft, Version::V6, None);
-}
-
-fn connect_as(raft: &mut Raft, protocol: Version, known: Option<RememberedPeerProgress>) {
-    raft.on_peer_connected(incarnation(LEADER.0), protocol, ([127, 0, 0, 1], 2).into());
-    let greeting = Greeting { to: config(NodeId(1)).start, last: Position::ZERO, voters: Vec::new(), known };
+    raft.on_peer_connected(incarnation(LEADER.0), Version::OLDEST_RUNNING, ([127, 0, 0, 1], 2).into());
+    let greeting =
+        Greeting { to: config(NodeId(1)).start, last: Position::ZERO, voters: Vec::new(), known: None };
     from_leader(raft, TERM, MessageBody::Greeting(greeting.into()));
     drain_messages(raft);
 }
@@ -133,25 +129,6 @@ fn a_snapshot_that_has_arrived_must_agree_with_every_commit_and_every_other_snap
     let mut raft = with_twin(4);
     raft.on_snapshot_arrived(LEADER, Index(8), &snapshot_configuration(OURS));
     assert_eq!(answer(&mut raft, OURS), Err(8));
-}
-
-#[test]
-fn a_leader_of_an_earlier_release_learns_the_base_only_if_it_has_seen_this_log() {
-    let mut raft = follower(0);
-    let snapshot = SnapshotId { position: Position::new(6, TERM), length: 1, digest: [0; 32] };
-    let configuration = snapshot_configuration(OURS);
-    from_leader(&mut raft, TERM, MessageBody::InstallSnapshot { snapshot, configuration });
-    drain_messages(&mut raft);
-
-    for (protocol, held, may_report) in
-        [(Version::V6, 0, true), (Version::V5, 6, true), (Version::V5, 5, false)]
-    {
-        let known = RememberedPeerProgress { held: Index(held), ..RememberedPeerProgress::default() };
-        connect_as(&mut raft, protocol, Some(known));
-        assert_eq!(raft.may_report_base_to(LEADER), may_report, "{protocol}, {held}");
-    }
-    probe(&mut raft, 6);
-    assert!(raft.may_report_base_to(LEADER));
 }
 
 #[test]

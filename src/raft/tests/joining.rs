@@ -4,8 +4,8 @@ use raftmap_storage::types::NodeId;
 
 use super::harness::cluster::{Cluster, config, disk_id};
 use super::harness::steady::{
-    LEADER, UNRESPONSIVE_TICKS, commit, configuration, dynamic_cluster, incarnation, newcomer, node, request,
-    request_twice, run_ticks, static_cluster,
+    LEADER, UNRESPONSIVE_TICKS, commit, configuration, incarnation, led_cluster, newcomer, node, request,
+    request_twice, run_ticks, stored_cluster,
 };
 use super::members::member;
 use crate::raft::membership::configuration::{LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX, Role};
@@ -36,7 +36,7 @@ fn waits_for(cluster: &mut Cluster) -> Option<String> {
 
 #[test]
 fn a_joiner_with_a_log_must_be_an_initial_member_at_cluster_version_1() {
-    let mut cluster = static_cluster(3, Version::V2);
+    let mut cluster = stored_cluster(Version::V1, 3, &[3]);
     assert_eq!(request(&mut cluster, &with_log(2, [0; 32])), Ok(()));
     assert_eq!(request_twice(&mut cluster, &with_log(4, [0; 32])), Err(AdminError::Foreign));
     assert_eq!(configuration(&mut cluster).cluster_version, Version::V1);
@@ -44,7 +44,7 @@ fn a_joiner_with_a_log_must_be_an_initial_member_at_cluster_version_1() {
 
 #[test]
 fn a_joiner_with_a_log_is_refused_as_foreign_or_retired_by_its_origin() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let before = configuration(&mut cluster);
     assert_eq!(request_twice(&mut cluster, &with_log(4, [9; 32])), Err(AdminError::Foreign));
     // A log of cluster version 1 has no origin yet.
@@ -57,8 +57,8 @@ fn a_joiner_with_a_log_is_refused_as_foreign_or_retired_by_its_origin() {
 
 #[test]
 fn a_new_disk_cannot_take_the_id_of_a_live_member() {
-    let mut cluster = static_cluster(3, Version::V2);
-    for id in [1, 2] {
+    for (version, id) in [(Version::V1, 1), (Version::V1, 2), (Version::V6, 1), (Version::V6, 2)] {
+        let mut cluster = stored_cluster(version, 3, &[3]);
         let incarnation = Incarnation { id: NodeId(id), disk: disk_id(NodeId(id), 2) };
         let response =
             request(&mut cluster, &AdminRequest::Join(JoinRequest { incarnation, ..newcomer(id) }));
@@ -68,7 +68,8 @@ fn a_new_disk_cannot_take_the_id_of_a_live_member() {
 
 #[test]
 fn an_initial_member_that_asks_to_join_is_marked_lost_only_after_a_long_silence() {
-    let (mut cluster, join) = (static_cluster(3, Version::V2), AdminRequest::Join(newcomer(3)));
+    // Node 5 keeps the log at version 1, until the joiner names it.
+    let (mut cluster, join) = (stored_cluster(Version::V1, 5, &[5]), replacing(3, 5));
     assert_eq!(request(&mut cluster, &join), Ok(()), "it has bootstrapped since it asked");
     cluster.crash(NodeId(3), 0);
     run_ticks(&mut cluster, config(LEADER).member_replacement_wait_ticks());
@@ -78,7 +79,7 @@ fn an_initial_member_that_asks_to_join_is_marked_lost_only_after_a_long_silence(
 
 #[test]
 fn a_joiner_cannot_name_itself_or_a_non_member_to_replace() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     for (id, other, expected) in [(4, 4, None), (5, 9, None), (6, 3, Some(NodeId(3)))] {
         assert_eq!(request_twice(&mut cluster, &replacing(id, other)), Ok(()));
         assert_eq!(role(&mut cluster, id), Role::Joining { replacing: expected });
@@ -87,7 +88,7 @@ fn a_joiner_cannot_name_itself_or_a_non_member_to_replace() {
 
 #[test]
 fn a_repeated_join_request_cannot_name_a_live_member_to_replace() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     admit(&mut cluster, 4);
     for other in [1, 2] {
         assert_eq!(request(&mut cluster, &replacing(4, other)), Ok(()));
@@ -97,7 +98,7 @@ fn a_repeated_join_request_cannot_name_a_live_member_to_replace() {
 
 #[test]
 fn a_full_configuration_refuses_a_joiner() {
-    let (mut cluster, max) = (dynamic_cluster(3), MEMBERS_MAX as u64);
+    let (mut cluster, max) = (led_cluster(3), MEMBERS_MAX as u64);
     let mut next = configuration(&mut cluster);
     next.members.extend((4..max).map(|id| (NodeId(id), member(incarnation(id), Role::Learner))));
     commit(&mut cluster, next);
@@ -108,7 +109,7 @@ fn a_full_configuration_refuses_a_joiner() {
 
 #[test]
 fn the_leader_reports_a_joiner_that_needs_a_snapshot() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     cluster.join(NodeId(4), None);
     admit(&mut cluster, 4);
     run_ticks(&mut cluster, 6);
@@ -120,7 +121,7 @@ fn the_leader_reports_a_joiner_that_needs_a_snapshot() {
 
 #[test]
 fn the_leader_reports_a_joiner_that_lags_and_then_one_that_is_silent() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     admit(&mut cluster, 4);
     assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to catch up"));
     run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
@@ -129,7 +130,7 @@ fn the_leader_reports_a_joiner_that_lags_and_then_one_that_is_silent() {
 
 #[test]
 fn a_joiner_that_has_caught_up_waits_only_for_a_quorum() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     cluster.join(NodeId(4), Some(LEADER));
     admit(&mut cluster, 4);
     assert_eq!(waits_for(&mut cluster).as_deref(), Some("a quorum to respond before node 4 is promoted"));
@@ -139,7 +140,7 @@ fn a_joiner_that_has_caught_up_waits_only_for_a_quorum() {
 
 #[test]
 fn the_initial_voters_are_promoted_together() {
-    let mut cluster = dynamic_cluster(1);
+    let mut cluster = led_cluster(1);
     node(&mut cluster, 1).defer_promotions(vec![incarnation(2), incarnation(3)]);
     for (id, voters) in [(2, 1), (3, 3)] {
         cluster.join(NodeId(id), Some(LEADER));

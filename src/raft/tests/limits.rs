@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 
-use super::harness::cluster::config;
-use super::units::{NoStore, drain_messages, follower_of_two, from_leader as from_peer, restored};
+use super::units::{NoStore, drain_messages, follower_of_two, from_leader as from_peer, restored, started};
 use crate::raft::entry::{self, VOTERS_MAX};
 use crate::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use crate::raft::message::TERM_MAX;
@@ -19,7 +18,7 @@ use crate::raft::{
 #[test]
 fn a_node_in_the_maximum_term_does_not_campaign() {
     let at = |term| {
-        let mut raft = Raft::new(config(NodeId(1)), restored(&[1], term)).unwrap();
+        let mut raft = started(restored(&[1], term));
         (0..1_000).for_each(|_| raft.tick());
         raft.check_invariants();
         raft.ready(&mut NoStore).unwrap().messages.len()
@@ -31,7 +30,7 @@ fn a_node_in_the_maximum_term_does_not_campaign() {
 /// The candidate cannot start another term.
 #[test]
 fn a_candidate_that_loses_in_the_maximum_term_stops_campaigning() {
-    let mut raft = Raft::new(config(NodeId(1)), restored(&[1], TERM_MAX.0 - 1)).unwrap();
+    let mut raft = started(restored(&[1], TERM_MAX.0 - 1));
     while raft.soft_state().role != RoleKind::PreCandidate {
         raft.tick();
     }
@@ -56,7 +55,7 @@ impl EvictedEntries for HungStore {
 /// Runs a leader of two whose reads of committed entries hang. Returns it, and the ticks until it stepped down.
 fn lead_with_hung_reads(syncs: bool) -> (Raft, u32) {
     let on_disk = PersistedRaftState { tail: vec![], sealed_through: Index(1), ..restored(&[1], 1) };
-    let mut raft = Raft::new(config(NodeId(1)), on_disk).unwrap();
+    let mut raft = started(on_disk);
     let hear = |raft: &mut Raft, body, syncs| {
         from_peer(raft, 2, body);
         if let Some((number, _)) = raft.ready(&mut HungStore).unwrap().batch.filter(|_| syncs) {

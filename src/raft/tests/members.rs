@@ -3,14 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use raftmap_storage::random::Lcg;
-use raftmap_storage::types::{NodeId, Position};
+use raftmap_storage::types::{ClusterId, NodeId, Position};
 
 use super::harness::cluster::{Cluster, address};
 use crate::raft::Version;
-use crate::raft::membership::configuration::{Configuration, Member, Role};
+use crate::raft::membership::configuration::{ClusterUuid, Configuration, Member, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
-use crate::raft::{ChangeError, Incarnation};
+use crate::raft::{ChangeError, Incarnation, Raft};
 
 /// A member of a configuration.
 pub(super) fn member(incarnation: Incarnation, role: Role) -> Member {
@@ -23,19 +24,19 @@ pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: JoinerWantedRol
     let origin = (!configuration.members.is_empty()).then_some(configuration.origin);
     JoinRequest {
         incarnation: cluster.incarnation(id),
-        max_protocol: cluster.members[&id].config.max_protocol.max(Version::V2),
+        max_protocol: cluster.members[&id].config.max_protocol,
         address: address(id),
         wanted_role,
         origin,
     }
 }
 
-/// Turns a configuration into the first one with disk ids.
-pub(super) fn record_disk_ids(cluster: &Cluster, configuration: &mut Configuration) {
-    (configuration.cluster_version, configuration.origin) = (Version::V2, [7; 32]);
-    for (id, named) in &mut configuration.members {
-        *named = member(cluster.incarnation(*id), named.role);
-    }
+/// The id of a cluster that a test founds.
+pub(super) const CLUSTER_ID: ClusterUuid = ClusterUuid::from_bytes([8; 16]);
+
+/// Founds a cluster in a core's empty log.
+pub(super) fn found(raft: &mut Raft) {
+    raft.bootstrap(ClusterId::default(), Bytes::new(), CLUSTER_ID).unwrap();
 }
 
 /// Requests a change to these members, as a joint configuration if the voters change.
@@ -107,7 +108,7 @@ pub(super) fn request_join(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let incarnation = cluster.incarnation(id);
     let incarnations: Vec<Incarnation> =
         cluster.ids().into_iter().map(|id| cluster.incarnation(id)).collect();
-    let protocol = cluster.members[&id].config.max_protocol.max(Version::V2);
+    let protocol = cluster.members[&id].config.max_protocol;
     let raft = cluster.raft(leader).unwrap();
     if raft.configuration().cluster_version.has_static_membership() {
         let others = incarnations.into_iter().filter(|incarnation| incarnation.id != leader);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 
 use super::harness::cluster::{Cluster, config};
-use super::harness::steady::{LEADER, commit, configuration, dynamic_cluster, node, run_ticks, settle};
+use super::harness::steady::{LEADER, commit, configuration, led_cluster, node, run_ticks, settle};
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{
@@ -45,7 +45,7 @@ fn a_log_lookup_distinguishes_compacted_entries_from_absent_entries() {
 
 #[test]
 fn a_wait_for_commits_is_futile_only_without_a_leader() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     assert!(!node(&mut cluster, 1).cannot_catch_up());
     assert!(!node(&mut cluster, 2).cannot_catch_up());
     cluster.cut.insert((LEADER, NodeId(2)));
@@ -62,7 +62,7 @@ fn the_followers_with_the_lowest_ids_count_as_spare_to_the_quorum() {
         (1..=5).filter(|id| node(cluster, *id).is_spare_follower()).collect()
     };
     assert!(spared(&mut Cluster::new(5, config)).is_empty(), "there is no leader");
-    let mut cluster = dynamic_cluster(5);
+    let mut cluster = led_cluster(5);
     assert_eq!(spared(&mut cluster), [2, 3]);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(4));
@@ -74,7 +74,7 @@ fn the_followers_with_the_lowest_ids_count_as_spare_to_the_quorum() {
 
 #[test]
 fn an_idle_leader_needs_no_tick_before_its_next_heartbeat() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     for _ in 0..2 {
         for _ in 0..node(&mut cluster, 1).ticks_until_due() {
             assert!(cluster.network.is_empty());
@@ -89,7 +89,7 @@ fn an_idle_leader_needs_no_tick_before_its_next_heartbeat() {
 #[test]
 fn a_leader_with_unfinished_work_needs_every_tick() {
     let idle = || {
-        let mut cluster = dynamic_cluster(3);
+        let mut cluster = led_cluster(3);
         assert!(node(&mut cluster, 1).ticks_until_due() > 1);
         cluster
     };
@@ -137,7 +137,7 @@ fn nodes_changing_members(cluster: &mut Cluster) -> Vec<u64> {
 
 #[test]
 fn an_uncommitted_configuration_is_a_membership_change_on_the_nodes_that_hold_it() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     assert!(nodes_changing_members(&mut cluster).is_empty());
     let next = Configuration { quota: Some(4096), ..configuration(&mut cluster) };
     node(&mut cluster, 1).propose_configuration(&next).unwrap();
@@ -153,7 +153,7 @@ fn an_uncommitted_configuration_is_a_membership_change_on_the_nodes_that_hold_it
 
 #[test]
 fn joint_consensus_is_a_membership_change_until_a_follower_times_out() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(3));
     commit(&mut cluster, next);
@@ -166,9 +166,9 @@ fn joint_consensus_is_a_membership_change_until_a_follower_times_out() {
 
 #[test]
 fn only_a_sole_leader_without_uncommitted_entries_is_idle() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     assert!((1..=3).all(|id| !node(&mut cluster, id).is_idle_sole_leader()));
-    let mut cluster = dynamic_cluster(1);
+    let mut cluster = led_cluster(1);
     assert!(node(&mut cluster, 1).is_idle_sole_leader());
     node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
     assert!(!node(&mut cluster, 1).is_idle_sole_leader());

@@ -33,21 +33,22 @@ impl Drop for SeedOnPanic {
 
 #[test]
 fn random_faults_break_no_raft_invariant_and_the_cluster_converges() {
-    for_each_seed(sample!(20, WORLDS), |seed| drop(run_with_faults(seed, false, Version::V2)));
+    for_each_seed(sample!(20, WORLDS), |seed| drop(run_with_faults(seed, false, Version::OLDEST_RUNNING)));
 }
 
 /// Disks are lost and replaced, nodes join, voters are removed, and leadership is transferred. Known bugs need all worlds.
 #[test]
 fn membership_changes_under_random_faults_break_no_invariant() {
-    for_each_seed(WORLDS, |seed| drop(run_with_faults(seed, true, Version::V2)));
+    for_each_seed(WORLDS, |seed| drop(run_with_faults(seed, true, Version::OLDEST_RUNNING)));
 }
 
-/// The cluster begins at version 3, and half of its proposals span several indexes.
+/// The logs are stored at each cluster version in turn. Half of the proposals span several indexes.
 #[test]
 fn multi_index_entries_stay_atomic_under_random_faults() {
     let mut spans = 0;
     for_each_seed(sample!(16, WORLDS), |seed| {
-        let committed_entries = run_with_faults(seed, seed % 2 == 1, Version::V3).committed_entries;
+        let stored = Version(1 + (seed / 2 % 6) as u32);
+        let committed_entries = run_with_faults(seed, seed % 2 == 1, stored).committed_entries;
         spans +=
             committed_entries.iter().filter(|entry| entry::log_indexes_spanned(&entry.payload) > 1).count();
     });
@@ -63,10 +64,10 @@ fn for_each_seed(worlds: u64, world: impl FnMut(u64)) {
     (0..worlds).for_each(world);
 }
 
-fn run_with_faults(seed: u64, changes: bool, protocol: Version) -> Cluster {
+fn run_with_faults(seed: u64, changes: bool, stored: Version) -> Cluster {
     let _named = SeedOnPanic(seed);
     let mut rng = Lcg(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5DEE_CE66);
-    let mut cluster = build(&mut rng, seed, protocol);
+    let mut cluster = build(&mut rng, seed, stored);
     cluster.quiet = true;
     let lost = rng.below(150);
     let fault_rate = 1 + rng.below(4);
@@ -86,17 +87,16 @@ fn run_with_faults(seed: u64, changes: bool, protocol: Version) -> Cluster {
     cluster
 }
 
-fn build(rng: &mut Lcg, seed: u64, protocol: Version) -> Cluster {
+fn build(rng: &mut Lcg, seed: u64, stored: Version) -> Cluster {
     let size = [1, 2, 3, 3, 3, 3, 5, 5][rng.below(8)];
     let bounded = rng.per_mille(600);
     let lowest = [LOG_BYTES, 400][rng.below(2)];
     let (entries, window) = (1 + rng.below(8), 1 + rng.below(4));
     let tail_bytes = [0, 60, 500, 100_000][rng.below(4)];
     let slow = rng.per_mille(500);
-    let mut cluster = Cluster::new(size, |id| {
+    let mut cluster = Cluster::stored(stored, size, |id| {
         let mut config = config(id);
         config.seed = seed;
-        config.max_protocol = protocol;
         config.append_entries_max = entries;
         config.inflight_appends_max = window;
         config.append_bytes_max = 200;
@@ -154,7 +154,9 @@ fn check_bound(cluster: &Cluster) {
         let live = (status.snapshot.0 + 1..=status.last.index.0).map(Index);
         let is_configuration = |index: &Index| raft.core.configurations.iter().any(|(at, _)| at == index);
         let payload = |index: Index| log.payload_bytes(index, index);
-        let exempt = live.filter(|index| payload(*index) == 1 || is_configuration(index));
+        let no_op_bytes =
+            [entry::no_op_payload(), entry::named_no_op_payload(0)].map(|no_op| no_op.len() as u64);
+        let exempt = live.filter(|index| no_op_bytes.contains(&payload(*index)) || is_configuration(index));
         let bytes = status.raft_state_bytes - exempt.map(|index| frame_len(payload(index))).sum::<u64>();
         assert!(
             bytes < LOG_BYTES + frame_len(LARGEST),

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
 use super::harness::cluster::{Cluster, config};
-use super::harness::steady::{LEADER, dynamic_cluster, incarnation, node, run_ticks, settle};
+use super::harness::steady::{LEADER, incarnation, led_cluster, node, run_ticks, settle};
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, AppendOutcome, Message, MessageBody, RoleKind, entry};
 
 #[test]
 fn only_a_leader_whose_log_ends_at_the_reported_index_appends_a_no_op() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let last = node(&mut cluster, 1).last_index();
     for (id, reported, expected) in
         [(2, last, last), (1, Index(1), last), (1, last.next(), last), (1, last, last.next())]
@@ -28,7 +28,7 @@ fn only_a_leader_whose_log_ends_at_the_reported_index_appends_a_no_op() {
 #[test]
 fn a_leader_accepts_the_acknowledgement_of_an_unrequested_snapshot_only_after_its_report() {
     let is_accepted = |sender, receiver, beyond_commit| {
-        let mut cluster = dynamic_cluster(3);
+        let mut cluster = led_cluster(3);
         cluster.crash(NodeId(3), 0);
         // The window of node 3 fills, so no append carries the last entries to it.
         for _ in 0..config(LEADER).inflight_appends_max + 2 {
@@ -90,7 +90,7 @@ fn a_damaged_follower_campaigns_only_at_its_second_election_timeout() {
 /// Damages all nodes, so that none accepts a leadership transfer, and returns the leader of each of `ticks` ticks. The leaders take
 /// the nodes in `intact` for intact.
 fn leaders_among_damaged_nodes(intact: &[u64], ticks: usize) -> Vec<Option<NodeId>> {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let mut leaders = Vec::new();
     for _ in 0..ticks {
         for id in 1..=3 {

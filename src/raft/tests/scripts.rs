@@ -26,7 +26,6 @@ scripts! {
         id_of_a_newly_admitted_member_cannot_be_taken_by_another_disk
         join_request_of_an_initial_member_that_has_since_bootstrapped_succeeds
         joiner_is_admitted_sent_a_snapshot_and_promoted
-        lost_member_of_an_old_release_does_not_block_its_own_removal
         new_disk_takes_over_an_id_only_after_the_old_disk_has_timed_out
         quorum_check_of_an_abandoned_request_expires
         removal_is_reported_only_after_joint_consensus_ends
@@ -35,13 +34,6 @@ scripts! {
         request_to_remove_the_leader_is_completed_by_its_successor
         request_without_a_quorum_is_refused_despite_a_long_election_timeout
         transfer_request_makes_the_named_voter_leader
-    }
-    cluster_versions {
-        cluster_version_is_not_raised_while_a_member_runs_an_old_release
-        cluster_version_is_not_raised_while_a_voter_is_down
-        cluster_version_is_raised_after_a_minute_without_an_absent_initial_member
-        cluster_version_is_raised_once_all_members_support_it
-        second_leader_of_a_new_cluster_raises_the_cluster_version_at_once
     }
     commit {
         commit_index_sent_in_an_append_is_not_repeated_by_a_heartbeat

@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{DiskId, Entry, Index, NodeId, Position};
 
-use super::harness::steady::{dynamic_cluster, node, run_ticks, settle};
+use super::harness::steady::{led_cluster, node, run_ticks, settle};
 use super::units::{drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::{Append, AppendOutcome, MessageBody, ProposeError, Raft, entry};
@@ -25,7 +25,7 @@ fn accepted(matched: u64, full: bool) -> MessageBody {
 
 #[test]
 fn a_leader_refuses_a_proposal_that_does_not_fit_on_its_disk() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let leader = node(&mut cluster, 1);
     let last = leader.last_index();
     leader.set_preallocated_bytes(Some(0), false);
@@ -36,7 +36,7 @@ fn a_leader_refuses_a_proposal_that_does_not_fit_on_its_disk() {
 
 #[test]
 fn a_sole_member_adds_no_member_while_its_disk_takes_no_entry() {
-    let mut cluster = dynamic_cluster(1);
+    let mut cluster = led_cluster(1);
     let leader = node(&mut cluster, 1);
     let mut next = Configuration::clone(leader.configuration());
     let address = Some("host:7002".parse().unwrap());
@@ -50,7 +50,7 @@ fn a_sole_member_adds_no_member_while_its_disk_takes_no_entry() {
 
 #[test]
 fn a_new_log_limit_applies_to_the_next_proposal() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let leader = node(&mut cluster, 1);
     let bytes = leader.raft_state_bytes();
     leader.set_log_bound(Some(bytes));
@@ -112,14 +112,14 @@ fn a_follower_with_a_full_disk_accepts_only_older_term_entries_that_fit_its_segm
 #[test]
 fn beside_a_full_follower_a_new_leader_serves_reads_only_if_it_knows_its_log_to_be_committed() {
     for knows_commit in [true, false] {
-        let mut cluster = dynamic_cluster(3);
+        let mut cluster = led_cluster(3);
         node(&mut cluster, 3).set_disk_full(true);
         node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
         run_ticks(&mut cluster, 10);
         cluster.crash(NodeId(1), 0);
         if !knows_commit {
             cluster.crash(NodeId(2), 0);
-            cluster.start(NodeId(2));
+            cluster.start_unchecked(NodeId(2));
             cluster.connect(NodeId(2));
         }
         run_ticks(&mut cluster, 1_000);

@@ -1,14 +1,10 @@
-//! Entries that span several indexes, and the cluster version that allows them. `random` tests them under faults.
+//! Entries that span several indexes. `random` tests them under faults.
 
 use raftmap_storage::types::{Entry, Index, NodeId, Position};
 
 use super::harness::cluster::{Cluster, config};
-use super::members;
 use super::units::{NoStore, follower_of_two, from_leader};
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinerWantedRole};
-use crate::raft::{
-    Append, AppendOutcome, Message, MessageBody, ProposeError, Raft, RaftConfig, Version, entry,
-};
+use crate::raft::{Append, AppendOutcome, Message, MessageBody, Raft, entry};
 
 fn run(cluster: &mut Cluster, ticks: u64) {
     for _ in 0..ticks {
@@ -22,10 +18,9 @@ fn run(cluster: &mut Cluster, ticks: u64) {
     }
 }
 
-/// Three members that have a leader. The third supports protocols up to `third`, the others that or 3.
-fn three_members(third: Version) -> Cluster {
-    let max_protocol = |id: NodeId| if id.0 == 3 { third } else { third.max(Version::V3) };
-    let mut cluster = Cluster::new(3, |id| RaftConfig { max_protocol: max_protocol(id), ..config(id) });
+/// Three members that have a leader.
+fn three_members() -> Cluster {
+    let mut cluster = Cluster::new(3, config);
     cluster.ids().into_iter().for_each(|id| cluster.connect(id));
     run(&mut cluster, 100);
     cluster
@@ -36,70 +31,9 @@ fn leader(cluster: &mut Cluster) -> &mut Raft {
     cluster.raft(id).unwrap()
 }
 
-fn restart(cluster: &mut Cluster, id: NodeId, max_protocol: Version) {
-    cluster.crash(id, usize::MAX);
-    cluster.member(id).config.max_protocol = max_protocol;
-    cluster.start(id);
-    cluster.connect(id);
-}
-
-#[test]
-fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait() {
-    let (mut cluster, upgrade_wait) = (three_members(Version::V2), config(NodeId(1)).upgrade_wait_ticks());
-    let version_after = |cluster: &mut Cluster, ticks| {
-        run(cluster, ticks);
-        let raft = leader(cluster);
-        let version = raft.configuration().cluster_version;
-        assert_eq!(raft.free_span_bytes() > 0, version == Version::V3);
-        let refusal = raft.propose(entry::multi_write_span_payload(2, b"")).err();
-        assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
-        version
-    };
-    assert_eq!(version_after(&mut cluster, upgrade_wait + 100), Version::V2);
-    restart(&mut cluster, NodeId(3), Version::V3);
-    assert_eq!(version_after(&mut cluster, upgrade_wait - 100), Version::V2);
-    cluster.crash(NodeId(3), usize::MAX);
-    assert_eq!(
-        version_after(&mut cluster, upgrade_wait + 100),
-        Version::V2,
-        "it may be rolled back just now"
-    );
-    restart(&mut cluster, NodeId(3), Version::V3);
-    assert_eq!(version_after(&mut cluster, upgrade_wait + 100), Version::V3);
-}
-
-#[test]
-fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
-    let mut cluster = three_members(Version::V3);
-    cluster.join(NodeId(4), None);
-    cluster.member(NodeId(4)).config.max_protocol = Version::V2;
-    let join = AdminRequest::Join(members::joiner(&cluster, NodeId(4), JoinerWantedRole::Copy));
-    let raft = leader(&mut cluster);
-    assert_eq!(raft.configuration().cluster_version, Version::V3);
-    assert_eq!(raft.admin_request(&join), Err(AdminError::Older { ids: vec![NodeId(4)] }));
-}
-
-#[test]
-fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
-    let upgrade_wait = config(NodeId(1)).upgrade_wait_ticks();
-    let version_after = |cluster: &mut Cluster, ticks| {
-        run(cluster, ticks);
-        leader(cluster).configuration().cluster_version
-    };
-    assert_eq!(version_after(&mut three_members(Version::V4), 0), Version::V4, "a new cluster does not wait");
-    for old in [Version::V2, Version::V3] {
-        let mut cluster = three_members(old);
-        [1, 2].into_iter().for_each(|id| restart(&mut cluster, NodeId(id), Version::V4));
-        assert_eq!(version_after(&mut cluster, upgrade_wait + 100), old);
-        restart(&mut cluster, NodeId(3), Version::V4);
-        assert_eq!(version_after(&mut cluster, upgrade_wait - 100), old);
-        assert_eq!(version_after(&mut cluster, 200), Version::V4);
-    }
-}
-
 #[test]
 fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
-    let mut cluster = three_members(Version::V3);
+    let mut cluster = three_members();
     let id = cluster.leader().unwrap();
     let from = cluster.incarnation(NodeId(id.0 % 3 + 1));
     let last = leader(&mut cluster).propose(entry::multi_write_span_payload(3, b"")).unwrap();
@@ -116,7 +50,7 @@ fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
 
 #[test]
 fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
-    let mut cluster = three_members(Version::V3);
+    let mut cluster = three_members();
     let deposed = cluster.leader().unwrap();
     let lost = [(); 3].map(|()| leader(&mut cluster).propose(entry::command_payload(b"lost")).unwrap())[2];
     cluster.process_ready(deposed);
@@ -135,7 +69,7 @@ fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
 
 #[test]
 fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
-    let mut cluster = three_members(Version::V3);
+    let mut cluster = three_members();
     let raft = leader(&mut cluster);
     raft.core.config.log_bytes_max = Some(4_000);
     while let Some(body_len) =

@@ -3,13 +3,13 @@
 use raftmap_storage::types::{NodeId, Term};
 
 use super::harness::cluster::{Cluster, config, disk_id};
-use super::harness::steady::{LEADER, dynamic_cluster, incarnation, node, run_ticks, settle};
+use super::harness::steady::{LEADER, incarnation, led_cluster, node, run_ticks, settle};
 use crate::raft::{Incarnation, ReadStamp, RoleKind};
 
 #[test]
 fn a_stamp_confirms_a_read_only_if_its_follower_and_the_leader_are_a_quorum() {
     for (voters, is_quorum) in [(3, true), (4, false), (5, false)] {
-        let mut cluster = dynamic_cluster(voters);
+        let mut cluster = led_cluster(voters);
         let stamp = node(&mut cluster, 2).read_stamp().unwrap();
 
         let leader = node(&mut cluster, 1);
@@ -21,7 +21,7 @@ fn a_stamp_confirms_a_read_only_if_its_follower_and_the_leader_are_a_quorum() {
 
 #[test]
 fn a_stamp_of_another_term_disk_or_node_confirms_nothing() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     let stamp = node(&mut cluster, 2).read_stamp().unwrap();
     let on_another_disk = Incarnation { disk: disk_id(NodeId(2), 2), ..stamp.voter };
 
@@ -37,11 +37,11 @@ fn a_stamp_of_another_term_disk_or_node_confirms_nothing() {
 
 #[test]
 fn a_node_gives_a_stamp_only_once_it_has_heard_from_a_leader() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     assert_eq!(node(&mut cluster, 1).read_stamp(), None);
 
     cluster.crash(NodeId(2), 0);
-    cluster.start(NodeId(2));
+    cluster.start_unchecked(NodeId(2));
     assert_eq!(node(&mut cluster, 2).read_stamp(), None);
 
     run_ticks(&mut cluster, 3);

@@ -1,11 +1,10 @@
 //! Nodes that must not start another term, and a term that must not go back.
 
-use bytes::Bytes;
-use raftmap_storage::types::{ClusterId, Index, NodeId, Term};
+use raftmap_storage::types::{Index, NodeId, Term};
 
 use super::harness::cluster::config;
-use super::units::{NoStore, drain_messages, follower_of_two, from_leader, restored};
-use crate::raft::entry::BootstrapEntry;
+use super::members::found;
+use super::units::{NoStore, drain_messages, follower_of_two, from_leader, restored, started};
 use crate::raft::message::TERM_MAX;
 use crate::raft::{MessageBody, PersistedRaftState, Raft, RoleKind};
 
@@ -19,7 +18,7 @@ fn role_and_term(raft: &Raft) -> (RoleKind, Term) {
 
 /// A node that has just won the pre-vote for `term`.
 fn candidate(term: Term) -> Raft {
-    let mut raft = Raft::new(config(NodeId(1)), restored(&[1], term.0 - 1)).unwrap();
+    let mut raft = started(restored(&[1], term.0 - 1));
     (0..TIMEOUTS).for_each(|_| raft.tick());
     from_leader(&mut raft, term.0, MessageBody::PreVoteReply { granted: true });
     assert_eq!(role_and_term(&raft), (RoleKind::Candidate, term));
@@ -59,12 +58,11 @@ fn a_follower_obeys_timeout_now_only_from_its_known_leader() {
 }
 
 #[test]
-fn bootstrapping_after_a_heartbeat_keeps_the_known_term_and_leader() {
+fn bootstrapping_after_a_heartbeat_keeps_the_known_term() {
     let mut raft = Raft::new(config(NodeId(1)), PersistedRaftState::default()).unwrap();
     from_leader(&mut raft, 5, HEARTBEAT);
     drain_messages(&mut raft);
-    let voters = [NodeId(1), NodeId(2)].into();
-    raft.bootstrap(&BootstrapEntry { cluster: ClusterId::default(), voters, limits: Bytes::new() }).unwrap();
+    found(&mut raft);
     let status = raft.status();
-    assert_eq!((status.term, status.leader, status.last.index), (Term(5), Some(NodeId(2)), Index(1)));
+    assert_eq!((status.term, status.leader, status.last.index), (Term(5), None, Index(2)));
 }

@@ -4,7 +4,7 @@ use raftmap_storage::types::{Index, NodeId};
 
 use super::harness::cluster::{Cluster, config};
 use super::harness::steady::{
-    LEADER, UNRESPONSIVE_TICKS, dynamic_cluster, elect, incarnation, node, run_ticks, settle,
+    LEADER, UNRESPONSIVE_TICKS, elect, incarnation, led_cluster, node, run_ticks, settle,
 };
 use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::request::{AdminError, AdminRequest};
@@ -13,7 +13,7 @@ use crate::raft::{MessageBody, ToleratedVoterFailures, Version, entry};
 
 #[test]
 fn a_fault_tolerance_check_is_valid_only_for_its_leader_and_term() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     assert_eq!(node(&mut cluster, 2).start_voter_liveness_check(), None);
     let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     settle(&mut cluster);
@@ -40,8 +40,12 @@ fn a_voter_that_never_responded_adds_no_fault_tolerance() {
 
 #[test]
 fn a_reconnected_voter_adds_fault_tolerance_only_after_it_accepts_a_probe() {
-    let mut cluster = dynamic_cluster(3);
-    node(&mut cluster, 1).on_peer_connected(incarnation(3), Version::V1, ([127, 0, 0, 1], 7000).into());
+    let mut cluster = led_cluster(3);
+    node(&mut cluster, 1).on_peer_connected(
+        incarnation(3),
+        Version::OLDEST_RUNNING,
+        ([127, 0, 0, 1], 7000).into(),
+    );
     let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     cluster.process_ready(LEADER);
     let at = cluster.network.iter().position(|sent| matches!(sent.message.body, MessageBody::Append(_)));
@@ -68,7 +72,7 @@ fn a_follower_confirms_a_voter_check_only_with_the_round_the_entries_and_a_worki
 
 #[test]
 fn a_leader_adds_fault_tolerance_only_after_its_sync_of_the_committed_entries() {
-    let mut cluster = dynamic_cluster(3);
+    let mut cluster = led_cluster(3);
     cluster.member(LEADER).held = true;
     node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
     settle(&mut cluster);

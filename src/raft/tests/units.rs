@@ -8,11 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::types::{
-    Entry, EntryMeta, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, StaticMembership, Term,
-    frame_len,
+    Entry, EntryMeta, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term, frame_len,
 };
 
-use super::harness::cluster::{config, disk_id};
+use super::harness::cluster::{config, configuration_of_voters, disk_id, skip_startup_check};
 use crate::raft::config::{PersistedRaftState, RaftConfigError};
 use crate::raft::disk::DurabilityTracker;
 use crate::raft::entry::VOTERS_MAX;
@@ -22,7 +21,7 @@ use crate::raft::role::progress::{AppendRejectionEffect, FollowerProgress, Repli
 use crate::raft::role::read_index::UnconfirmedReads;
 use crate::raft::{
     Append, AppendOutcome, BatchNumber, EvictedEntries, EvictedReadError, Incarnation, Message, MessageBody,
-    Outbound, Raft, RaftConfig, ReadId, entry,
+    Outbound, Raft, RaftConfig, ReadId, Version, entry,
 };
 
 const IN_TERM_1: HardState = HardState { term: Term(1), vote: None };
@@ -102,9 +101,11 @@ fn an_invalid_raft_config_is_refused_with_its_reason() {
 pub(super) fn restored(terms: &[u64], term: u64) -> PersistedRaftState {
     let log = terms.iter().map(|term| EntryMeta { term: Term(*term), payload_len: 10 }).collect();
     let tail = terms.iter().zip(1..).map(|(term, index)| entry_of_size(index, *term, 10)).collect();
+    let configuration = configuration_of_voters(Version::OLDEST_RUNNING, &[NodeId(1), NodeId(2)].into());
     PersistedRaftState {
         hard_state: HardState { term: Term(term), vote: None },
-        membership: StaticMembership { voters: [NodeId(1), NodeId(2)].into() },
+        membership: configuration.membership(),
+        configurations: vec![(Index(0), configuration.into())],
         log,
         tail,
         ..PersistedRaftState::default()
@@ -149,7 +150,7 @@ fn committed_entries_are_delivered_after_a_failed_log_read_is_retried() {
     restored.membership.voters = [NodeId(1)].into();
     restored.tail.clear();
     restored.sealed_through = Index(3);
-    let mut raft = Raft::new(config(NodeId(1)), restored).unwrap();
+    let mut raft = started(restored);
     raft.tick(); // alone, it leads at once
     let mut store = Store((1..=3).map(|index| entry_of_size(index, 1, 10)).collect());
     let number = raft.ready(&mut store).unwrap().batch.unwrap().0;
@@ -163,7 +164,16 @@ fn committed_entries_are_delivered_after_a_failed_log_read_is_retried() {
 
 pub(super) fn follower_of_two(terms: &[u64], tail_bytes: usize) -> Raft {
     let restored = restored(terms, *terms.last().unwrap());
-    Raft::new(RaftConfig { tail_bytes, ..config(NodeId(1)) }, restored).unwrap()
+    let mut raft = Raft::new(RaftConfig { tail_bytes, ..config(NodeId(1)) }, restored).unwrap();
+    skip_startup_check(&mut raft);
+    raft
+}
+
+/// Node 1 on this state, past its startup check.
+pub(super) fn started(restored: PersistedRaftState) -> Raft {
+    let mut raft = Raft::new(config(NodeId(1)), restored).unwrap();
+    skip_startup_check(&mut raft);
+    raft
 }
 
 /// Syncs every batch, and returns all messages that the core sends.

@@ -12,8 +12,9 @@ use raftmap_storage::types::{
 use super::disk::{Disk, Queue, at_each_index, frames};
 use crate::raft::Version;
 use crate::raft::log::EntryBatchLimits;
-use crate::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
+use crate::raft::membership::configuration::{Address, Configuration, Role, WILDCARD_DISK_ID};
 use crate::raft::message::AppendOutcome;
+use crate::raft::tests::members::member;
 use crate::raft::{
     Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft, RaftConfig, ReadId,
     ReadIndexError, Ready, RoleKind, entry,
@@ -46,8 +47,8 @@ pub(in crate::raft::tests) struct Member {
 
 #[derive(Debug, Default)]
 pub(in crate::raft::tests) struct Cluster {
-    /// The voters of the bootstrap entry.
-    initial_members: BTreeSet<NodeId>,
+    /// The configuration that is in effect at the start of the log. It has no entry, and so takes no index.
+    initial: Option<Arc<Configuration>>,
     pub(in crate::raft::tests) members: BTreeMap<NodeId, Member>,
     pub(in crate::raft::tests) network: VecDeque<Envelope>,
     /// Partitioned links.
@@ -81,7 +82,7 @@ pub(in crate::raft::tests) fn config(id: NodeId) -> RaftConfig {
         id,
         disk: disk_id(id, 1),
         start: NodeRunId::default(),
-        max_protocol: Version::V1,
+        max_protocol: Version::OLDEST_RUNNING,
         addresses: (1..=9).map(|id| (NodeId(id), address(NodeId(id)))).collect(),
         tick_ms: 10,
         election_ticks: (10, 20),
@@ -112,7 +113,27 @@ pub(in crate::raft::tests) fn disk_id(id: NodeId, count: u8) -> DiskId {
     DiskId(bytes)
 }
 
-/// The disk of an initial member after its bootstrap.
+/// The configuration of these voters, each on its first disk, as a log of `cluster_version` has it.
+pub(in crate::raft::tests) fn configuration_of_voters(
+    cluster_version: Version,
+    voters: &BTreeSet<NodeId>,
+) -> Configuration {
+    let without_disks = Configuration::from_bootstrap_voters(voters);
+    if cluster_version.has_static_membership() {
+        return without_disks;
+    }
+
+    let voter = |&id: &NodeId| (id, member(Incarnation { id, disk: disk_id(id, 1) }, Role::Voter));
+    let members = voters.iter().map(voter).collect();
+    Configuration { cluster_version, origin: [7; 32], members, ..without_disks }
+}
+
+/// Lets a core that has just started take part at once, without the greetings of its peers.
+pub(in crate::raft::tests) fn skip_startup_check(raft: &mut Raft) {
+    raft.core.greetings = Default::default();
+}
+
+/// The disk of an initial member, which holds the bootstrap entry.
 fn bootstrapped_disk(voters: &BTreeSet<NodeId>) -> Disk {
     let cluster = Default::default();
     let bootstrap = entry::BootstrapEntry { cluster, voters: voters.clone(), limits: Bytes::new() };
@@ -125,9 +146,20 @@ fn bootstrapped_disk(voters: &BTreeSet<NodeId>) -> Disk {
 }
 
 impl Cluster {
+    /// Voters whose log takes writes.
     pub(in crate::raft::tests) fn new(size: u64, config: impl Fn(NodeId) -> RaftConfig) -> Self {
+        Self::stored(Version::OLDEST_RUNNING, size, config)
+    }
+
+    /// Voters that start on a stored log of `cluster_version`.
+    pub(in crate::raft::tests) fn stored(
+        cluster_version: Version,
+        size: u64,
+        config: impl Fn(NodeId) -> RaftConfig,
+    ) -> Self {
         let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
-        let mut cluster = Self { initial_members: voters.clone(), ..Self::default() };
+        let initial = Some(Arc::new(configuration_of_voters(cluster_version, &voters)));
+        let mut cluster = Self { initial, ..Self::default() };
         for id in &voters {
             let member = Member {
                 config: config(*id),
@@ -142,9 +174,7 @@ impl Cluster {
             cluster.members.insert(*id, member);
         }
         for id in voters {
-            cluster.start(id);
-            // An initial member's disk is new, so it needs no startup check.
-            cluster.member(id).raft.as_mut().unwrap().core.greetings = Default::default();
+            cluster.start_unchecked(id);
         }
         cluster
     }
@@ -180,10 +210,8 @@ impl Cluster {
 
     /// The configuration in effect after these entries, which start at index 1.
     pub(in crate::raft::tests) fn configuration_of(&self, content: &[Entry]) -> Arc<Configuration> {
-        configurations(content).last().map_or_else(
-            || Arc::new(Configuration::from_bootstrap_voters(&self.initial_members)),
-            |(_, configuration)| configuration,
-        )
+        let newest = configurations(content).last().map(|(_, configuration)| configuration);
+        newest.or_else(|| self.initial.clone()).unwrap()
     }
 
     /// The newest configuration that a member would find after a crash.
@@ -218,7 +246,7 @@ impl Cluster {
         if let Some(before) = self.members.insert(id, member) {
             self.lost.insert(Incarnation { id, disk: before.config.disk }, before.disk);
         }
-        self.start(id);
+        self.start_unchecked(id);
     }
 
     pub(in crate::raft::tests) fn ids(&self) -> Vec<NodeId> {
@@ -237,15 +265,27 @@ impl Cluster {
         self.trace.push(line);
     }
 
+    /// Starts a member from its disk, without the startup check.
+    pub(in crate::raft::tests) fn start_unchecked(&mut self, id: NodeId) {
+        self.start(id);
+        skip_startup_check(self.raft(id).unwrap());
+    }
+
     /// Starts a member from its disk.
     pub(in crate::raft::tests) fn start(&mut self, id: NodeId) {
-        let late = self.members[&id].late;
-        let voters = if late { BTreeSet::new() } else { self.initial_members.clone() };
-        let base = self.members[&id].disk.base();
-        let snapshot = self
-            .files
-            .get(&(base.index, base.term))
-            .map(|content| (base.index, self.configuration_of(content)));
+        let Member { late, disk, .. } = &self.members[&id];
+        let base = disk.base();
+        let at_base = (!late || disk.snapshot.is_some()).then(|| self.snapshot_configuration(id));
+
+        // As in a driver, the voters of version 1 come without a configuration.
+        let membership = match (&at_base, disk.log.first()) {
+            (Some(configuration), _) => configuration.membership(),
+            (None, Some(_)) => StaticMembership { voters: [id].into() },
+            (None, None) => StaticMembership::default(),
+        };
+        let at_base = at_base.filter(|configuration| configuration.cluster_version.has_dynamic_membership());
+        let at_base = at_base.map(|configuration| (base.index, configuration));
+
         let member = self.members.get_mut(&id).unwrap();
         member.config.start.count += 1;
         let tail_bytes = member.config.tail_bytes;
@@ -260,8 +300,8 @@ impl Cluster {
         let restored = PersistedRaftState {
             hard_state: member.disk.hard_state,
             snapshot: member.disk.snapshot,
-            membership: StaticMembership { voters },
-            configurations: snapshot.into_iter().chain(configurations(&member.disk.log)).collect(),
+            membership,
+            configurations: at_base.into_iter().chain(configurations(&member.disk.log)).collect(),
             leaderships: member.disk.log.iter().filter_map(crate::raft::Leadership::of_no_op).collect(),
             log: member.disk.metas(),
             tail,

@@ -7,7 +7,8 @@
 //! | command | does |
 //! |---|---|
 //! | `cluster 3 [knob=value …] [n3.knob=value …]` | new members, each with the bootstrap entry |
-//! | `founded 3 [knob=value …]` | the same, led by n1, with disk ids |
+//! | `founded 3 [knob=value …]` | the same, led by n1, which has committed a configuration at index 3 |
+//! | …, the knob `stored=4` | the cluster version of their logs; default 6 |
 //! | …, the knob `map=100` | bytes of a snapshot for each entry; default 0 |
 //! | `restore n1 log=1,1,2 [term=3] [vote=n2] [snapshot=2]` | a member with this disk: one term an entry |
 //! | `campaign n1` | ticks it until it asks for votes |
@@ -21,15 +22,16 @@
 //! | `deliver n1->n2 [count]`, `drop n1->n2 [count]` | the next (default: all) messages of a link |
 //! | `cut n1 n2`, `cut n1`, `heal` | links down, both ways; all up again |
 //! | `hold n1`, `sync n1 [count]`, `release n1` | syncs end on command; the next; by themselves |
-//! | `crash n1`, `restart n1`, `lose n1 3 [term=2]` | stops; starts; its disk loses the entries above 3, and the later terms and votes |
+//! | `restart n1 [checked]` | starts it, with the startup check only if `checked` |
+//! | `crash n1`, `lose n1 3 [term=2]` | stops; its disk loses the entries above 3, and the later terms and votes |
 //! | `snapshot n1` | publishes a snapshot of what is applied |
 //! | `transfer n1->n3 [fail] [unheard] [early]` | its snapshot arrives, or as described below |
 //! | `inject n2->n1 t5 heartbeat …` | delivers a forged message |
 //! | `join n4 [n1]` | starts a node on a new disk: empty, or with what n1 has applied |
-//! | `found n1` | its empty log begins, with all nodes as voters |
-//! | `change n1 disks`, `change n1 n4?`, `change n1 -n3` | asks for another configuration |
+//! | `found n1` | founds a cluster in its empty log |
+//! | `change n1`, `change n1 n4?`, `change n1 -n3` | asks for another configuration |
 //! | `connect n1` | connects it to all running nodes |
-//! | `met n1 n2 [speaks=2]` | n1 gets a hello from n2 |
+//! | `met n1 n2 [speaks=7]` | n1 gets a hello from n2 |
 //! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 requests to join, as if its log were `empty`, or from elsewhere |
 //! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | an operator's requests |
 //! | `check_voters n1`, `tolerance n1` | begins a count of the voters; shows its result |
@@ -42,20 +44,19 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_storage::types::{ClusterId, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
 
 use super::cluster::{Cluster, Envelope, address, config, disk_id};
 use super::disk::{Disk, Queue};
 use super::trace::{describe, describe_configuration, role};
 use crate::raft::Version;
 use crate::raft::entry;
-use crate::raft::membership::configuration::{Configuration, Role};
+use crate::raft::membership::configuration::Role;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::message::AppendOutcome;
-use crate::raft::tests::members::{joiner, member, record_disk_ids, request_change};
+use crate::raft::tests::members::{found, joiner, member, request_change};
 use crate::raft::{Append, Incarnation, Message, MessageBody, NodeRunId, PeerReplicationState, RoleKind};
 
 /// Runs `src/raft/testscripts/{name}.txt`; `name` includes the folder.
@@ -120,7 +121,11 @@ impl<'a> CommandArgs<'a> {
 
     /// The protocol version that a node announces.
     fn max_protocol(&self) -> Version {
-        Version(self.named.get("speaks").map_or(2, |cluster_version| cluster_version.parse().unwrap()))
+        self.version("speaks")
+    }
+
+    fn version(&self, name: &str) -> Version {
+        self.named.get(name).map_or(Version::OLDEST_RUNNING, |version| Version(version.parse().unwrap()))
     }
 
     fn has(&self, word: &str) -> bool {
@@ -148,7 +153,7 @@ fn command(cluster: &mut Cluster, line: &str) {
         "cluster" => start_cluster(cluster, &args),
         "founded" => {
             start_cluster(cluster, &args);
-            for line in ["elect n1", "change n1 disks", "settle", "tick n1 3", "settle"] {
+            for line in ["elect n1", "change n1", "settle", "tick n1 3", "settle"] {
                 command(cluster, line);
             }
             cluster.trace.clear();
@@ -193,7 +198,8 @@ fn command(cluster: &mut Cluster, line: &str) {
             cluster.process_ready(node(args.get(1)));
         }
         "crash" => cluster.crash(node(args.get(1)), 0),
-        "restart" => cluster.start(node(args.get(1))),
+        "restart" if args.has("checked") => cluster.start(node(args.get(1))),
+        "restart" => cluster.start_unchecked(node(args.get(1))),
         "lose" => lose_synced_data(cluster, &args),
         "snapshot" => {
             cluster.snapshot(node(args.get(1)));
@@ -202,10 +208,8 @@ fn command(cluster: &mut Cluster, line: &str) {
         "inject" => inject(cluster, &args),
         "join" => cluster.join(node(args.get(1)), args.plain.get(2).map(|from| node(from))),
         "found" => {
-            let (id, voters) = (node(args.get(1)), cluster.ids().into_iter().collect());
-            let bootstrap =
-                entry::BootstrapEntry { cluster: ClusterId::default(), voters, limits: Bytes::new() };
-            cluster.raft(id).unwrap().bootstrap(&bootstrap).unwrap();
+            let id = node(args.get(1));
+            found(cluster.raft(id).unwrap());
             cluster.process_ready(id);
         }
         "change" => change(cluster, &args),
@@ -242,7 +246,7 @@ fn command(cluster: &mut Cluster, line: &str) {
 }
 
 fn start_cluster(cluster: &mut Cluster, args: &CommandArgs<'_>) {
-    *cluster = Cluster::new(args.get(1).parse().unwrap(), |id| {
+    *cluster = Cluster::stored(args.version("stored"), args.get(1).parse().unwrap(), |id| {
         let mut config = config(id);
         let own = format!("n{id}.");
         for (knob, value) in &args.named {
@@ -252,7 +256,7 @@ fn start_cluster(cluster: &mut Cluster, args: &CommandArgs<'_>) {
                 None => knob,
             };
             match knob {
-                "another's" | "map" => {}
+                "another's" | "map" | "stored" => {}
                 "entries" => config.append_entries_max = value,
                 "bytes" => config.append_bytes_max = value,
                 "window" => config.inflight_appends_max = value,
@@ -287,7 +291,7 @@ fn restore(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     let member = cluster.member(id);
     member.disk = Disk { hard_state: HardState { term, vote }, snapshot, log, ..Disk::default() };
     member.queue = Queue::new();
-    cluster.start(id);
+    cluster.start_unchecked(id);
 }
 
 fn campaign(cluster: &mut Cluster, id: NodeId) {
@@ -336,7 +340,7 @@ fn propose(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     cluster.process_ready(id);
 }
 
-/// `change n1 disks` records the initial voters' disk ids. `n4?` adds a joiner, `n4?n3` one that replaces n3, and `(n4)` a
+/// `change n1` repeats the configuration. `n4?` adds a joiner, `n4?n3` one that replaces n3, and `(n4)` a
 /// learner. `-n3` removes a member.
 fn change(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     let id = node(args.get(1));
@@ -344,8 +348,6 @@ fn change(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     for word in &args.plain[2..] {
         if let Some(gone) = word.strip_prefix('-') {
             next.members.remove(&node(gone));
-        } else if *word == "disks" {
-            record_disk_ids(cluster, &mut next);
         } else {
             let (name, role) = match word.split_once('?') {
                 Some((name, other)) => {
@@ -528,8 +530,7 @@ fn inject(cluster: &mut Cluster, args: &CommandArgs<'_>) {
                 true => SnapshotId { position, length: 0, digest: [0; 32] },
                 false => cluster.add_file(content),
             };
-            let configuration =
-                Arc::new(Configuration::from_bootstrap_voters(&cluster.ids().into_iter().collect()));
+            let configuration = cluster.configuration_of(&[]);
             MessageBody::InstallSnapshot { snapshot, configuration }
         }
         "TimeoutNow" => MessageBody::TimeoutNow,

@@ -5,8 +5,8 @@ use raftmap_storage::types::NodeId;
 use super::cluster::{Cluster, address, config, disk_id};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
-use crate::raft::tests::members::{record_disk_ids, request_change};
-use crate::raft::{Incarnation, Raft, RaftConfig, RoleKind, Version};
+use crate::raft::tests::members::request_change;
+use crate::raft::{Incarnation, Raft, RoleKind, Version};
 
 pub(in crate::raft::tests) const LEADER: NodeId = NodeId(1);
 /// Ticks after which a leader no longer counts a silent follower as heard: three quorum checks.
@@ -50,20 +50,18 @@ pub(in crate::raft::tests) fn elect(cluster: &mut Cluster) {
     assert_eq!(cluster.leader(), Some(LEADER));
 }
 
-/// A cluster at cluster version 1. It stays there, because its members have exchanged no hellos.
-pub(in crate::raft::tests) fn static_cluster(size: u64, max_protocol: Version) -> Cluster {
-    let mut cluster = Cluster::new(size, |id| RaftConfig { max_protocol, ..config(id) });
+/// A cluster whose leader takes writes.
+pub(in crate::raft::tests) fn led_cluster(size: u64) -> Cluster {
+    let mut cluster = Cluster::new(size, config);
     elect(&mut cluster);
     cluster
 }
 
-/// A cluster at cluster version 2.
-pub(in crate::raft::tests) fn dynamic_cluster(size: u64) -> Cluster {
-    let mut cluster = static_cluster(size, Version::V1);
-    let mut next = configuration(&mut cluster);
-    record_disk_ids(&cluster, &mut next);
-    commit(&mut cluster, next);
-    run_ticks(&mut cluster, 3);
+/// A cluster with a leader, on a stored log of `cluster_version`. The voters in `down` have not started.
+pub(in crate::raft::tests) fn stored_cluster(cluster_version: Version, size: u64, down: &[u64]) -> Cluster {
+    let mut cluster = Cluster::stored(cluster_version, size, config);
+    down.iter().for_each(|id| cluster.crash(NodeId(*id), 0));
+    elect(&mut cluster);
     cluster
 }
 
@@ -104,7 +102,7 @@ pub(in crate::raft::tests) fn request_twice(
 pub(in crate::raft::tests) fn newcomer(id: u64) -> JoinRequest {
     JoinRequest {
         incarnation: incarnation(id),
-        max_protocol: Version::V2,
+        max_protocol: Version::OLDEST_RUNNING,
         address: address(NodeId(id)),
         wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,
