@@ -17,6 +17,7 @@
 //!   their own.
 //! - If a server's CA is unknown, the error names the server's cluster, so that an operator can find the mistake.
 
+use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,34 +57,40 @@ const TLS_ALERT_ERROR_CODES: Range<u64> = 0x100..0x200;
 /// The application protocol of a connection, negotiated by ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Alpn {
-    /// Node to node. Both sides send their hello before either refuses.
+    /// Node to node.
     Peer,
-    /// Node to node, as in versions 0.1.0 and 0.2.0: the accepting side refuses without sending its own hello.
-    LegacyPeer,
+    /// Node to node, in a protocol that this node does not speak. It is negotiated only so that the connection can be
+    /// closed with a reason: a failed negotiation would tell the other node nothing but the number of a TLS alert.
+    ObsoletePeer,
     /// Client (or node as a client) to node.
     Client,
 }
 
 impl Alpn {
     /// All protocols, in the order in which a server prefers them.
-    const ALL: [Alpn; 3] = [Alpn::Peer, Alpn::LegacyPeer, Alpn::Client];
+    const ALL: [Alpn; 3] = [Alpn::Peer, Alpn::ObsoletePeer, Alpn::Client];
 
     /// Returns the protocol's identifier in the handshake.
     fn name(self) -> &'static [u8] {
         match self {
             Alpn::Peer => b"raftmap-peer/2",
-            Alpn::LegacyPeer => b"raftmap-peer/1",
+            Alpn::ObsoletePeer => b"raftmap-peer/1",
             Alpn::Client => b"raftmap-client/1",
         }
     }
 
-    /// Returns the identifiers that a side offers when it dials with this protocol, including the fallback for older
-    /// peers.
+    /// Returns the identifiers that a side offers when it dials with this protocol, in order of preference.
     fn offered(self) -> Vec<Vec<u8>> {
         match self {
-            Alpn::Peer => vec![self.name().to_vec(), Alpn::LegacyPeer.name().to_vec()],
-            Alpn::LegacyPeer | Alpn::Client => vec![self.name().to_vec()],
+            Alpn::Peer => vec![self.name().to_vec(), Alpn::ObsoletePeer.name().to_vec()],
+            Alpn::ObsoletePeer | Alpn::Client => vec![self.name().to_vec()],
         }
+    }
+}
+
+impl fmt::Display for Alpn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.name().escape_ascii().fmt(f)
     }
 }
 
@@ -522,7 +529,7 @@ fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
 mod tests {
     use super::*;
 
-    /// The standard verifier is that of every Redis listener, and of the QUIC port of earlier releases.
+    /// The standard verifier is that of every Redis listener.
     #[test]
     fn a_restricted_client_passes_only_the_raftmap_verifier_and_only_with_a_trusted_ca() {
         let ours = crate::Authority::new().unwrap();

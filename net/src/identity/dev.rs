@@ -188,7 +188,7 @@ fn check_private_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
 }
 
 /// Locates the development identity's directory and creates it.
-pub(super) fn dev_certificates_dir() -> Result<PathBuf, IdentityError> {
+fn dev_certificates_dir() -> Result<PathBuf, IdentityError> {
     if let Some(dir) = path_from_env("RAFTMAP_DEV_DIR") {
         files::make_dir(&dir)?;
         return Ok(dir);

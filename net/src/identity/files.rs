@@ -113,11 +113,6 @@ pub(super) fn lock_file(
     Ok(file)
 }
 
-/// Returns whether the exclusive lock of [`lock_file`] is held on the file at `path`.
-pub(super) fn is_locked(path: &Path) -> bool {
-    open_file(path).is_ok_and(|file| fs2::FileExt::try_lock_shared(&*file).is_err())
-}
-
 /// Fails if any of `files` exists. Called before the first write, so that no partial identity is left.
 pub(super) fn ensure_absent(dir: &Path, files: &[&str]) -> Result<(), IdentityError> {
     match files.iter().map(|file| dir.join(file)).find(|path| path.exists()) {

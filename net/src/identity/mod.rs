@@ -44,7 +44,6 @@
 mod advice;
 mod authority;
 mod dev;
-mod dev_names;
 mod exchange;
 mod files;
 mod fingerprint;
@@ -68,7 +67,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
 pub use dev::{dev_identity, dev_identity_beside, is_loopback};
-pub use dev_names::{record_dev_cluster_id_at_port, recorded_dev_cluster_id_at_port};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
 pub(crate) use name::certificate_claims_restricted_rights;

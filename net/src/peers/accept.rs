@@ -14,8 +14,7 @@
 //! transport: `shared.node` is its id, `shared.trust` holds its current certificate, CAs and revoked keys, and
 //! `shared.handler` has the callbacks by which the node judges its peers.
 //!
-//! Who may connect as a peer depends on the membership. If members can change, every other node of the cluster may. If
-//! the membership is *fixed*, only the smaller id of two configured peers dials.
+//! Every other node of the cluster may connect as a peer, because it may know a newer configuration.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -110,7 +109,7 @@ async fn accept_handshake_and_admit(
     let Some(connection) = complete_handshake(&shared, incoming).await else { return };
 
     match check_certificate(&shared, &connection) {
-        Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
+        Ok((alpn @ (Alpn::Peer | Alpn::ObsoletePeer), certified)) => {
             admit_peer(&shared, connection, alpn, &certified, presented).await;
         }
         Ok((Alpn::Client, certified)) => {
@@ -172,23 +171,15 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
     }
 
     let trouble = "it dials in, but one side rejects the other's certificate: both need the same secret, or certificates from it";
-    let now = Instant::now();
 
     // The handshake has proved no node id, so only the address can show that a peer has dialled.
     let has_this_address =
         |link: &&Arc<LinkToPeer>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
     let link = shared.links.read().values().find(has_this_address).cloned();
     match link {
-        Some(link) => {
-            // Keep the cause for the node's status reports, but only under a fixed membership. Otherwise this node
-            // dials the peer too, and that dial records a more exact cause.
-            if !shared.handler.members_may_change() {
-                shared.failed_handshakes.record(addr, trouble, now);
-            }
-            link.log_connection_error(trouble.into());
-        }
+        Some(link) => link.log_connection_error(trouble.into()),
         None => {
-            let should_log = shared.failed_handshakes.should_log_stranger(now);
+            let should_log = shared.failed_handshakes.should_log_stranger(Instant::now());
             if should_log {
                 tracing::warn!(
                     target: "raftmap_net::peers::accept",
@@ -203,8 +194,6 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
 
 /// Exchanges hellos with a node that has dialled in, and passes the connection to its link. `presented` is the
 /// certificate that this node showed in the handshake.
-///
-/// If membership can change, any node of the cluster is admitted, because it may know a newer configuration.
 async fn admit_peer(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
@@ -238,16 +227,9 @@ async fn admit_peer(
 /// Returns the id of the node that has dialled in, or the reason why it may not connect as a peer.
 fn check_may_dial_in(shared: &PeerTransportState, certified: &CertifiedPeer) -> Result<u64, String> {
     let node = tls::require_node(certified, None).map_err(|refusal| refusal.to_string())?;
-
-    // Under a fixed membership, only configured peers with smaller ids may dial.
-    let is_fixed = !shared.handler.members_may_change();
-    if node == shared.node || (is_fixed && node > shared.node) {
+    if node == shared.node {
         return Err(format!("node {node} must not dial node {}", shared.node));
     }
-    if is_fixed && shared.links.get(node).is_none() {
-        return Err(format!("node {node} is not a peer of node {}", shared.node));
-    }
-
     Ok(node)
 }
 

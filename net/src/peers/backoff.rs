@@ -29,8 +29,8 @@ const LARGER_NODE_ID_DIAL_BACKOFF: RangeInclusive<Duration> =
 /// The number of nodes, with the next larger ids after a peer's, that dial this peer eagerly: after one second, and
 /// then as often as smaller ids do.
 ///
-/// A node with an empty data directory and no known peers listens for three seconds, and then bootstraps a log of its
-/// own. If it has the smallest id, only an eager dial tells it in time that a cluster exists.
+/// A node with an empty data directory may know no peers. If it has the smallest id, it learns of its cluster only when
+/// another node dials it.
 const EAGERLY_DIALLING_LARGER_IDS: usize = 2;
 /// The number of equal steps into which jitter divides the upper half of a pause.
 const JITTER_STEPS: u32 = 1000;

@@ -36,7 +36,7 @@
 //!
 //! A hello also tells the handler about the other node's cluster. So in two cases the nodes exchange hellos although
 //! the connection is closed right afterwards: when discovery finds a node that is connected already, and when another
-//! node answers at a peer's address. Both need `supports_extended_hello`, which holds for nodes of 0.3.0 and later.
+//! node answers at a peer's address.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -394,7 +394,7 @@ async fn dial(
     let is_connected = shared.links.connected_process(remote.node).is_some();
     let is_discovery = peer.is_none();
     if is_discovery && is_connected && !shared.handler.doubts_connection(remote.node) {
-        if remote.supports_extended_hello() && shared.handler.checks_all_discovery_addresses() {
+        if shared.handler.checks_all_discovery_addresses() {
             let exchange = greet::exchange_hellos(shared, remote, address, &connection);
             greet::greet_peer(limit, connection.clone(), exchange).await?;
         }
@@ -500,7 +500,7 @@ async fn identify_node(
     // refusing a trusted node, let the handler see its hello, because the node may belong to a cluster that was
     // restored from a backup. The refusal does not depend on that exchange.
     if let Err(refusal) = tls::require_node(&certified, peer) {
-        if remote.supports_extended_hello() && node != shared.node && shared.trust.check(connection).is_ok() {
+        if node != shared.node && shared.trust.check(connection).is_ok() {
             let exchange = greet::exchange_hellos(shared, remote, address, connection);
             let _no_link = tokio::time::timeout(shared.limits.handshake, exchange).await;
         }

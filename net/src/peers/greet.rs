@@ -5,18 +5,16 @@
 //! checks. The exchange follows the TLS handshake, on the connection's first stream. `dial` calls [`greet_as_dialler`],
 //! and `accept` calls [`greet_as_acceptor`].
 //!
-//! The frames depend on the negotiated protocol. Releases before 0.3.0 know only `raftmap-peer/1`. Later releases
-//! prefer `raftmap-peer/2`, whose *extended* hello may carry more.
+//! | frame | from the side that | content                              |
+//! |-------|--------------------|--------------------------------------|
+//! | 1     | dials              | its hello                            |
+//! | 2     | accepts            | its hello                            |
+//! | 3     | accepts            | why it refuses; empty if it does not |
+//! | 4     | dials              | empty, unless either side refuses    |
 //!
-//! | frame | from the side that | `raftmap-peer/2`                     | `raftmap-peer/1`                 |
-//! |-------|--------------------|--------------------------------------|----------------------------------|
-//! | 1     | dials              | its extended hello                   | its hello                        |
-//! | 2     | accepts            | its extended hello                   | its hello, unless it refuses     |
-//! | 3     | accepts            | why it refuses; empty if it does not | none                             |
-//! | 4     | dials              | empty, unless either side refuses    | empty, unless it refuses         |
-//!
-//! A side that refuses closes the connection with its reason. In `raftmap-peer/2` each side has the other's hello by then, and
-//! can work out what the refusal means for itself.
+//! A side that refuses closes the connection with its reason. Each side has the other's hello by then, and can work out
+//! what the refusal means for itself. Only a node with an [obsolete protocol](Alpn::ObsoletePeer) is refused before any
+//! frame.
 //!
 //! Frame 3 is called the *verdict*, and frame 4 the *confirmation*. A refusal is reported in the verdict or by closing
 //! the connection, and no confirmation follows it. After the confirmation, the same stream carries *urgent* frames,
@@ -71,7 +69,7 @@ impl EstablishedPeerConnection {
 /// Why a hello exchange failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PeerHelloError {
-    /// This node has refused the peer's hello, for this reason.
+    /// This node has refused the peer's hello or protocol, for this reason.
     #[error("the peer's hello message is refused: {0}")]
     Refused(String),
     /// The peer has refused this node's hello, for this reason.
@@ -96,22 +94,6 @@ pub(super) struct RemotePeer {
     pub(super) alpn: Alpn,
 }
 
-impl RemotePeer {
-    /// Returns whether the connection uses `raftmap-peer/2`, with extended hellos and an explicit verdict.
-    pub(super) fn supports_extended_hello(self) -> bool {
-        self.alpn == Alpn::Peer
-    }
-
-    /// Returns this node's hello, in the form that the peer's protocol supports.
-    fn build_outgoing_hello(self, shared: &PeerTransportState, connection: &Connection) -> Bytes {
-        if self.supports_extended_hello() {
-            shared.handler.extended_hello(self.node, connection.remote_address())
-        } else {
-            shared.handler.hello(self.node)
-        }
-    }
-}
-
 /// Runs the dialling side of the exchange. `address` is the dialled address as it was configured, and `presented` is
 /// the certificate that this node showed in the handshake.
 pub(super) async fn greet_as_dialler(
@@ -124,11 +106,9 @@ pub(super) async fn greet_as_dialler(
     let (mut send, mut frames, hello) = exchange_hellos(shared, remote, address, &connection).await?;
 
     // Read the acceptor's verdict (frame 3).
-    if remote.supports_extended_hello() {
-        let Frame { payload: refusal, .. } = frames.next().await?;
-        if !refusal.is_empty() {
-            return Err(PeerHelloError::RefusedByPeer(stream::format_close_reason(&refusal)));
-        }
+    let Frame { payload: refusal, .. } = frames.next().await?;
+    if !refusal.is_empty() {
+        return Err(PeerHelloError::RefusedByPeer(stream::format_close_reason(&refusal)));
     }
 
     // A process may have several addresses, so the process that has answered may be connected already: `is_another`
@@ -162,12 +142,10 @@ pub(super) async fn exchange_hellos(
     address: &str,
     connection: &Connection,
 ) -> Result<(SendStream, FrameReader, Bytes), PeerHelloError> {
+    check_protocol(shared, remote, connection)?;
+
     let (mut send, recv) = connection.open_bi().await?;
-    let ours = if remote.supports_extended_hello() {
-        shared.handler.hello_when_dialling(remote.node, connection.remote_address())
-    } else {
-        shared.handler.hello(remote.node)
-    };
+    let ours = shared.handler.hello(remote.node, connection.remote_address());
     write_frame(&mut send, HELLO, ours).await?;
 
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
@@ -186,32 +164,25 @@ pub(super) async fn greet_as_acceptor(
     connection: Connection,
     presented: CertificateDer<'static>,
 ) -> Result<EstablishedPeerConnection, PeerHelloError> {
+    check_protocol(shared, remote, &connection)?;
+
     // Read the dialler's hello (frame 1).
     let (mut send, recv) = connection.accept_bi().await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
 
     // Build our hello before the check: what the handler learns from the peer's hello must not change the one that we send.
-    let ours = remote.build_outgoing_hello(shared, &connection);
+    let ours = shared.handler.hello(remote.node, connection.remote_address());
     let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
 
-    // The old protocol refuses at once, without a hello.
-    if let Some(why) = refusal.clone()
-        && !remote.supports_extended_hello()
-    {
-        return Err(refuse_greeting(&connection, why));
-    }
-
-    // Send this node's hello and its verdict (frames 2 and 3).
+    // Send this node's hello and its verdict (frames 2 and 3). An empty verdict means acceptance, so an empty reason is
+    // padded to one space.
+    let verdict = match &refusal {
+        Some(why) => Bytes::from(format!("{why:1}")),
+        None => Bytes::new(),
+    };
     write_frame(&mut send, HELLO, ours).await?;
-    if remote.supports_extended_hello() {
-        // An empty verdict means acceptance, so an empty reason is padded to one space.
-        let verdict = match &refusal {
-            Some(why) => Bytes::from(format!("{why:1}")),
-            None => Bytes::new(),
-        };
-        write_frame(&mut send, HELLO, verdict).await?;
-    }
+    write_frame(&mut send, HELLO, verdict).await?;
 
     // Wait for the dialler's confirmation (frame 4). Wait after a refusal too, until the dialler closes the connection:
     // closing it here would discard the frames in flight.
@@ -231,6 +202,37 @@ pub(super) async fn greet_as_acceptor(
         dialled_by_smaller_id: remote.node < shared.node,
         presented,
     })
+}
+
+/// Closes the connection, and logs why, if the other node speaks only an obsolete protocol.
+fn check_protocol(
+    shared: &PeerTransportState,
+    remote: RemotePeer,
+    connection: &Connection,
+) -> Result<(), PeerHelloError> {
+    if remote.alpn != Alpn::ObsoletePeer {
+        return Ok(());
+    }
+
+    let peer = remote.node;
+    let release = env!("CARGO_PKG_VERSION");
+    let trouble = format!(
+        "node {peer} (release 0.2.0 or earlier) supports only {}, and node {} (release {release}) needs {}: restart node \
+         {peer} with release {release}",
+        remote.alpn,
+        shared.node,
+        Alpn::Peer
+    );
+
+    // The handler sees no hello, and the node may have no link, so neither can be relied on to log the refusal.
+    let is_news = shared.failed_handshakes.record_obsolete_node(peer);
+    if is_news {
+        let addr = connection.remote_address();
+        tracing::warn!(target: "raftmap_net::peers::greet", peer, %addr, trouble, "no connection to peer");
+    }
+
+    shared.counters.refused.increment();
+    Err(refuse_greeting(connection, trouble))
 }
 
 /// Asks the handler whether to accept the `hello` of `peer`, and counts a refusal. `dialled` is the address that this

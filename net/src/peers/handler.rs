@@ -4,7 +4,7 @@
 //! [`PeerHandler`], from that node's *hello*: an opaque message with which each side introduces itself. For each
 //! connection, the transport calls the handler in these stages:
 //!
-//! 1. [`PeerHandler::hello`], or one of its variants, supplies this node's hello.
+//! 1. [`PeerHandler::hello`] supplies this node's hello.
 //! 2. [`PeerHandler::check_peer`] accepts or refuses the hello of the other side.
 //! 3. If that node id is connected already, [`PeerHandler::is_another`] decides whether a different process has come.
 //! 4. [`PeerHandler::connected`] announces the connection.
@@ -61,19 +61,9 @@ pub enum TransportEvent {
 
 /// The callbacks that a node implements for its peer connections.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Returns this node's hello, the first message on a new connection to `peer`. It must not exceed 64 KiB.
-    fn hello(&self, peer: u64) -> Bytes;
-
-    /// Returns the hello for a peer at `addr` that runs version 0.3.0 or later, and so accepts a hello with further
-    /// content. Such a peer receives this hello even if its own hello is refused.
-    fn extended_hello(&self, peer: u64, _addr: SocketAddr) -> Bytes {
-        self.hello(peer)
-    }
-
-    /// Returns the [extended hello](Self::extended_hello) for a connection that this node has dialled.
-    fn hello_when_dialling(&self, peer: u64, addr: SocketAddr) -> Bytes {
-        self.extended_hello(peer, addr)
-    }
+    /// Returns this node's hello, the first message on a new connection with `peer`, which is at `addr`. It must not
+    /// exceed 64 KiB. The peer receives it even if its own hello is refused.
+    fn hello(&self, peer: u64, addr: SocketAddr) -> Bytes;
 
     /// Returns whether [discovery](super::PeerTransport::seek) should pass the hello of every node that it finds to
     /// [`check_peer`](Self::check_peer), even if that node's id is already connected from another address. Must not
@@ -106,14 +96,6 @@ pub trait PeerHandler: Send + Sync + 'static {
     #[doc(hidden)]
     fn doubts_connection(&self, _peer: u64) -> bool {
         false
-    }
-
-    /// Returns whether the cluster's membership can change. Must not block.
-    ///
-    /// If it cannot, only the smaller id of two nodes dials, and nodes that are not peers are refused. A second machine
-    /// that runs as a member at another address then reaches no node.
-    fn members_may_change(&self) -> bool {
-        true
     }
 
     /// Validates the hello of `peer`. Must not block.

@@ -331,8 +331,6 @@ async fn wait_for_peer_connection(
     pauses: &mut DialBackoff,
 ) -> Option<EstablishedPeerConnection> {
     let mut target = link.target.subscribe();
-    // Under a fixed membership, only the node with the smaller id dials.
-    let dials = shared.node < link.peer || shared.handler.members_may_change();
 
     while !shared.tasks.is_stopping() {
         let DesiredLinkState::Peer(addresses) = target.borrow_and_update().clone() else {
@@ -342,7 +340,7 @@ async fn wait_for_peer_connection(
         tokio::select! {
             // Poll the dial first: once it succeeds the other side considers itself connected, so it must not be dropped.
             biased;
-            established = dial::dial_until_connected(shared, link, &addresses, pauses), if dials => return Some(established),
+            established = dial::dial_until_connected(shared, link, &addresses, pauses) => return Some(established),
             accepted = inbox.recv() => return accepted,
             _ = target.changed() => pauses.skip_next_backoff(),
             () = shared.tasks.wait_for_stop_signal() => {}

@@ -407,15 +407,6 @@ impl PeerTransport {
         self.shared.failed_handshakes.describe(std::time::Instant::now())
     }
 
-    /// Closes every peer connection because this node's hello has changed. Peers reconnect within a few milliseconds. Never
-    /// blocks, may be called from any thread.
-    pub fn reconnect_all_peers(&self) {
-        let links = self.shared.links.all();
-        for connection in links.iter().filter_map(|link| link.connection()) {
-            stream::close(&connection, CloseCode::Done, "reconnecting with a new hello");
-        }
-    }
-
     /// Closes the connection to `peer`, if any, and sends it `reason`. The peer is dialled again, with backoff. Never blocks, may
     /// be called from any thread.
     pub fn disconnect(&self, peer: u64, reason: &str) {

@@ -58,16 +58,11 @@ pub struct InboundPeerHandler<F: Fs> {
 
 // Most of these callbacks only pass the transport's question on to the admission.
 impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
-    /// Returns the basic hello, which every release understands.
+    /// Returns this node's handshake.
     ///
-    /// Encoding a hello cannot fail, because it is far below its size limit. If it did, the peer would refuse and log
-    /// the empty hello.
-    fn hello(&self, peer: u64) -> Bytes {
-        self.admission().hello_for(NodeId(peer)).encode().unwrap_or_default()
-    }
-
-    /// Returns the hello with the further content that peers accept from release 0.3.0 on.
-    fn extended_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
+    /// Encoding it cannot fail, because it is far below its size limit. If it did, the peer would refuse and log the
+    /// empty hello.
+    fn hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
         self.admission().handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
