@@ -70,7 +70,8 @@
 //! }
 //! ```
 //!
-//! In your own tests, [`local_cluster`] does this setup in one call.
+//! No member creates a cluster by itself, not even one that runs alone: it cannot tell its first start from a start without its
+//! volume. In your own tests, [`local_cluster`] does the whole setup in one call.
 //!
 //! # Calls and errors
 //!

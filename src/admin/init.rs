@@ -1,6 +1,6 @@
-//! `init`: bootstraps a cluster on nodes that were started with `--join`.
+//! `init`: bootstraps a cluster on nodes with empty data directories.
 //!
-//! Such a node never creates a cluster by itself, so that it cannot create a second cluster after losing its data. It
+//! A member never creates a cluster by itself, so that it cannot create a second cluster after losing its data. It
 //! waits until `init` is called with the list of initial members. `init` repeats these steps until the cluster serves
 //! or its time is up:
 //!
@@ -85,8 +85,9 @@ pub enum InitError {
     },
 }
 
-/// Bootstraps a cluster with these initial members, and returns once it serves. Each member must run with
-/// [`NodeOptions::join`](crate::NodeOptions::join), so that it never bootstraps by itself. Needs the certificate of a
+/// Bootstraps a cluster with these initial members, and returns once it serves. All of them must be running, whether
+/// with [peers](crate::NodeConfig::peers), with [join addresses](crate::NodeOptions::join) or alone. The
+/// [limits](crate::NodeConfig::limits) of the member with the lowest id become the cluster's. Needs the certificate of a
 /// member or of an operator.
 ///
 /// A cluster is bootstrapped only if all of the following hold:
@@ -95,7 +96,7 @@ pub enum InitError {
 ///   A node of this machine that does not, as behind a NAT, must have been found there by another listed node.
 /// - Any two listed nodes listen in a common address family.
 /// - Every listed node is empty, and has heard of no cluster.
-/// - The list includes the lowest id among the nodes that wait at the join addresses of the listed nodes.
+/// - The list includes the lowest id among the nodes that wait at the peer or join addresses of the listed nodes.
 ///
 /// An existing cluster is left unchanged. The call may therefore be repeated, run concurrently, or cancelled.
 ///

@@ -33,6 +33,7 @@ impl Map {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let config = raftmap::NodeConfig::new(1, dir.path(), raftmap::free_addresses(1)?[&1]);
     /// let map = raftmap::blocking::Map::start(config)?;
+    /// # map.init_cluster(std::time::Duration::from_secs(60))?;
     /// let node = map.node().ok_or("no node")?;
     /// node.wait_ready(std::time::Duration::from_secs(60))?;
     /// let watchdog = std::thread::spawn(move || {

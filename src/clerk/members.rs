@@ -164,9 +164,11 @@ impl Clerk {
     ///
     /// let addresses = raftmap::free_addresses(2)?;
     /// let config = |id: u64| NodeConfig::new(id, dir.path().join(id.to_string()), addresses[&id]);
+    /// let minute = std::time::Duration::from_secs(60);
     /// let first = Node::start(config(1)).await?;
+    /// first.init_cluster(minute).await?;
     /// let second = Node::start(NodeOptions::of(config(2)).join([addresses[&1].into()])).await?;
-    /// assert_eq!(first.wait_voter(2, std::time::Duration::from_secs(60)).await?.voters(), 2);
+    /// assert_eq!(first.wait_voter(2, minute).await?.voters(), 2);
     /// # Ok(()) }
     /// ```
     ///

@@ -27,8 +27,7 @@
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
-//! # let config = raftmap::NodeConfig::new(1, dir.path().join("node"), raftmap::free_addresses(1)?[&1]);
-//! let node = raftmap::Node::start(config).await?; // or a `Clerk` (client) of any cluster
+//! let node = raftmap::local_cluster(1, dir.path()).await?.remove(0); // or a `Clerk` (client) of any cluster
 //! let (text, results) = (dir.path().join("text"), dir.path().join("results"));
 //! std::fs::write(&text, "to be or not to be")?;
 //!

@@ -82,8 +82,7 @@ impl Node {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # use raftmap::{Node, NodeConfig};
-    /// # let node = Node::start(NodeConfig::new(1, dir.path(), raftmap::free_addresses(1)?[&1])).await?;
+    /// # let node = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// node.wait_ready(std::time::Duration::from_secs(60)).await?;
     /// assert!(node.leader().is_some());
     /// # Ok(()) }
@@ -327,6 +326,7 @@ impl Node {
     /// # use raftmap::{Node, NodeConfig};
     /// # let config = NodeConfig::new(1, dir.path(), raftmap::free_addresses(1)?[&1]);
     /// let node = Node::start(config.clone()).await?;
+    /// node.init_cluster(std::time::Duration::from_secs(60)).await?;
     /// node.put("color", "green").await?;
     /// node.crash();
     ///

@@ -20,11 +20,14 @@ impl Node {
     /// Returns once the node runs, even if it is still catching up; [`wait_ready`](Self::wait_ready) tells when it can
     /// serve. The network has its own runtime, and calls wait on the caller's runtime.
     ///
+    /// A node with an empty directory never creates a cluster by itself, because its volume may just be missing. It joins the
+    /// cluster of its [peers](crate::NodeConfig::peers) or [join addresses](NodeOptions::join), or waits for
+    /// [`init_cluster`](Self::init_cluster), even if it lists no other node. For tests, [`local_cluster`](crate::local_cluster)
+    /// takes both steps.
+    ///
     /// The start may have to wait:
     ///
     /// - If the address or the directory is still in use, it waits up to ten seconds for each.
-    /// - A single node that other machines can reach listens for three seconds before it bootstraps, because its
-    ///   directory may have been wiped.
     /// - A [restored](crate::restore) sole voter asks its other addresses for up to five seconds, and joins a restored
     ///   node that outranks it.
     ///
@@ -37,6 +40,7 @@ impl Node {
     ///
     /// let config = NodeConfig::new(1, dir.path(), raftmap::free_addresses(1)?[&1]);
     /// let node = Node::start(config).await?;
+    /// node.init_cluster(std::time::Duration::from_secs(60)).await?; // only once
     /// node.put("color", "green").await?;
     /// # Ok(()) }
     /// ```
@@ -91,9 +95,8 @@ impl Node {
     /// A map with tables is loaded into memory once the run has made one read for every sixteen pairs.
     /// It is loaded only if it fits in about a third of the memory that remains after the reserve for the process.
     ///
-    /// A large map from release 0.7.0 or earlier is loaded in full, and then moved to tables.
-    /// A read-only open, such as that of `raftmap get --dir`, changes no file. It therefore repeats
-    /// this load every time, and likewise the replay after a crash.
+    /// A large map from release 0.7.0 or earlier is loaded in full, and then moved to tables. A read-only open, such as that of
+    /// `raftmap get --dir`, changes no file. It therefore repeats this load every time, and likewise the replay after a crash.
     ///
     /// # Writes with an unknown outcome
     ///

@@ -14,6 +14,10 @@
 //! its cluster. A joining node that has already started by then stops with
 //! [`StopReason::GaveWay`](crate::cluster::StopReason::GaveWay), and joins when it is started again.
 //!
+//! A restored node that has taken no write yet serves only once a node has answered at each of its join and peer addresses,
+//! however long that takes. Its status, its log and the errors of its clients name the missing addresses. To go on without a
+//! machine, start the node again without that address.
+//!
 //! Do not rely on a member of the old cluster to stop by itself if it returns. It does so only if it has no leader, and finds
 //! the restored cluster at the address of one of its voters. Otherwise a mere test of a backup could stop a working cluster.
 //!
@@ -27,6 +31,7 @@
 //! # let (old, new) = (temp.path().join("old"), temp.path().join("new"));
 //! # let address = raftmap::free_addresses(1)?[&1];
 //! let node = Node::start(NodeConfig::new(1, &old, address)).await?;
+//! node.init_cluster(std::time::Duration::from_secs(60)).await?;
 //! let version = node.put("colour", "green").await?;
 //! node.shutdown().await?;
 //!

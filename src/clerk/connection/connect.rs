@@ -84,7 +84,8 @@ impl Clerk {
     /// use raftmap::{Clerk, ConnectOptions};
     ///
     /// # let server = raftmap::free_addresses(1)?[&1];
-    /// # let _node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// # let node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// # node.init_cluster(std::time::Duration::from_secs(60)).await?;
     /// let clerk = Clerk::connect(&[server], &ConnectOptions::default())?;
     /// clerk.put("color", "green").await?;
     /// # Ok(()) }
@@ -116,7 +117,8 @@ impl Clerk {
     ///
     /// # let server = raftmap::free_addresses(1)?[&1];
     /// # let port = server.port();
-    /// # let _node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// # let node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// # node.init_cluster(std::time::Duration::from_secs(60)).await?;
     /// let clerk = Clerk::connect_by_name(&[format!("localhost:{port}").parse()?], &ConnectOptions::default())?;
     /// clerk.put("color", "green").await?;
     /// # Ok(()) }
@@ -149,6 +151,7 @@ impl Clerk {
     ///
     /// # let server = raftmap::free_addresses(1)?[&1];
     /// # let node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// # node.init_cluster(std::time::Duration::from_secs(60)).await?;
     /// # node.put("color", "green").await?;
     /// let another = "000102030405060708090a0b0c0d0e0f".parse()?;
     /// let clerk = Clerk::connect_pinned(&[server.into()], &ConnectOptions::default(), another)?;
