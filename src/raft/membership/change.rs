@@ -147,9 +147,6 @@ impl Leader {
         let configuration = core.configuration();
         let next = if configuration.is_joint() || !configuration.cluster_version.is_outdated() {
             self.next_configuration(core).or_else(|| self.upgraded_configuration(core))
-        } else if core.is_disk_exhausted() {
-            // The raise could not become durable, and reads do not need it.
-            None
         } else {
             self.raised_configuration(core, &[]).ok()
         };

@@ -31,13 +31,20 @@ const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED)
 impl Leader {
     /// Builds the configuration that raises an outdated log to [`Version::OLDEST_RUNNING`].
     ///
-    /// Fails if a voter of version 1 is missing, unless that voter is in `lost` and has long been silent. It then gets
-    /// [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], and so can return only with a new data directory.
+    /// Fails if this node's disk takes no entry. Also fails if a voter of version 1 is missing, unless that voter is in
+    /// `lost` and has long been silent. It then gets [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], and so can return only with a
+    /// new data directory.
     pub(super) fn raised_configuration(
         &self,
         core: &RaftCore,
         lost: &[NodeId],
     ) -> Result<Configuration, AdminError> {
+        // A raise that cannot become durable would end this leadership, and with it the reads, which need no raise.
+        if core.is_disk_exhausted() {
+            let waits_for = format!("free space on the disk of node {}", core.id());
+            return Err(AdminError::UnderWay { waits_for });
+        }
+
         let mut next = core.configuration().clone();
         next.cluster_version = Version::OLDEST_RUNNING;
         if core.configuration().cluster_version.has_dynamic_membership() {
@@ -90,16 +97,23 @@ impl Leader {
     }
 
     /// Returns the newest configuration with the highest version that all its nodes support, whether or not they vote.
-    /// Returns `None` if that version is in effect already, or if a node does not respond.
+    /// Returns `None` if that version is in effect already, if a node does not respond, or if this node's disk takes no
+    /// entry.
     pub(super) fn upgraded_configuration(&self, core: &RaftCore) -> Option<Configuration> {
+        if core.is_disk_exhausted() {
+            return None;
+        }
+
         let configuration = core.configuration();
         let mut cluster_version = core.config.max_protocol;
         for (id, peer) in &self.peers {
-            // A member that is down may return with an earlier release.
-            if !peer.is_recently_active() {
+            // A member that is down may return with an earlier release. A new leader takes every member for active at
+            // first, so only a response shows that the hello is not that of a process that has ended.
+            let hello = core.hellos.get(id)?;
+            if !peer.is_recently_active() || peer.responding_disk_id() != Some(hello.disk) {
                 return None;
             }
-            cluster_version = cluster_version.min(core.hellos.get(id)?.max_protocol);
+            cluster_version = cluster_version.min(hello.max_protocol);
         }
 
         let rises = cluster_version > configuration.cluster_version;
