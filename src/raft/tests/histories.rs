@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
-use super::harness::cluster::config;
+use super::harness::cluster::{config, configuration_of_voters};
 use super::harness::steady::incarnation;
 use super::units::{NoStore, drain_messages, from_leader, restored};
 use crate::raft::membership::configuration::Configuration;
@@ -65,7 +65,7 @@ fn answer(raft: &mut Raft, theirs: &[(u64, u64)]) -> Result<u64, u64> {
 }
 
 fn snapshot_configuration(list: &[(u64, u64)]) -> Arc<Configuration> {
-    let voters = Configuration::from_bootstrap_voters(&[NodeId(1), LEADER].into());
+    let voters = configuration_of_voters(Version::OLDEST_RUNNING, &[NodeId(1), LEADER].into());
     Configuration { leaderships: Some(leaderships(list)), ..voters }.into()
 }
 

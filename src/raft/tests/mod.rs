@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "scripts are files, and a seed may come from the environment")]
 
 mod admin;
+mod founding;
 mod harness;
 mod hellos;
 mod histories;
@@ -20,3 +21,4 @@ mod terms;
 mod tolerance;
 mod units;
 mod validation;
+mod versions;

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use raftmap_storage::random::Lcg;
-use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
+use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::harness::cluster::config;
-use crate::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
+use super::harness::cluster::configuration_of_voters;
+use super::harness::steady::incarnation;
+use super::units::started;
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
-    Append, BatchNumber, EvictedEntries, EvictedReadError, Incarnation, Message, MessageBody,
-    PersistedRaftState, Raft, entry,
+    Append, BatchNumber, EvictedEntries, EvictedReadError, Message, MessageBody, PersistedRaftState, Raft,
+    Version, entry,
 };
 
 const MESSAGES: usize = 30_000;
@@ -27,6 +28,10 @@ fn random_number(rng: &mut Lcg) -> u64 {
 
 fn flip_coin(rng: &mut Lcg) -> bool {
     rng.below(2) == 0
+}
+
+fn random_version(rng: &mut Lcg) -> Version {
+    [Version::V1, Version::V4, Version::V6, Version::V6][rng.below(4)]
 }
 
 fn random_position(rng: &mut Lcg) -> Position {
@@ -81,10 +86,10 @@ fn random_body(rng: &mut Lcg) -> MessageBody {
 
 fn random_snapshot(rng: &mut Lcg) -> MessageBody {
     let snapshot = SnapshotId { position: random_position(rng), length: random_number(rng), digest: [0; 32] };
-    let voters = (0..rng.below(4)).map(|_| NodeId(random_number(rng))).chain([NodeId(1)]).collect();
+    let voters = (0..rng.below(4)).map(|_| NodeId(random_number(rng).max(1))).chain([NodeId(1)]).collect();
     MessageBody::InstallSnapshot {
         snapshot,
-        configuration: Arc::new(Configuration::from_bootstrap_voters(&voters)),
+        configuration: Arc::new(configuration_of_voters(random_version(rng), &voters)),
     }
 }
 
@@ -96,9 +101,10 @@ impl EvictedEntries for NoStore {
     }
 }
 
-fn core() -> Raft {
-    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
-    Raft::new(config(NodeId(1)), PersistedRaftState { membership, ..PersistedRaftState::default() }).unwrap()
+fn core(cluster_version: Version) -> Raft {
+    let configuration = configuration_of_voters(cluster_version, &(1..=3).map(NodeId).collect());
+    let (membership, configurations) = (configuration.membership(), vec![(Index(0), configuration.into())]);
+    started(PersistedRaftState { membership, configurations, ..PersistedRaftState::default() })
 }
 
 /// Makes one random call and carries out the resulting work. Most batches are synced at once.
@@ -106,12 +112,9 @@ fn random_call(raft: &mut Raft, rng: &mut Lcg, term: u64) {
     for _ in 0..rng.below(4) {
         raft.tick();
     }
-    let from = NodeId(1 + rng.below(4) as u64);
+    let from = 1 + rng.below(4) as u64;
     let term = if rng.below(8) == 0 { random_number(rng) } else { term + rng.below(2) as u64 };
-    raft.step(
-        Incarnation { id: from, disk: WILDCARD_DISK_ID },
-        Message { term: Term(term), body: random_body(rng) },
-    );
+    raft.step(incarnation(from), Message { term: Term(term), body: random_body(rng) });
     raft.check_invariants();
     if rng.below(4) == 0 {
         let _follower_or_full = raft.propose(entry::command_payload(&[1; 30]));
@@ -130,13 +133,13 @@ fn random_call(raft: &mut Raft, rng: &mut Lcg, term: u64) {
 #[test]
 fn random_messages_cause_no_panic_and_break_no_invariant() {
     let mut rng = Lcg(1);
-    let mut raft = core();
+    let mut raft = core(Version::OLDEST_RUNNING);
     let mut roles = std::collections::BTreeSet::new();
     for message in 0..MESSAGES {
         // A very high term stops all progress, so start over with a new core.
         let term = raft.status().term.0;
         if term > 1_000 || message % 500 == 0 {
-            raft = core();
+            raft = core(random_version(&mut rng));
         }
         let term = raft.status().term.0;
         random_call(&mut raft, &mut rng, term);

@@ -35,6 +35,10 @@ scripts! {
         request_without_a_quorum_is_refused_despite_a_long_election_timeout
         transfer_request_makes_the_named_voter_leader
     }
+    cluster_versions {
+        raise_on_one_member_is_truncated_and_repeated_by_the_next_leader
+        stored_log_is_raised_by_a_quorum_as_soon_as_the_no_op_commits
+    }
     commit {
         commit_index_sent_in_an_append_is_not_repeated_by_a_heartbeat
         entries_of_old_terms_commit_with_an_entry_of_the_current_term
@@ -74,6 +78,9 @@ scripts! {
         vote_is_granted_only_to_an_up_to_date_log
         vote_is_sent_only_after_it_is_durable
         vote_request_is_ignored_while_the_leader_is_alive
+    }
+    founding {
+        founder_writes_two_entries_and_leads_at_its_next_tick
     }
     membership {
         all_voters_are_replaced_in_one_change
@@ -156,8 +163,8 @@ scripts! {
         invalid_messages_are_dropped_and_counted
         lagging_member_follows_a_leader_missing_from_its_configuration
         message_of_a_stale_term_is_answered_with_the_current_term
-        messages_from_non_members_and_from_the_node_itself_are_dropped
         partitioned_leader_steps_down_at_a_higher_term_and_loses_its_uncommitted_entries
+        responses_of_non_members_and_messages_from_the_node_itself_are_dropped
         restarted_node_takes_no_part_until_every_voter_has_greeted_it
         second_leader_of_one_term_is_ignored
         startup_check_stops_a_node_with_a_stale_data_directory

@@ -58,7 +58,8 @@ fn a_new_log_limit_applies_to_the_next_proposal() {
         leader.propose(entry::command_payload(b"x")),
         Err(ProposeError::LogFull { bytes, max: bytes })
     );
-    leader.set_log_bound(Some(bytes + 1));
+    // An eighth of the limit is held in reserve for a span.
+    leader.set_log_bound(Some(bytes + bytes / 7 + 1));
     assert!(leader.propose(entry::command_payload(b"x")).is_ok());
 }
 

@@ -141,13 +141,15 @@ fn inconsistent_restored_state_is_refused_at_startup() {
     assert!(matches!(start(crowd), Err(RaftConfigError::TooManyVoters { count: 65 })));
     let mut stranger = restored(&[1], 1);
     stranger.membership.voters = [NodeId(2)].into();
+    stranger.configurations.clear();
     assert!(matches!(start(stranger), Err(RaftConfigError::NotAVoter { .. })));
 }
 
 #[test]
 fn committed_entries_are_delivered_after_a_failed_log_read_is_retried() {
     let mut restored = restored(&[1, 1, 1], 1);
-    restored.membership.voters = [NodeId(1)].into();
+    let alone = configuration_of_voters(Version::OLDEST_RUNNING, &[NodeId(1)].into());
+    restored.configurations = vec![(Index(0), alone.into())];
     restored.tail.clear();
     restored.sealed_through = Index(3);
     let mut raft = started(restored);

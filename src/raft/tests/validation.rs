@@ -3,21 +3,19 @@
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::harness::cluster::config;
+use super::harness::cluster::{config, configuration_of_voters};
 use super::harness::steady::incarnation;
-use super::members::member;
 use super::units::{follower_of_two, from_leader, restored};
-use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX, Role};
+use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::message::INDEX_MAX;
 use crate::raft::{
     Append, Greeting, MessageBody, NodeRunId, Raft, RaftConfigError, RememberedPeerProgress, Version,
 };
 
-/// An encoded configuration of cluster version 2.
+/// The encoded configuration of these voters.
 fn encoded(voters: &[u64]) -> Bytes {
-    let members = voters.iter().map(|id| (NodeId(*id), member(incarnation(*id), Role::Voter))).collect();
-    let empty = Configuration::from_bootstrap_voters(&[].into());
-    Configuration { cluster_version: Version::V2, members, ..empty }.encode().unwrap()
+    let voters = voters.iter().copied().map(NodeId).collect();
+    configuration_of_voters(Version::OLDEST_RUNNING, &voters).encode().unwrap()
 }
 
 #[test]
@@ -80,6 +78,7 @@ fn a_restored_snapshot_without_a_configuration_must_name_this_node() {
     let mut restored = restored(&[], 1);
     restored.snapshot = Some(SnapshotId { position: Position::new(5, 1), length: 1, digest: [0; 32] });
     restored.sealed_through = Index(5);
+    restored.configurations.clear();
     assert!(Raft::new(config(NodeId(1)), restored.clone()).is_ok());
     let expected = RaftConfigError::NotAVoter { id: NodeId(3), voters: vec![NodeId(1), NodeId(2)] };
     assert_eq!(Raft::new(config(NodeId(3)), restored).err(), Some(expected));

@@ -16,8 +16,8 @@ use crate::raft::membership::configuration::{Address, Configuration, Role, WILDC
 use crate::raft::message::AppendOutcome;
 use crate::raft::tests::members::member;
 use crate::raft::{
-    Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft, RaftConfig, ReadId,
-    ReadIndexError, Ready, RoleKind, entry,
+    Incarnation, Leadership, Leaderships, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState,
+    Raft, RaftConfig, ReadId, ReadIndexError, Ready, RoleKind, entry,
 };
 
 /// A message in flight.
@@ -158,8 +158,9 @@ impl Cluster {
         config: impl Fn(NodeId) -> RaftConfig,
     ) -> Self {
         let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
-        let initial = Some(Arc::new(configuration_of_voters(cluster_version, &voters)));
-        let mut cluster = Self { initial, ..Self::default() };
+        let initial = Arc::new(configuration_of_voters(cluster_version, &voters));
+        let mut cluster =
+            Self { voters: initial.voters().collect(), initial: Some(initial), ..Self::default() };
         for id in &voters {
             let member = Member {
                 config: config(*id),
@@ -177,6 +178,16 @@ impl Cluster {
             cluster.start_unchecked(id);
         }
         cluster
+    }
+
+    /// Restarts all members with `configuration` at the end of their logs, before any election.
+    pub(in crate::raft::tests) fn store_on_all(&mut self, configuration: &Configuration) {
+        for id in self.ids() {
+            let disk = &mut self.member(id).disk;
+            let position = Position { index: disk.last().index.next(), ..disk.last() };
+            disk.log.push(Entry::new(position, configuration.encode().unwrap()));
+            self.start_unchecked(id);
+        }
     }
 
     /// Connects a member to all running members.
@@ -208,10 +219,18 @@ impl Cluster {
             .is_some_and(|member| has_disk(member) && member.disk.holds(position))
     }
 
-    /// The configuration in effect after these entries, which start at index 1.
+    /// The configuration of a snapshot of these entries, which start at index 1.
     pub(in crate::raft::tests) fn configuration_of(&self, content: &[Entry]) -> Arc<Configuration> {
-        let newest = configurations(content).last().map(|(_, configuration)| configuration);
-        newest.or_else(|| self.initial.clone()).unwrap()
+        let mut newest = self.initial.clone().unwrap();
+        let mut leaderships = Leaderships::default();
+        for (index, configuration) in configurations(content) {
+            configuration.leadership_begun_at(index).into_iter().for_each(|begun| leaderships.insert(begun));
+            newest = configuration;
+        }
+        content.iter().filter_map(Leadership::of_no_op).for_each(|begun| leaderships.insert(begun));
+
+        let leaderships = leaderships.for_snapshot(Index(content.len() as u64));
+        Arc::new(Configuration { leaderships, ..(*newest).clone() })
     }
 
     /// The newest configuration that a member would find after a crash.
@@ -302,7 +321,7 @@ impl Cluster {
             snapshot: member.disk.snapshot,
             membership,
             configurations: at_base.into_iter().chain(configurations(&member.disk.log)).collect(),
-            leaderships: member.disk.log.iter().filter_map(crate::raft::Leadership::of_no_op).collect(),
+            leaderships: member.disk.log.iter().filter_map(Leadership::of_no_op).collect(),
             log: member.disk.metas(),
             tail,
             sealed_through: member.disk.last().index,
@@ -503,7 +522,8 @@ impl Cluster {
         let Some(raft) = &member.raft else { return };
         // The disk shows the log only when every batch is durable, and an empty log has no configuration.
         if member.queue.is_empty() && member.disk.last() != Position::ZERO {
-            assert_eq!(*raft.configuration(), self.newest_on_disk(id), "n{id} uses another configuration");
+            let on_disk = Configuration { leaderships: None, ..(*self.newest_on_disk(id)).clone() };
+            assert_eq!(**raft.configuration(), on_disk, "n{id} uses another configuration");
         }
     }
 

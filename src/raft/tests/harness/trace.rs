@@ -91,7 +91,10 @@ fn describe_entry(entry: &Entry) -> String {
         Ok(EntryKind::NoOp) => "no-op".into(),
         Ok(EntryKind::Bootstrap) => "bootstrap".into(),
         Ok(EntryKind::Configuration) => {
-            describe_configuration(&Configuration::decode(&entry.payload).unwrap())
+            let configuration = Configuration::decode(&entry.payload).unwrap();
+            // Only the raise of a stored log begins a leadership.
+            let raise = if configuration.leaderships.is_some() { "raise " } else { "" };
+            format!("{raise}{}", describe_configuration(&configuration))
         }
         Ok(EntryKind::Command) => {
             let body = String::from_utf8_lossy(&entry.payload[1..]).into_owned();
