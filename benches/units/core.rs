@@ -7,11 +7,12 @@ use bytes::Bytes;
 use divan::Bencher;
 use raftmap::raft::Version;
 use raftmap::raft::entry::{BootstrapEntry, command_payload};
-use raftmap::raft::membership::configuration::WILDCARD_DISK_ID;
-use raftmap::raft::{EvictedEntries, Incarnation, PersistedRaftState, Raft, RaftConfig, ReadError, RoleKind};
+use raftmap::raft::{EvictedEntries, EvictedReadError, Incarnation, PersistedRaftState, Raft, RaftConfig};
 use raftmap::storage::types::{
-    ClusterId, Entry, EntryMeta, HardState, Index, NodeId, StaticMembership, Term,
+    ClusterId, DiskId, Entry, EntryMeta, HardState, Index, NodeId, StaticMembership, Term,
 };
+
+const DISK: DiskId = DiskId([1; 16]);
 
 fn main() {
     divan::main();
@@ -22,7 +23,11 @@ fn main() {
 fn committed(bencher: Bencher<'_, '_>, entries: usize) {
     let mut members = Members::new();
     let payload = command_payload(&[7; 300]);
-    while !members.leads(0) {
+    // The members are not connected, so their startup checks end by the clock. The leader then raises their stored log.
+    while members.0.iter().any(Raft::is_in_startup_check) {
+        members.0.iter_mut().filter(|member| member.is_in_startup_check()).for_each(Raft::tick);
+    }
+    while members.0[0].configuration().cluster_version.is_outdated() {
         members.0[0].tick();
         members.settle();
     }
@@ -40,7 +45,7 @@ fn committed(bencher: Bencher<'_, '_>, entries: usize) {
 struct OnTheHeap;
 
 impl EvictedEntries for OnTheHeap {
-    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
+    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedReadError> {
         unreachable!("nothing leaves the heap here")
     }
 }
@@ -70,10 +75,6 @@ impl Members {
         Self((1..=3).map(|id| Raft::new(config(id), restored()).expect("it fits")).collect())
     }
 
-    fn leads(&self, at: usize) -> bool {
-        self.0[at].soft_state().role == RoleKind::Leader
-    }
-
     /// Until nothing moves.
     fn settle(&mut self) {
         let mut messages = VecDeque::new();
@@ -81,9 +82,13 @@ impl Members {
             for (at, member) in self.0.iter_mut().enumerate() {
                 while member.has_ready() {
                     let ready = member.ready(&mut OnTheHeap).expect("nothing is read");
-                    let from = Incarnation { id: NodeId(at as u64 + 1), disk: WILDCARD_DISK_ID };
+                    let from = Incarnation { id: NodeId(at as u64 + 1), disk: DISK };
                     messages.extend(ready.messages.into_iter().map(|outbound| (from, outbound)));
-                    ready.committed.last().into_iter().for_each(|last| member.applied(last.position.index));
+                    ready
+                        .committed
+                        .last()
+                        .into_iter()
+                        .for_each(|last| member.on_applied(last.position.index));
                     ready.batch.into_iter().for_each(|(number, _)| member.on_durable(number));
                 }
             }
@@ -95,10 +100,10 @@ impl Members {
 
 fn config(id: u64) -> RaftConfig {
     RaftConfig {
-        start: raftmap::raft::Start::default(),
+        start: raftmap::raft::NodeRunId::default(),
         id: NodeId(id),
-        disk: WILDCARD_DISK_ID,
-        max_protocol: Version::V1,
+        disk: DISK,
+        max_protocol: Version::NEWEST,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),

@@ -3,15 +3,16 @@
 //! bounded.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use raftmap::raft::Version;
-use raftmap::raft::membership::configuration::WILDCARD_DISK_ID;
+use raftmap::raft::membership::configuration::{self, Configuration, Role};
 use raftmap::raft::message::{INDEX_MAX, TERM_JUMP_MAX, TERM_MAX};
 use raftmap::raft::{
-    Append, AppendOutcome, BatchNumber, Incarnation, Message, MessageBody, Outbound, PersistedRaftState,
-    Raft, RaftConfig, ReadId, Ready, entry,
+    Append, AppendOutcome, BatchNumber, Greeting, Incarnation, Leadership, Message, MessageBody, Outbound,
+    PersistedRaftState, Raft, RaftConfig, ReadId, Ready, entry,
 };
-use raftmap_storage::types::{HardState, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
+use raftmap_storage::types::{DiskId, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
 use crate::{memory, messages};
@@ -47,15 +48,15 @@ fn run_calls(mut input: Input<'_>) {
 }
 
 fn incarnation(id: NodeId) -> Incarnation {
-    Incarnation { id, disk: WILDCARD_DISK_ID }
+    Incarnation { id, disk: DiskId([1; 16]) }
 }
 
 pub(crate) fn config(input: &mut Input<'_>) -> RaftConfig {
     RaftConfig {
         id: ME,
-        disk: WILDCARD_DISK_ID,
+        disk: incarnation(ME).disk,
         start: raftmap::raft::NodeRunId { count: 1, mark: 0 },
-        max_protocol: Version::V1,
+        max_protocol: Version::OLDEST_RUNNING,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (10, 20),
@@ -89,28 +90,55 @@ struct Member {
     commit: Index,
     reads: BTreeMap<ReadId, Index>,
     wanted: BTreeSet<Incarnation>,
+    /// The configuration of the empty log, and of each snapshot.
+    bases: BTreeMap<Index, Arc<Configuration>>,
 }
 
-/// Starts a core of three voters from its disk.
-fn start(config: &RaftConfig, disk: &Disk) -> Raft {
-    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
+/// The configuration of three voters with which the log begins. A quarter of the seeds give a stored log, which a leader raises.
+fn first_configuration(seed: u64) -> Configuration {
+    let mut first = Configuration::from_bootstrap_voters(&(1..=3).map(NodeId).collect());
+    first.cluster_version = match seed % 8 {
+        1 => return first,
+        2 => Version::V4,
+        _ => Version::OLDEST_RUNNING,
+    };
+    for (id, member) in &mut first.members {
+        let address = Some("a:1".parse().expect("it has a host and a port"));
+        *member = configuration::Member { disk: incarnation(*id).disk, role: Role::Voter, address };
+    }
+    first
+}
+
+/// Starts a core from its disk. `at_base` is the configuration at the start of the log.
+fn start(config: &RaftConfig, disk: &Disk, at_base: &Arc<Configuration>) -> Raft {
+    let of_entry =
+        |entry: &Entry| Some((entry.position.index, Configuration::decode(&entry.payload).ok()?.into()));
+    let in_log = disk.log.iter().filter_map(of_entry);
     let restored = PersistedRaftState {
         hard_state: disk.hard_state,
         snapshot: disk.snapshot,
-        membership,
-        configurations: Vec::new(),
-        leaderships: Vec::new(),
+        membership: at_base.membership(),
+        configurations: [(disk.base().index, at_base.clone())].into_iter().chain(in_log).collect(),
+        leaderships: disk.log.iter().filter_map(Leadership::of_no_op).collect(),
         log: disk.metas(),
         tail: disk.log.chunk_by(PartialEq::eq).map(|same| same[0].clone()).collect(),
         sealed_through: disk.base().index,
     };
-    Raft::new(config.clone(), restored).expect("a core restarts from the state that it wrote")
+    let mut raft = Raft::new(config.clone(), restored).expect("a core restarts from the state that it wrote");
+
+    // Arbitrary greetings rarely end the startup check, during which the core ignores all other messages.
+    for peer in [NodeId(2), NodeId(3)] {
+        let greeting = Greeting { to: config.start, last: Position::ZERO, voters: Vec::new(), known: None };
+        raft.step(incarnation(peer), Message { term: Term(0), body: MessageBody::Greeting(greeting.into()) });
+    }
+    raft
 }
 
 impl Member {
     fn new(config: RaftConfig) -> Self {
         let disk = Disk::default();
-        let raft = start(&config, &disk);
+        let first = Arc::new(first_configuration(config.seed));
+        let raft = start(&config, &disk, &first);
         Self {
             config,
             raft,
@@ -123,6 +151,7 @@ impl Member {
             commit: Index(0),
             reads: BTreeMap::new(),
             wanted: BTreeSet::new(),
+            bases: [(Index(0), first)].into(),
         }
     }
 
@@ -131,8 +160,8 @@ impl Member {
             0..=3 => (0..input.below(24)).for_each(|_| self.raft.tick()),
             4..=15 => {
                 let from = NodeId(1 + input.below(5) as u64);
-                let term = self.raft.status().term;
-                self.raft.step(incarnation(from), messages::message(input, term));
+                let message = self.arbitrary_message(input);
+                self.raft.step(incarnation(from), message);
             }
             16..=17 => {
                 let from = NodeId(2 + input.below(2) as u64);
@@ -155,6 +184,18 @@ impl Member {
         }
     }
 
+    /// Any message, except a snapshot whose configuration contradicts the log that it matches. The core trusts a leader in that.
+    fn arbitrary_message(&self, input: &mut Input<'_>) -> Message {
+        let mut message = messages::message(input, self.raft.status().term);
+        if let MessageBody::InstallSnapshot { snapshot, configuration } = &mut message.body
+            && let Some(own) = self.raft.configuration_at(snapshot.position.index)
+            && own != self.raft.configuration()
+        {
+            *configuration = own.clone();
+        }
+        message
+    }
+
     /// A message that a correct member might send now: arbitrary numbers rarely get a candidate elected.
     fn plausible_message(&self, input: &mut Input<'_>) -> Message {
         let status = self.raft.status();
@@ -169,8 +210,7 @@ impl Member {
             4 => MessageBody::Heartbeat { commit: status.last.index, round: 1 },
             _ => {
                 let position = Position { index: status.last.index.next(), term: status.term };
-                let entries =
-                    vec![raftmap_storage::types::Entry::new(position, entry::command_payload(&[7; 50]))];
+                let entries = vec![Entry::new(position, entry::command_payload(&[7; 50]))];
                 MessageBody::Append(Append {
                     number: 1,
                     prev: status.last,
@@ -226,7 +266,7 @@ impl Member {
     fn crash(&mut self, kept: usize) {
         let all: Vec<_> = self.queue.iter().flat_map(|(_, batch)| frames(batch)).take(kept).collect();
         all.into_iter().for_each(|frame| self.disk.write(frame));
-        self.raft = start(&self.config, &self.disk);
+        self.raft = start(&self.config, &self.disk, &self.bases[&self.disk.base().index]);
         self.queue.clear();
         self.reads.clear();
         self.wanted.clear();
@@ -249,6 +289,11 @@ impl Member {
 
     fn take(&mut self, ready: Ready) {
         ready.messages.iter().for_each(|outbound| self.check_durable(outbound));
+        if let Some(mark) = ready.batch.as_ref().and_then(|(_, batch)| batch.snapshot) {
+            let index = mark.snapshot.position.index;
+            let configuration = self.raft.configuration_at(index).expect("a snapshot has a configuration");
+            self.bases.insert(index, configuration.clone());
+        }
         self.queue.extend(ready.batch);
         if let Some(snapshot) = ready.restore {
             assert!(snapshot.position.index > self.delivered.index, "the map goes back");
