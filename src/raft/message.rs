@@ -66,8 +66,7 @@ pub enum MessageBody {
     AppendReply(AppendOutcome),
     /// Tells a follower that the leader is alive, and asks it to confirm the leader's term.
     Heartbeat {
-        /// The commit index, capped at what this follower is known to hold. From protocol 2 on, it is also capped at
-        /// the leader's durable index.
+        /// The commit index, capped at what this follower is known to hold, and at the leader's durable index.
         commit: Index,
         /// The number of the leader's newest round of heartbeats, or 0 before the first. A response confirms the reads
         /// that wait for this round or an earlier round (thesis 6.4).
@@ -88,7 +87,7 @@ pub enum MessageBody {
         /// The cluster configuration at the snapshot's index.
         configuration: Arc<Configuration>,
     },
-    /// Tells the target of a leadership transfer to campaign at once (thesis 3.10). Members of release 0.1.0 ignore it.
+    /// Tells the target of a leadership transfer to campaign at once (thesis 3.10).
     TimeoutNow,
     /// Asks what the receiver remembers of the sender's data directory, so that the sender can tell whether the
     /// directory is stale. Sent on each new connection.

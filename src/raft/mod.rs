@@ -20,9 +20,10 @@
 //! - A [*span*](entry) is a single entry that carries several writes, with a log index for each.
 //! - An entry is *evicted* when its payload leaves memory. It can then be read back through [`EvictedEntries`].
 //! - A *hello* is the handshake that opens a connection between two nodes.
-//! - The *map* is the replicated state machine. The *bootstrap entry*, the first of the log, lists the initial voters.
-//! - The *cluster version* says which features all members support: see [`Version`]. Version 2 allows membership
-//!   changes, and version 3 allows spans.
+//! - The *map* is the replicated state machine. The *bootstrap entry*, the first of the log, holds the cluster's name
+//!   and limits.
+//! - The *cluster version* says which features the log may use: see [`Version`]. A leader *raises* a stored log of an
+//!   outdated version before it takes writes.
 //! - In the *startup check*, a restarted node asks its peers whether its data directory is stale.
 //! - "Thesis" refers to Ongaro's dissertation, and "Raft paper" to the extended paper by Ongaro and Ousterhout.
 //!
@@ -56,6 +57,7 @@
 //! 12. A leader has a vote in its newest configuration.
 //! 13. A node with an empty log has not voted. From a leader's messages it keeps only the term.
 //! 14. A member that was never a voter holds only committed entries.
+//! 15. A leader appends no command while its newest configuration has an outdated cluster version.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod config;
@@ -202,11 +204,14 @@ impl Raft {
         Ok(Self { core, role: RaftRole::Follower(follower), reported_soft_state, reported_configuration })
     }
 
-    /// Founds the cluster `id` in this node's empty log, with this node as its only voter. `name` and `limits` go into the
-    /// [`BootstrapEntry`]. The node elects itself at its next tick.
+    /// Founds the cluster `id` in this node's empty log, with this node as its only voter.
+    ///
+    /// The next [`Ready`] writes two entries of term 1: a [`BootstrapEntry`] with `name` and `limits`, and a
+    /// configuration of the version [`RaftConfig::max_protocol`]. The node elects itself at its next tick, and commits
+    /// both with its no-op. A crash between the two leaves a log of version 1, which is raised like any other.
     ///
     /// # Errors
-    /// If the limits or this node's address cannot be encoded.
+    /// If the limits are too long, or [`RaftConfig::addresses`] lacks this node. The log then stays empty.
     ///
     /// # Panics
     /// If the log is not empty.

@@ -7,11 +7,10 @@
 //! # Terms
 //!
 //! - A sender is an [`Incarnation`]: a node id together with the id of one data directory.
-//! - At *cluster version* 1 the members are fixed, and configurations record only their node ids. From version 2 on the
+//! - In a stored log of *cluster version* 1 the members are fixed, and known only by node id. From version 2 on the
 //!   membership is *dynamic*, and configurations record incarnations.
 //! - A *greeting* tells a node that has just connected what its peer remembers of it: the term, the vote and the
 //!   entries that it had.
-//! - A *hello* is the handshake that opens a connection.
 //! - A node is *bootstrapped* once it has a log, and so knows the members.
 
 use std::borrow::Cow;
@@ -191,7 +190,7 @@ fn is_valid_entry(entry: &Entry) -> bool {
 /// Returns whether an entry is small enough for this node's storage.
 ///
 /// A [span](entry), an entry with several writes, may exceed the configured limit up to the size of the largest span. A
-/// leader of release 0.3.0 that began with an empty log fills spans regardless of the cluster's limits.
+/// log that release 0.3.0 has written may hold spans that exceed the cluster's limits.
 fn entry_fits_limits(core: &RaftCore, Entry { payload, .. }: &Entry) -> bool {
     if payload.len() <= core.config.payload_max {
         return true;

@@ -5,7 +5,7 @@
 //!
 //! - The two nodes have [compared](super::comparison) their logs on this connection.
 //! - The leader's process remembers that the member has held the committed log up to the base. A rollback ends the
-//!   process, and that memory with it. This proof needs no ids, so it also serves below cluster version 6.
+//!   process, and that memory with it. This proof needs no ids, so it also serves a stored log below cluster version 6.
 //!
 //! The receiver checks each snapshot too. Even one that is not installed leaves its table in the directory, which the
 //! map adopts when it gets that far. So the check is repeated until the commit index has reached the snapshot.

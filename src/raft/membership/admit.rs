@@ -237,8 +237,8 @@ impl Leader {
 
         // The request shows an empty log, but may be outdated:
         //
-        // 1. Node 3, of release 0.8.0, starts with an empty log, and sends a join request.
-        // 2. Node 3 writes the bootstrap entry by its list of peers, and so becomes an initial member.
+        // 1. Node 3 runs release 0.8.0, starts with an empty log, and sends a join request.
+        // 2. That release writes the bootstrap entry by its list of peers, and so node 3 becomes an initial member.
         // 3. The old request reaches this leader, which must not replace node 3.
         //
         // The leader recognizes this case because it keeps hearing from the joiner's disk. A node whose log stays empty

@@ -12,8 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::configuration::{Address, Incarnation};
 use crate::raft::Version;
 
-/// The text of [`AdminError::UnderWay`] during a leadership transfer. It must not change, because clients of every
-/// release recognize it.
+/// The text of [`AdminError::UnderWay`] during a leadership transfer. It must not change, because clients
+/// recognize it.
 pub(super) const WAITING_FOR_TRANSFER_TEXT: &str = "the leadership transfer";
 /// The start of the text of [`AdminError::UnderWay`] while an entry is not committed. Clients recognize this text too.
 pub(super) const WAITING_FOR_COMMIT_TEXT: &str = "a quorum to commit entry";

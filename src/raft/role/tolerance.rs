@@ -20,7 +20,7 @@ use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::{Raft, RaftRole, quorum};
 
-/// The longest wait for a voter's answer, in milliseconds. Released clients give up on a server that has been silent
+/// The longest wait for a voter's answer, in milliseconds. Clients give up on a server that has been silent
 /// for 300 ms, and the difference allows for their round trip.
 const FAULT_TOLERANCE_REPORT_TIMEOUT_MS: u64 = 200;
 

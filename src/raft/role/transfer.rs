@@ -4,8 +4,8 @@
 //! 1. The leader refuses proposals, and sends heartbeats to learn which voters are alive.
 //! 2. Once all entries are committed, it sends `TimeoutNow` to a live voter that holds the whole log. That voter starts
 //!    an election at once.
-//! 3. A voter that does not campaign within a heartbeat interval may run a release without `TimeoutNow`, so the leader
-//!    asks the next voter.
+//! 3. A voter that does not campaign within a heartbeat interval may have missed the message, or be unable to lead, so
+//!    the leader asks the next voter.
 //! 4. The leader keeps leading until a new term begins. If it has asked every voter in vain, or an election timeout has
 //!    passed, it gives up and accepts proposals again.
 //!

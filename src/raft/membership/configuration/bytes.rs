@@ -30,7 +30,7 @@ use super::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role, WIL
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::{Leadership, Leaderships, SNAPSHOT_LEADERSHIPS_MAX, Version};
 
-/// The format version of a configuration without a quota, which releases that know no quota can read too.
+/// The format version of a configuration without a quota.
 const FORMAT_VERSION_WITHOUT_QUOTA: u8 = 1;
 /// The format version that adds the quota. It is written only if a quota is set.
 const FORMAT_VERSION_WITH_QUOTA: u8 = 2;

@@ -102,7 +102,7 @@ impl Configuration {
     }
 
     /// Returns whether a leader drew the whole origin at random, ignoring any id that the cluster had at version 1.
-    /// Release 0.2.0 does that, which shows as a parent id in a cluster that was never restored.
+    /// Release 0.2.0 did that, which shows as a parent id in a cluster that was never restored.
     pub fn origin_ignores_v1_id(&self) -> bool {
         self.era == 0 && self.second_half_of_origin().is_some()
     }

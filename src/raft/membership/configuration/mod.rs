@@ -72,8 +72,7 @@ pub struct Configuration {
     pub closed: BTreeSet<NodeId>,
     /// The keys of revoked certificates.
     pub revoked: BTreeSet<[u8; 32]>,
-    /// The quota of the map in bytes, if an operator has set one. Release 0.2.0 cannot read a configuration with a
-    /// quota.
+    /// The quota of the map in bytes, if an operator has set one.
     pub quota: Option<u64>,
     /// The leaderships that are stored with the configuration. A snapshot has the latest ones, and the entry that raises
     /// the cluster version to 6 has its own leader's. A configuration that is in effect has none.
