@@ -275,7 +275,8 @@ fn heal_and_converge(cluster: &mut Cluster, changes: bool) {
     }
     let mut rng = Lcg(1);
     let mut proposed = false;
-    for _ in 0..400 {
+    // A log of version 1 waits for a voter that has lost its disk, until that voter may be replaced.
+    for _ in 0..400 + config(NodeId(1)).member_replacement_wait_ticks() {
         for id in cluster.ids() {
             cluster.tick(id);
             cluster.snapshot(id);

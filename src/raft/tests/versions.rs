@@ -85,6 +85,25 @@ fn a_quorum_raises_a_log_with_disk_ids_in_one_entry_after_the_no_op() {
 }
 
 #[test]
+fn a_member_whose_raise_is_truncated_returns_to_the_stored_version() {
+    for stored in [Version::V1, Version::V3] {
+        let mut cluster = with_exhausted_leader(stored);
+        node(&mut cluster, 1).set_preallocated_bytes(None, false);
+        cluster.tick(LEADER);
+        cluster.network.clear();
+        cluster.crash(LEADER, 0);
+
+        // The next leader cannot raise the log, so only its no-op replaces the raise.
+        [2, 3].into_iter().for_each(|id| node(&mut cluster, id).set_preallocated_bytes(Some(0), false));
+        run_ticks(&mut cluster, 100);
+        cluster.start_unchecked(LEADER);
+        assert_eq!(version(&mut cluster), Version::V6);
+        run_ticks(&mut cluster, 10);
+        assert_eq!(version(&mut cluster), stored);
+    }
+}
+
+#[test]
 fn neither_a_tick_nor_a_request_raises_a_log_on_an_exhausted_disk() {
     for stored in [Version::V1, Version::V5] {
         let mut cluster = with_exhausted_leader(stored);
