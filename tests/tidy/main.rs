@@ -206,11 +206,9 @@ fn a_unit_test_builds_no_package_that_depends_on_its_library() {
     assert_eq!(own_dependencies("raftmap-net"), ["-process"]);
 }
 
-/// `cargo clippy --no-default-features` shows that the library builds without them.
+/// `cargo clippy --no-default-features` shows that the library builds without it.
 #[test]
-fn a_program_builds_neither_the_checker_nor_the_imitation_of_an_old_release() {
-    let raft = include_str!("../../src/raft/history/mod.rs");
-    assert!(raft.contains("#[cfg(feature = \"model\")]\n    pub fn imitate_release_0_6"));
+fn a_program_does_not_build_the_checker() {
     let library = include_str!("../../src/lib.rs");
     assert!(library.contains("#[cfg(feature = \"checker\")]\n#[doc(hidden)]\npub mod check;"));
 
@@ -221,8 +219,7 @@ fn a_program_builds_neither_the_checker_nor_the_imitation_of_an_old_release() {
             lines.clone().filter(|line| line.contains(name)).filter_map(|line| line.split(' ').next()),
         )
     };
-    assert_eq!(enabling("\"model\""), [""; 0]);
-    assert_eq!(enabling("\"checker\""), ["cli", "model"]);
+    assert_eq!(enabling("\"checker\""), ["cli"]);
 }
 
 #[test]

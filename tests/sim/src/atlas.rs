@@ -75,7 +75,7 @@ pub fn unopenable_nodes(nodes: &[SimNode]) -> impl Iterator<Item = usize> {
 
 /// Checks that the remaining disks can be recovered, and that each committed entry is on at least one of them.
 pub fn check_one_copy_left(nodes: &[SimNode], committed: &[EntryFingerprint]) -> Result<(), String> {
-    let sound = nodes.iter().filter(|node| !matches!(node.damage, DiskDamage::Unopenable(_)));
+    let sound = nodes.iter().filter(|node| opens(node));
     let found = sound
         .map(|node| ModelLog::from_recovered(&node.recover_copy(&node.disk)?))
         .collect::<Result<Vec<_>, _>>()?;
@@ -83,10 +83,14 @@ pub fn check_one_copy_left(nodes: &[SimNode], committed: &[EntryFingerprint]) ->
     lost.map_or(Ok(()), |(at, _)| Err(format!("no disk that is left has entry {at}")))
 }
 
+/// Whether the node's directory is neither damaged beyond opening, nor known to be stale.
+fn opens(node: &SimNode) -> bool {
+    !matches!(node.damage, DiskDamage::Unopenable(_)) && !node.directory_faults.is_active()
+}
+
 /// The other nodes, except those whose directories do not open.
 fn undamaged_other_nodes(nodes: &[SimNode], node_index: usize) -> Vec<&SimNode> {
-    let sound =
-        |other: &usize| *other != node_index && !matches!(nodes[*other].damage, DiskDamage::Unopenable(_));
+    let sound = |other: &usize| *other != node_index && opens(&nodes[*other]);
     (0..nodes.len()).filter(sound).map(|other| &nodes[other]).collect()
 }
 

@@ -28,7 +28,7 @@ const NO_OPS_ALLOWED: u64 = 16;
 pub struct InvariantChecker {
     leaders: BTreeMap<Term, Incarnation>,
     pub lost_disks: LostDisks,
-    configurations: CommittedConfigurations,
+    pub configurations: CommittedConfigurations,
     /// All entries that were ever seen committed, from index 1.
     committed: Vec<EntryFingerprint>,
     /// The term in which each entry was first seen committed.
@@ -148,12 +148,6 @@ impl InvariantChecker {
                 "{id} tells of a commit at {commit}, {} are committed",
                 self.committed.len()
             ));
-        }
-        if let MessageBody::Append(Append { entries, .. }) = &outbound.message.body
-            && node.configuration.as_ref().is_some_and(|it| it.cluster_version.0 < 4)
-            && entries.iter().any(crate::shadow::is_span_with_transaction)
-        {
-            return Err(format!("{id} sends a transaction in a span, at which a member of 0.3.0 would stop"));
         }
         match &outbound.message.body {
             MessageBody::Vote { .. } => node.shadow.check_vote_is_durable(term, id).map_err(named),

@@ -239,8 +239,7 @@ impl World {
             .machine
             .set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
         let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
-        let timing = Some(timing).filter(|_| self.setup.servers_announce_timing());
-        self.clients[client].machine.on_welcome(server, self.nodes[node].id(), timing);
+        self.clients[client].machine.on_welcome(server, self.nodes[node].id(), Some(timing));
         self.clients[client].machine.on_server_cluster_info(self.now, server, info);
         self.run_client_outputs(client);
     }

@@ -126,7 +126,7 @@ impl World {
         }
 
         // The response to a batch of writes stands for a response to each write.
-        let response = self.check_response_addresses(node_index, response);
+        self.check_response_addresses(node_index, &response);
         for single in response.clone().into_singles() {
             if self.setup.checks_invariants {
                 let checked = self.check_client_response(node_index, client, &single);

@@ -34,14 +34,40 @@ pub enum DirectorySwap {
 
 /// How often a swap that the fault atlas forbids is retried.
 const SWAP_RETRIES_MAX: u32 = 20;
-/// The same for a node that has bootstrapped a second log. It stops the members that it meets, which then need a restart, a startup
-/// check and an election.
-const SECOND_BOOTSTRAP_SWAP_RETRIES_MAX: u32 = 200;
 
 impl World {
     fn is_damage_allowed(&self, node_index: usize, found: &RecoveryOutcome) -> bool {
         let no_atlas = self.setup.planted_bug == Some(PlantedBug::NoAtlas);
-        no_atlas || is_damage_survivable(&self.nodes, node_index, self.checker.committed(), found)
+        if no_atlas {
+            return true;
+        }
+
+        // The atlas counts every node as a voter. A member that has lost data may have to be replaced, and has no vote
+        // meanwhile, so only one disk at a time may lose data.
+        let mut others = (0..self.nodes.len()).filter(|other| *other != node_index);
+        if matches!(found, RecoveryOutcome::SilentLoss(_))
+            && others.any(|at| self.is_recovering_from_loss(at))
+        {
+            return false;
+        }
+        is_damage_survivable(&self.nodes, node_index, self.checker.committed(), found)
+    }
+
+    /// Whether the node has yet to get back the data that it has lost, or its vote in the configuration of every node.
+    pub fn is_recovering_from_loss(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
+        if node.last_index_before_loss.is_some() || node.directory_faults.is_active() {
+            return true;
+        }
+
+        let own = node.incarnation();
+        let newest = self.nodes.iter().filter_map(|other| other.configuration.as_ref());
+        let mut configurations = newest.chain(self.checker.committed_configuration());
+        configurations.any(|configuration| {
+            let is_joining = configuration.is_joint() && !configuration.outgoing().any(|voter| voter == own);
+            !configuration.members.is_empty()
+                && (is_joining || !configuration.voters().any(|voter| node.is_incarnation(voter)))
+        })
     }
 
     // ---- Damage that shows once the page cache is dropped ----
@@ -167,7 +193,7 @@ impl World {
     /// Stops a node, and damages its disk.
     pub fn stop_and_damage_node(&mut self) {
         let at = self.rngs.fault.index_below(self.nodes.len());
-        if !matches!(self.nodes[at].damage, DiskDamage::None) || self.nodes[at].is_held_down {
+        if !self.nodes[at].is_open_to_damage() {
             return;
         }
         let crash = self.draw_crash();
@@ -228,7 +254,7 @@ impl World {
     /// Stops a random node, and replaces its directory.
     pub fn swap_random_directory(&mut self) {
         let at = self.rngs.fault.index_below(self.nodes.len());
-        if !matches!(self.nodes[at].damage, DiskDamage::None) || self.nodes[at].is_held_down {
+        if !self.nodes[at].is_open_to_damage() {
             return;
         }
         // A cluster of one or two nodes cannot survive the loss of what an older directory lacks.
@@ -260,10 +286,7 @@ impl World {
             return;
         }
         let done = self.replace_directory(node_index, swap);
-        let may_retry = match self.nodes[node_index].has_bootstrapped_again {
-            true => tries < SECOND_BOOTSTRAP_SWAP_RETRIES_MAX,
-            false => tries < SWAP_RETRIES_MAX && self.fault_schedule.is_running(),
-        };
+        let may_retry = tries < SWAP_RETRIES_MAX && self.fault_schedule.is_running();
         if !done && may_retry {
             // The swap waits until the other nodes hold what would be lost.
             return self.schedule_after(
@@ -271,16 +294,7 @@ impl World {
                 Event::SwapDirectory(node_index, swap, tries + 1),
             );
         }
-        let emptied = self.nodes.iter().filter(|node| node.was_emptied).count();
-        if !done
-            && self.nodes[node_index].has_bootstrapped_again
-            && self.nodes.len() - emptied < majority_size(self.nodes.len())
-        {
-            // Only a restore helps: the directories that were never emptied are no quorum.
-            self.trace.sometimes("a second bootstrap left no quorum of the first directories");
-            return self.ending.halt();
-        }
-        (self.nodes[node_index].is_held_down, self.nodes[node_index].has_bootstrapped_again) = (false, false);
+        self.nodes[node_index].is_held_down = false;
         self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }
 
@@ -301,11 +315,7 @@ impl World {
         if matches!(found, RecoveryOutcome::Refused(_)) || !self.is_damage_allowed(node_index, &found) {
             return false;
         }
-        let node = &mut self.nodes[node_index];
-        node.directory_copies.clear();
-        if swap == DirectorySwap::Emptied {
-            (node.was_emptied, node.has_bootstrapped_again) = (true, false);
-        }
+        self.nodes[node_index].directory_copies.clear();
         self.trace.record_event(self.now, node_index, "directory", swap as u64, 0);
         self.trace.sometimes(match swap {
             DirectorySwap::RolledBack => "a directory was rolled back",
@@ -313,9 +323,14 @@ impl World {
             DirectorySwap::Copied => "a node restarted on a copy of its directory",
             DirectorySwap::Restored => "a damaged directory was replaced by its intact copy",
         });
-        let sound = disk.fork_after_process_kill();
+        if swap == DirectorySwap::Emptied {
+            self.wipe_disk(node_index);
+            self.nodes[node_index].allowance.is_disk_damaged = false;
+            return true;
+        }
+
         // A copy has its original's damage, detected or not.
-        self.nodes[node_index].allowance.is_disk_damaged &= swap != DirectorySwap::Emptied;
+        let sound = disk.fork_after_process_kill();
         self.adopt_damaged_disk(node_index, disk, sound, found, DiskDamage::None);
         true
     }

@@ -46,6 +46,11 @@ enum DirectoryFault {
 }
 
 impl DirectoryFaults {
+    /// Whether the directory is rolled back, cloned or awaits its rebuild.
+    pub fn is_active(&self) -> bool {
+        self.active.is_some()
+    }
+
     pub fn is_clone(&self) -> bool {
         matches!(self.active, Some(DirectoryFault::Clone { .. }))
     }

@@ -6,7 +6,6 @@ use raftmap::raft::RoleKind;
 use raftmap::replica::machine::ReplicaInput;
 use raftmap::storage::model::{FaultEffect, FsOperation, PowerCutEffect, ScheduledFsFault};
 
-use crate::atlas::DiskDamage;
 use crate::lifecycle::Crash;
 use crate::net::{LinkDegradation, LinkEnd, PARTITION_SHAPES};
 use crate::rng::SimRng;
@@ -198,10 +197,7 @@ impl World {
         if self.setup.faults.directory_swap {
             let at = self.rngs.fault.index_below(self.nodes.len());
             let node = &mut self.nodes[at];
-            if node.directory_copies.len() < 2
-                && matches!(node.damage, DiskDamage::None)
-                && !node.is_held_down
-            {
+            if node.directory_copies.len() < 2 && node.is_open_to_damage() {
                 node.directory_copies.push(node.disk.fork_after_process_kill());
             }
         }

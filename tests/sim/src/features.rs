@@ -27,7 +27,7 @@ pub enum Feature {
     Tables,
     /// Bits flip in the tables.
     DamagedTables,
-    /// Tables meet upgrades and `--no-lead`, and their jobs fail in an operator's world too.
+    /// Tables meet `--no-lead`, and their jobs fail in an operator's world too.
     MixedTables,
     /// A script runs a map near its quota, on disks that only just hold the map.
     TightDisks,
@@ -43,16 +43,12 @@ pub enum Feature {
     EarlyCompaction,
     /// The lock of the clients' recipes has two permits.
     Semaphore,
-    /// Servers tell clients their timeouts. Without this feature, servers act as release 0.3.0.
-    AnnouncedTiming,
-    /// Members may speak protocol 5, which puts TTLs into tables and packs blocks.
-    Version5,
+    /// Maps in tables have keys with TTLs. On tight disks, their values compress well, badly or unevenly.
+    TtlsInTables,
     /// Most clients run in the process of a node, so their reads carry stamps.
     Stamps,
     /// On tight disks, other programs take the free space of all members, down to less than the map.
     CrowdedDisks,
-    /// Members speak protocol 6 in place of 5, and so compare their histories.
-    Version6,
     /// Tight disks show less free space than they have, as xfs does.
     HiddenSpace,
     /// On tight disks, other programs take any amount of any disk at any moment. The map may stay in memory.
@@ -61,6 +57,8 @@ pub enum Feature {
     ResidentCopies,
     /// Clients that pack their writes pack their gets too, and waiters read a lock's queue backwards.
     PackedGets,
+    /// The nodes begin on the logs that a cluster of version 1 to 5 has left.
+    OldLogs,
 }
 
 /// A feature, the range of seeds in which it occurs, and which seeds of that range have it.
@@ -81,7 +79,6 @@ const TABLE: &[Row] = &[
     (Feature::Semaphore,       0..=LAST,            |seed| seed % 5 == 0),
     (Feature::GrowingSegments, 0..=LAST,            |seed| seed % 7 == 4 || seed % 7 == 6 && prefers_growth(seed)),
     (Feature::EarlyCompaction, 0..=LAST,            |seed| seed % 7 == 4 || seed % 7 == 6 && !prefers_growth(seed)),
-    (Feature::AnnouncedTiming, 1_601..=LAST,        |_| true),
     (Feature::Restores,        1_601..=LAST,        |seed| seed % 16 == 12),
     (Feature::Tables,          1_601..=LAST,        |seed| seed % 8 == 3),
     (Feature::Tables,          1_601..=7_000_000,   |seed| matches!(seed % 64, 20 | 52 | 60)),
@@ -90,15 +87,15 @@ const TABLE: &[Row] = &[
     (Feature::TightDisks,      300_001..=LAST,      |seed| seed % 32 == 27),
     (Feature::Tables,          7_000_001..=LAST,    |seed| has_operator(seed) && seed / 64 % 3 != 0),
     (Feature::DamagedTables,   7_000_001..=LAST,    |seed| has_operator(seed) && seed / 64 % 3 == 2),
-    (Feature::Version5,        8_000_001..=LAST,    |_| true),
+    (Feature::TtlsInTables,    8_000_001..=LAST,    |_| true),
     (Feature::Stamps,          9_000_001..=LAST,    |_| true),
     (Feature::PageCache,       9_000_001..=LAST,    |seed| seed % 5 != 0),
     (Feature::CrowdedDisks,    10_000_001..=LAST,   |seed| seed % CROWDED_SEED_STEP == 27),
-    (Feature::Version6,        400_000_000_001..=LAST, |_| true),
     (Feature::HiddenSpace,     410_000_000_001..=LAST, |seed| seed % 32 == 27),
     (Feature::TakenDisks,      420_000_000_001..=LAST, |seed| seed % 128 == 59),
     (Feature::ResidentCopies,  430_000_000_001..=LAST, |seed| seed % 3 != 0),
     (Feature::PackedGets,      430_000_000_001..=LAST, |_| true),
+    (Feature::OldLogs,         440_000_000_001..=LAST, |seed| matches!(seed % 16, 2 | 3 | 9 | 10)),
 ];
 
 fn has_operator(seed: u64) -> bool {
@@ -249,11 +246,12 @@ impl Setup {
         features.set(Feature::NoLead, self.no_lead_bits != 0);
         features.set(Feature::GrowingSegments, self.sizes.first_segment_bytes.is_some());
         features.set(Feature::EarlyCompaction, self.sizes.shrink_threshold_bytes == 0);
-        features.set(Feature::AnnouncedTiming, self.servers_announce_timing());
+        features.set(Feature::OldLogs, self.old_logs.is_some());
 
         // These features only change a part that the world may lack.
         if self.tables.is_none() {
             features.set(Feature::PageCache, false);
+            features.set(Feature::TtlsInTables, false);
         }
         if self.tables.is_none() || self.tight_disks.is_some() {
             features.set(Feature::MixedTables, false);
@@ -261,11 +259,6 @@ impl Setup {
         }
         if !self.runs_recipes {
             features.set(Feature::Semaphore, false);
-        }
-        features.set(Feature::Version6, self.has_protocol_6);
-        if self.protocol_5_from_start == u64::MAX {
-            features.set(Feature::Version6, false);
-            features.set(Feature::Version5, false);
         }
         features
     }

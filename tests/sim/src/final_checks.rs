@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftmap::raft::RoleKind;
-use raftmap::raft::membership::request::AdminRequest;
 use raftmap::storage::model::PowerCutEffect;
 use raftmap::storage::types::NodeId;
 
@@ -29,8 +28,6 @@ const FAR_BEHIND_ENTRIES: u64 = 100;
 /// The longest total time for members that are far behind to catch up. Several may be served from one slow disk, an entry at a
 /// time.
 const CATCHING_UP_MAX: Duration = Duration::from_secs(4_000);
-/// Up to this election timeout, the cluster version rises by itself within the recovery timeout.
-const SHORT_ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(250);
 /// How often convergence is checked.
 const CONVERGENCE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The slowdown factor that simulates a hung disk.
@@ -124,9 +121,6 @@ impl World {
         if self.maybe_heal_before_total_damage() || self.maybe_end_in_total_damage() {
             return;
         }
-        if self.setup.protocols.needs_handshake() && !self.setup.protocols.allows_membership_changes() {
-            self.upgrade_all_to_protocol_2();
-        }
         if self.setup.faults.broken_minority {
             self.break_minority_permanently();
         }
@@ -134,12 +128,6 @@ impl World {
             if !self.ending.is_broken(at) {
                 self.heal_and_restart_node(at);
             }
-        }
-        // With long election timeouts, force the first configuration instead of waiting for it.
-        if self.setup.protocols.allows_membership_changes()
-            && self.setup.timing.election_max > SHORT_ELECTION_TIMEOUT_MAX
-        {
-            self.queue_admin_request(AdminRequest::Revoke([1; 32]));
         }
         self.schedule_wind_down();
     }
@@ -150,10 +138,18 @@ impl World {
         self.schedule_after(LOAD_AFTER_FAULTS, Event::PollConvergence);
     }
 
-    /// Chooses a minority of nodes that stays broken: first those with unopenable directories, then others with a new fault.
+    /// Chooses a minority of nodes that stays broken: first one that has lost data, then those with unopenable directories, then
+    /// others with a new fault.
     fn break_minority_permanently(&mut self) {
-        let minority = (self.nodes.len() - 1) / 2;
-        self.ending.broken_nodes = unopenable_nodes(&self.nodes).take(minority).collect();
+        let mut minority = (self.nodes.len() - 1) / 2;
+
+        // A member that has lost data may count for no quorum until it is rebuilt, so it is one of the minority.
+        let lossy = (0..self.nodes.len()).find(|at| minority > 0 && self.is_recovering_from_loss(*at));
+        if lossy.is_some() {
+            minority -= 1;
+        }
+        self.ending.broken_nodes =
+            unopenable_nodes(&self.nodes).filter(|at| Some(*at) != lossy).take(minority).collect();
         if !self.ending.broken_nodes.is_empty() {
             self.trace.sometimes("a node stayed damaged after the faults ended");
         }
@@ -164,8 +160,8 @@ impl World {
             .fault
             .permutation(self.nodes.len())
             .into_iter()
-            .filter(|at| !self.ending.is_broken(*at));
-        for at in sound.take(more).collect::<Vec<_>>() {
+            .filter(|at| !self.ending.is_broken(*at) && Some(*at) != lossy);
+        for at in sound.take(more).chain(lossy).collect::<Vec<_>>() {
             self.ending.broken_nodes.insert(at);
             let fate = self.rngs.fault.pick(&[
                 PermanentFault::Dead,
@@ -223,7 +219,7 @@ impl World {
             Ok(()) => self.ending.is_finished = true,
             Err(why) => {
                 let since = self.now - self.fault_schedule.ended_at.unwrap_or(self.now);
-                let timeout = match self.setup.protocols.allows_membership_changes() {
+                let timeout = match self.may_have_changed_members() || self.setup.tables.is_some() {
                     // A member's new disk is admitted only after the old one was silent for 20 times the longest election
                     // timeout. Several new members may also need a long log read back, an entry at a time.
                     true => 20 * RECOVERY_TIMEOUT,
@@ -256,6 +252,13 @@ impl World {
                 self.schedule_after(CONVERGENCE_CHECK_INTERVAL, Event::PollConvergence);
             }
         }
+    }
+
+    /// Whether the cluster may have had to add, remove or replace a member.
+    fn may_have_changed_members(&self) -> bool {
+        self.setup.faults.membership_changes
+            || self.nodes.len() > self.setup.nodes
+            || !self.checker.lost_disks.is_empty()
     }
 
     /// Whether the slowest member has just made progress. Small appends, each read from a slow disk, take long.
@@ -296,7 +299,7 @@ impl World {
         }
     }
 
-    fn healthy_nodes(&self) -> impl Iterator<Item = &SimNode> {
+    pub(crate) fn healthy_nodes(&self) -> impl Iterator<Item = &SimNode> {
         let counts = |(at, node): &(usize, &SimNode)| !self.ending.is_broken(*at) && !node.is_retired;
         self.nodes.iter().enumerate().filter(counts).map(|(_, node)| node)
     }
@@ -311,7 +314,10 @@ impl World {
         if !self.has_write_since_faults_ended() {
             return Err("no write was acknowledged".into());
         }
-        self.check_membership_converged()?;
+        // A node that stays broken may have lost its disk, and then never gets its vote back.
+        if self.ending.broken_nodes.is_empty() {
+            self.check_membership_converged()?;
+        }
         self.check_watchers_caught_up()?;
         let mut states = Vec::new();
         for node in self.healthy_nodes() {
@@ -389,6 +395,7 @@ impl World {
             .map(|process| process.replica.raft().configuration());
         let newest = newest.max_by_key(|configuration| configuration.cluster_version).expect("somebody runs");
         self.expect_check(self.checker.check_committed_entries_on_quorum(&self.nodes, newest));
+        self.check_old_data_survived();
         if self.setup.ends_with_restore {
             self.lose_all_machines_and_restore();
         }

@@ -14,7 +14,7 @@ use raftmap::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTur
 use raftmap::{Condition, Transacted, Transaction, Turn, Versioned};
 
 use crate::recipes::Recipe;
-use crate::setup::{EnabledFaults, Protocols, Setup};
+use crate::setup::{EnabledFaults, Setup};
 use crate::world::{Event, World};
 
 const HOT_KEY: &str = "hot";
@@ -58,12 +58,11 @@ impl HotKeyTasks {
 }
 
 impl Setup {
-    /// A world whose members all support turns, and whose clients contend for one key.
+    /// A world whose clients contend for one key.
     pub fn with_hot_key(seed: u64, calm: FaultFreePeriod) -> Self {
         let has_recipes = |setup: &Self| {
             setup.runs_recipes
                 && setup.pack_delay.is_none()
-                && setup.protocols == Protocols::AllV2
                 && setup.operator.is_none()
                 && setup.tables.is_none()
         };

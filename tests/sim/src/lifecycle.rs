@@ -6,10 +6,10 @@ use raftmap::replica::machine::BackgroundJob;
 use raftmap::storage::StoreError;
 use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, TracedFsCall};
 use raftmap::storage::snapshot::file_name;
+use raftmap::storage::types::{Position, Term};
 
 use crate::atlas::DiskDamage;
 use crate::damage::log_and_snapshot_files;
-use crate::peer_connections::SECOND_BOOTSTRAP_MESSAGE;
 use crate::tables;
 use crate::world::{Event, World};
 
@@ -88,19 +88,24 @@ impl World {
             if latent { node.disk.fork_after_process_kill() } else { node.disk.fork_after_power_cut(cut) };
         let recovered = self.expect_check(node.recover_copy(&left));
         let last = node.process.as_ref().map(|process| process.replica.raft().status().last);
-        assert_eq!(last, Some(recovered.last), "node {}: opened, and then found again", node_index + 1);
+        // A node that founds a cluster at its start has its first entries only in memory.
+        let is_founding = recovered.last == Position::ZERO && last != Some(Position::ZERO);
+        if is_founding {
+            self.check_may_found_cluster(node_index);
+        } else {
+            assert_eq!(last, Some(recovered.last), "node {}: opened, and then found again", node_index + 1);
+        }
         let checked = self.nodes[node_index].shadow.check_and_adopt_recovered(&recovered);
         self.expect_check(checked);
         if self.is_sole_voter(node_index) {
-            self.checker.on_sole_voter_restart(recovered.hard_state.term);
+            let term = if is_founding { Term(0) } else { recovered.hard_state.term };
+            self.checker.on_sole_voter_restart(term);
         }
         match self.has_operator() {
             true => self.record_node_start(node_index),
             false => self.check_recovered_map(node_index),
         }
-        if self.setup.protocols.needs_handshake() {
-            self.poll_peer_connections(node_index);
-        }
+        self.poll_peer_connections(node_index);
         self.schedule_crash_loop_crash(node_index);
         self.tick_node(node_index);
         self.run_log_writer(node_index);
@@ -222,6 +227,7 @@ impl World {
             Crash::Power(_) => "the power was cut",
         });
         self.mark_triggered_disk_faults(node_index);
+        self.mark_crash_on_old_log(process.replica.raft());
         self.checker.election_budget += 1;
         let disk = self.nodes[node_index].disk.clone();
         let mut midst: Vec<InterruptedWork> = Vec::new();
@@ -308,12 +314,9 @@ impl World {
         if node.process.as_ref().is_some_and(|process| process.is_dismissed) || is_fenced && is_out {
             return self.retire_node(node_index);
         }
-        // Without a cluster id, a node cannot know which nodes have the log of the second bootstrap.
-        let is_in_doubt =
-            why.contains(SECOND_BOOTSTRAP_MESSAGE) && self.nodes.iter().any(|node| node.was_emptied);
         let is_excused = self.nodes[node_index].allowance.allows_stop_reason(why)
             || self.table_damage_explains_stop(node_index, why);
-        assert!(is_in_doubt || is_excused, "node {} stops by itself: {why}", node_index + 1);
+        assert!(is_excused, "node {} stops by itself: {why}", node_index + 1);
         self.trace.sometimes("a node stopped by itself");
         self.admin_requests.log.push(format!("{:.2?} node {} stops: {why:.200}", self.now, node_index + 1));
         self.crash_and_restart(node_index);

@@ -113,13 +113,11 @@ pub const RARE_MARKS: &[&str] = &[
     "a client abandoned its turn",
     "a client held a second permit with a valid lease",
     "a client held the lock with a valid lease",
-    "a client was redirected to a wrong address",
     "a client was told that its cluster has changed",
     "a cluster created by init acknowledged a write",
-    "a cluster id was proposed at cluster version 1",
+    "a cluster served after a restore on every machine with full lists",
     "a cluster served after the operator's mistakes",
     "a cluster was restored",
-    "a cluster was upgraded",
     "a cold read failed",
     "a cold read hit a damaged table",
     "a cold read started on a reader thread",
@@ -131,6 +129,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a damaged leader began a leadership transfer",
     "a damaged leader stepped down for an intact voter",
     "a damaged table was replaced",
+    "a dead address was dropped from a restored node's list",
     "a dial found a member whose place another process had",
     "a directory with tables was restored",
     "a disk fault kept a node from starting",
@@ -153,7 +152,6 @@ pub const RARE_MARKS: &[&str] = &[
     "a job on the tables overtook another",
     "a joiner outgrew its memory while its log showed another node alone",
     "a joiner was refused because its id was taken",
-    "a joiner was upgraded to its cluster's version",
     "a key expired",
     "a leader appended a no-op for a repair",
     "a leader asked a follower to take over",
@@ -195,8 +193,6 @@ pub const RARE_MARKS: &[&str] = &[
     "a node died in a merge or a sweep",
     "a node moved to a new address",
     "a node started on its tables",
-    "a node that had applied its commit mark followed a leader of another history",
-    "a node that had bootstrapped again was given a new directory",
     "a node was fenced because a leader lacked a committed entry",
     "a node was fenced by a handshake",
     "a node was told that its data directory is stale",
@@ -231,7 +227,6 @@ pub const RARE_MARKS: &[&str] = &[
     "a scrub completed a pass",
     "a scrub found damage",
     "a scrub paused for a lasting error",
-    "a second bootstrap left no quorum of the first directories",
     "a second cluster acknowledged a write",
     "a second machine was started under a member's id",
     "a segment had no room for the next frame",
@@ -268,7 +263,6 @@ pub const RARE_MARKS: &[&str] = &[
     "a table was unlinked",
     "a trailing log was trimmed because its limit fell",
     "a transaction arrived after its turn had ended",
-    "a transaction ended a span below cluster version 4",
     "a transaction was applied from a span",
     "a transaction was committed in its turn",
     "a transaction's turn expired",
@@ -347,7 +341,26 @@ pub const RARE_MARKS: &[&str] = &[
     "writes were refused while no quorum had room",
 ];
 
-/// The common and the rare marks.
+/// The marks that the worlds on old logs must reach. Sorted.
+pub const OLD_LOG_MARKS: &[&str] = &[
+    "a leader was cut off during the raise",
+    "a node crashed before the raise",
+    "a node crashed during the raise",
+    "a snapshot of an old version reset a log",
+    "a voter of version 1 was lost for good",
+    "old logs differed at an index",
+    "old logs had a joint configuration",
+    "old logs had a raise on one member only",
+    "old logs had an uncommitted tail",
+    "old logs had version 1 and an id entry",
+    "old logs had version 1 and no id entry",
+    "old logs had version 2",
+    "old logs had version 3",
+    "old logs had version 4",
+    "old logs had version 5",
+];
+
+/// All marks.
 pub fn all() -> impl Iterator<Item = &'static str> {
-    COMMON_MARKS.iter().chain(RARE_MARKS).copied()
+    COMMON_MARKS.iter().chain(RARE_MARKS).chain(OLD_LOG_MARKS).copied()
 }

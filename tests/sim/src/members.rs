@@ -24,7 +24,7 @@ use crate::incarnations;
 use crate::lifecycle::Crash;
 use crate::node::SimNode;
 use crate::operator::OperatorCommand;
-use crate::setup::{Protocols, node_address, node_index_of};
+use crate::setup::{node_address, node_index_of};
 use crate::world::{Event, World};
 
 /// The maximum of machines that run at once.
@@ -100,7 +100,6 @@ impl World {
             MembershipFault::DuplicateId,
             MembershipFault::Revoke,
         ];
-        // Any admin request raises the cluster version.
         let Some(at) = self.draw_voter().filter(|_| !self.has_directory_fault()) else {
             return self.revoke_key_or_set_quota();
         };
@@ -182,9 +181,7 @@ impl World {
 
     /// Revokes a key, or changes the quota in a world that has one.
     fn revoke_key_or_set_quota(&mut self) {
-        if let Some(quota) =
-            self.setup.memory.map(automatic_quota).filter(|_| self.setup.short_hello_bits == 0)
-        {
+        if let Some(quota) = self.setup.memory.map(automatic_quota) {
             let bytes = self.rngs.fault.pick(&[None, Some(quota / 4), Some(quota)]);
             self.queue_admin_request(AdminRequest::Quota(bytes));
             return self.trace.sometimes("a change of the quota was requested");
@@ -321,19 +318,14 @@ impl World {
         config.peers.clear();
         let (clock, sync) = (self.setup.clock_rates[0], self.setup.sync_durations[0]);
         let mut node = SimNode::new(config, self.setup.sizes, disk, clock, sync);
-        (node.inbox_bounds, node.wanted_role, node.max_protocol) = (self.setup.inbox, wanted_role, 2);
-        // The cluster may have reached version 3 or 4 by now.
-        node.protocol_3_from_start = if self.setup.protocol_3_from_start == u64::MAX { u64::MAX } else { 0 };
-        node.has_protocol_6 = self.setup.has_protocol_6;
-        node.protocol_5_from_start = if self.setup.protocol_5_from_start == u64::MAX { u64::MAX } else { 0 };
+        node.inbox_bounds = self.setup.inbox;
+        node.wanted_role = wanted_role;
         node.has_page_cache = self.setup.has_page_cache();
         node.keeps_resident_copy = self.setup.keeps_resident_copies();
-        (node.protocol_4_from_start, node.table_rng) = (0, self.setup.table_rng(at));
+        node.table_rng = self.setup.table_rng(at);
         (node.log_follows_map, node.may_have_damaged_tables) =
             (self.setup.log_follows_map, self.setup.damages_tables());
         node.join = self.existing_machines().map(node_address).collect();
-        node.sends_0_2_hello =
-            node.protocol_3_from_start > 0 && self.setup.short_hello_bits >> (at % 64) & 1 == 1;
         self.nodes.push(node);
         at
     }
@@ -356,11 +348,11 @@ impl World {
             (ModelFs::new(seed), None, None, DiskDamage::None);
         (node.data_loss_terms, node.last_index_before_loss) = (Vec::new(), None);
         node.directory_faults = DirectoryFaults::default();
-        // The cluster version may rise before the node is a member again.
-        node.is_release_0_3 = false;
+        node.directory_copies.clear();
         // As the manual requires: a node that began alone gets `--join` once there are other members.
         if node.config.peers.len() == 1 {
             node.config.peers.clear();
+            node.is_standalone = false;
             self.nodes[node_index].join =
                 self.existing_machines().filter(|other| *other != node_index).map(node_address).collect();
         }
@@ -382,16 +374,6 @@ impl World {
         (node.data_loss_terms, node.was_full) = (losses, was_full);
         self.nodes[to].directory_faults.was_tampered_with =
             self.nodes[node_index].directory_faults.was_tampered_with;
-    }
-
-    /// Restarts every node with protocol 2, so that members can change and wiped disks are rebuilt.
-    pub fn upgrade_all_to_protocol_2(&mut self) {
-        self.setup.protocols = Protocols::AllV2;
-        for at in 0..self.nodes.len() {
-            self.nodes[at].max_protocol = 2;
-            self.crash(at, Crash::Kill);
-        }
-        self.trace.sometimes("a cluster was upgraded");
     }
 
     /// At the end, retires the machines with duplicate ids that were not admitted.
@@ -436,22 +418,14 @@ impl World {
         let is_overdue =
             self.fault_schedule.ended_at.is_some_and(|calm| self.now > calm + REFUSED_NON_MEMBER_HELP_DELAY);
         for at in others.into_iter().filter(|_| is_overdue) {
-            // The cluster version rises once the last member of an earlier release is replaced, also by its own new disk.
-            let is_too_old = self.admission(at).is_some_and(|admission| {
-                admission.hello_for(NodeId(0)).protocol_max < configuration.cluster_version
-            });
             let node = &mut self.nodes[at];
             // Every member that an empty node was given may have been replaced since.
             let mut listed = node.join.iter().chain(node.config.peers.values());
             let lists_no_member = node.shadow.durable.last() == Index(0)
                 && !addresses.is_empty()
                 && !listed.any(|address| addresses.contains(address));
-            if is_too_old {
-                (node.sends_0_2_hello, node.is_release_0_3) = (false, false);
-                (node.protocol_3_from_start, node.protocol_4_from_start) = (0, 0);
-            }
-            if is_too_old || lists_no_member {
-                node.join.extend(addresses.iter().filter(|_| lists_no_member));
+            if lists_no_member {
+                node.join.extend(&addresses);
                 self.crash_and_restart(at);
             }
         }
@@ -565,9 +539,6 @@ impl World {
 
     /// Checks that no member is joining or leaving, and that every machine is a voter or a learner, as it requested.
     pub fn check_membership_converged(&self) -> Result<(), String> {
-        if !self.setup.protocols.allows_membership_changes() {
-            return Ok(());
-        }
         if !self.admin_requests.are_all_finished() {
             return Err(format!("people still want {:?}", self.admin_requests.pending));
         }
@@ -589,7 +560,7 @@ impl World {
                 others.iter().any(|node| incarnations::matches_incarnation(*incarnation, node.incarnation()))
             })
             && learners.iter().all(|node| configuration.contains_incarnation(node.incarnation()));
-        if all && !configuration.is_joint() && configuration.cluster_version.has_dynamic_membership() {
+        if all && !configuration.is_joint() && !configuration.cluster_version.is_outdated() {
             return Ok(());
         }
         let machines: Vec<Incarnation> = machines.iter().map(|node| node.incarnation()).collect();

@@ -83,30 +83,14 @@ pub struct SimNode {
     pub wanted_role: JoinerWantedRole,
     /// The addresses of `--join`.
     pub join: Vec<SocketAddr>,
+    /// Whether the node founds a cluster by itself in a new directory, as `raftmap serve` does without `--id`.
+    pub is_standalone: bool,
     /// The value of `--advertise`.
     pub advertise: Option<SocketAddr>,
     /// The value of `--startup-wait`.
     pub startup_wait: Duration,
     /// The members that have confirmed a repair of this node. Its next process joins through them.
     pub repaired_by: Vec<SocketAddr>,
-
-    // The release that the node acts as.
-    /// The highest protocol version, 1 or 2. The next three fields raise a 2 to 3, 4 and 5.
-    pub max_protocol: u32,
-    /// See [`Setup::protocol_3_from_start`](crate::setup::Setup::protocol_3_from_start).
-    pub protocol_3_from_start: u64,
-    /// See [`Setup::protocol_4_from_start`](crate::setup::Setup::protocol_4_from_start).
-    pub protocol_4_from_start: u64,
-    /// See [`Setup::protocol_5_from_start`](crate::setup::Setup::protocol_5_from_start).
-    pub protocol_5_from_start: u64,
-    /// See [`Setup::has_protocol_6`](crate::setup::Setup::has_protocol_6).
-    pub has_protocol_6: bool,
-    /// Whether a protocol below 6 stands for this release with `--max-protocol`, and not for an earlier release.
-    pub is_limited_by_flag: bool,
-    /// Whether the node acts as release 0.3.0, which lacks protocol 4.
-    pub is_release_0_3: bool,
-    /// Whether the node sends the hello of release 0.2.0, without the handshake extension.
-    pub sends_0_2_hello: bool,
 
     // The faults that the node suffers.
     /// The factor by which syncs are currently slowed down.
@@ -145,12 +129,6 @@ pub struct SimNode {
     pub is_retired: bool,
     /// Whether the node was started with the id of a live member.
     pub has_duplicate_id: bool,
-    /// Whether the directory was wiped at cluster version 1, where the node may then bootstrap again.
-    pub was_emptied: bool,
-    /// Whether a peer has refused the node for bootstrapping a second time. The node then gets a new directory.
-    pub has_bootstrapped_again: bool,
-    /// Whether a peer has refused the node for lack of a common protocol. An operator then upgrades the older one.
-    pub lacks_common_protocol: bool,
 
     // What the checks remember about the node.
     /// A model of the node's log, against which the disk is checked.
@@ -173,7 +151,7 @@ pub struct SimNode {
 }
 
 impl SimNode {
-    /// Creates a node that has never started and suffers no fault. It speaks protocol 1.
+    /// Creates a node that has never started and suffers no fault.
     pub fn new(
         config: NodeConfig,
         sizes: NodeSizeLimits,
@@ -210,19 +188,12 @@ impl SimNode {
             caught_up_at: None,
             lasting_fault_count: None,
             is_held_down: false,
-            max_protocol: 1,
-            protocol_3_from_start: u64::MAX,
-            protocol_4_from_start: u64::MAX,
-            protocol_5_from_start: u64::MAX,
-            has_protocol_6: false,
-            is_limited_by_flag: false,
-            is_release_0_3: false,
             wanted_role: JoinerWantedRole::Vote { replacing: None },
             join: Vec::new(),
+            is_standalone: false,
             advertise: None,
             startup_wait: Duration::ZERO,
             repaired_by: Vec::new(),
-            sends_0_2_hello: false,
             volume: Volume::default(),
             volume_snapshot: None,
             refuses_to_start: false,
@@ -232,9 +203,6 @@ impl SimNode {
             was_full: false,
             last_index_awaiting_repair: Index(0),
             has_duplicate_id: false,
-            was_emptied: false,
-            has_bootstrapped_again: false,
-            lacks_common_protocol: false,
             directory_faults: DirectoryFaults::default(),
             log_follows_map: false,
             no_lead: false,
@@ -263,6 +231,11 @@ impl SimNode {
     pub fn is_incarnation(&self, incarnation: Incarnation) -> bool {
         self.id() == incarnation.id
             && (incarnation.disk == WILDCARD_DISK_ID || self.disk_id == Some(incarnation.disk))
+    }
+
+    /// Returns whether no earlier damage or replacement of the directory is still being dealt with.
+    pub fn is_open_to_damage(&self) -> bool {
+        matches!(self.damage, DiskDamage::None) && !self.is_held_down && !self.directory_faults.is_active()
     }
 
     pub fn dir(&self) -> &Path {

@@ -1,7 +1,5 @@
 //! Connections between members, as the transport makes them. The product's [`PeerAdmission`] decides dials, handshakes and
 //! admission. This file has only the delays, the timeouts and the order of the frames.
-//!
-//! If all nodes speak protocol 1, there are no handshakes: the node with id `n` has index `n - 1`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +12,6 @@ use raftmap::server::io::inbox::InboxLane;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::handshake::{Handshake, PeerNote};
 
-use crate::damage::DirectorySwap;
 use crate::net::LinkEnd;
 use crate::setup::{node_address, node_index_of};
 use crate::world::{Event, NodeEvent, World};
@@ -27,11 +24,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before the node with the larger id redials its peer, and between two dials of a `--join` address.
 const REDIAL_DELAY: Duration = Duration::from_secs(1);
-
-/// Part of the refusal of an initial member that has bootstrapped a second time at cluster version 1.
-pub const SECOND_BOOTSTRAP_MESSAGE: &str = "bootstrapped another cluster";
-/// Part of the refusal between two nodes that have no protocol in common.
-const NO_COMMON_PROTOCOL_MESSAGE: &str = "upgrade the older one";
 
 /// The peer connections of one process.
 #[derive(Debug, Default)]
@@ -77,16 +69,12 @@ impl World {
 
     /// The index of the node that this node reaches under an id; `None` if there is no connection.
     pub fn node_reached_as(&self, node_index: usize, id: NodeId) -> Option<usize> {
-        if !self.setup.protocols.needs_handshake() {
-            return Some(id.0 as usize - 1);
-        }
         self.peer_link(node_index, id).map(|link| link.peer_index)
     }
 
     /// Whether this node accepts messages from `other`.
     pub fn accepts_messages_from(&self, node_index: usize, other: usize) -> bool {
-        !self.setup.protocols.needs_handshake()
-            || self.node_reached_as(node_index, self.nodes[other].id()) == Some(other)
+        self.node_reached_as(node_index, self.nodes[other].id()) == Some(other)
     }
 
     /// Whether this node is connected to a later process of `other`.
@@ -129,12 +117,6 @@ impl World {
 
     /// Closes idle connections, starts the dials that are due, and schedules the next poll.
     pub fn poll_peer_connections(&mut self, node_index: usize) {
-        if self.nodes[node_index].has_bootstrapped_again
-            && self.now > self.nodes[node_index].process.as_ref().expect("it runs").started_at
-        {
-            self.trace.sometimes("a node that had bootstrapped again was given a new directory");
-            return self.stop_for_directory_swap(node_index, DirectorySwap::Emptied);
-        }
         let ids: Vec<NodeId> = self.peer_connections_mut(node_index).links.keys().copied().collect();
         for id in ids {
             let is_alive = self.connected_node(node_index, id).is_some_and(|other| {
@@ -195,7 +177,6 @@ impl World {
         {
             return Vec::new();
         }
-        let dials = |id: &NodeId| !is_found(id) && (own < *id || admission.members_may_change());
         let dial_member = |(id, addresses): (NodeId, Vec<&Address>)| {
             let connected = links.get(&id).map(|link| link.peer_index);
             let machines = addresses.iter().filter_map(|address| address.socket()).map(node_index_of);
@@ -204,7 +185,7 @@ impl World {
             (!is_pointless).then_some(Dial { target: DialTarget::Member(id), remaining_nodes })
         };
         let members =
-            admission.addresses_to_dial().into_iter().filter(|(id, _)| dials(id)).filter_map(dial_member);
+            admission.addresses_to_dial().into_iter().filter(|(id, _)| !is_found(id)).filter_map(dial_member);
         let wanted_role = links.is_empty() || admission.dials_all_seed_addresses();
         let joined =
             admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
@@ -277,21 +258,15 @@ impl World {
 
     /// Lets both sides exchange and check handshakes. Returns whether they are connected.
     fn shake_hands(&mut self, from: usize, to: usize, target: DialTarget) -> bool {
-        let (ours, theirs) = (self.nodes[from].id(), self.nodes[to].id());
-        let is_extended = !self.nodes[from].sends_0_2_hello && !self.nodes[to].sends_0_2_hello;
+        let theirs = self.nodes[to].id();
         let is_wanted =
             !matches!(target, DialTarget::Member(id) if id != theirs) && self.seeks_peer(from, theirs);
-        let is_fixed = self.admission(to).is_some_and(|admission| !admission.members_may_change());
-        if is_fixed && ours > theirs || !is_wanted && !is_extended {
-            return false;
-        }
         let (at_acceptor, at_dialler) = (
-            self.exchange_handshake(to, from, None, is_extended),
-            self.exchange_handshake(from, to, Some(node_address(to).into()), is_extended),
+            self.exchange_handshake(to, from, None),
+            self.exchange_handshake(from, to, Some(node_address(to).into())),
         );
         let accepts = self.judge_handshake(to, from, &at_acceptor);
-        // A node without the handshake extension refuses without sending its hello.
-        let takes = (accepts || is_extended) && self.judge_handshake(from, to, &at_dialler);
+        let takes = self.judge_handshake(from, to, &at_dialler);
         if !(accepts && takes && is_wanted) {
             return false;
         }
@@ -331,17 +306,10 @@ impl World {
         node_index: usize,
         of: usize,
         dialled: Option<Address>,
-        is_extended: bool,
     ) -> PeerHandshake {
         let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[node_index].id());
-        let bytes = if is_extended && dialled.is_none() {
-            speaker.outbound_handshake_for(id, node_address(node_index)).encode()
-        } else if is_extended {
-            speaker.handshake_for(id, node_address(node_index)).encode()
-        } else {
-            speaker.hello_for(id).encode()
-        };
-        let bytes = bytes.expect("a handshake has bytes");
+        let bytes =
+            speaker.handshake_for(id, node_address(node_index)).encode().expect("a handshake has bytes");
         self.trace.hash_bytes(&bytes);
         let reported = Handshake::decode(&bytes).expect("the simulated network corrupts nothing");
         self.admission(node_index).expect("it runs").wrap_peer_handshake(
@@ -356,10 +324,6 @@ impl World {
         self.update_fencing_expectation(node_index, other, contact);
         let admission = self.admission(node_index).expect("it runs");
         if let Err(refusal) = admission.check_new_connection(contact) {
-            let peer = &mut self.nodes[other];
-            peer.has_bootstrapped_again |=
-                peer.was_emptied && refusal.message.contains(SECOND_BOOTSTRAP_MESSAGE);
-            peer.lacks_common_protocol |= refusal.message.contains(NO_COMMON_PROTOCOL_MESSAGE);
             self.trace.record_event(self.now, node_index, "refuses", other as u64, 0);
             self.push_input(
                 node_index,

@@ -102,7 +102,6 @@ impl MembershipEffects for Effects {
     fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
     fn send_peer_control_message(&mut self, _to: NodeId, _note: PeerNote) {}
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
-    fn reconnect_peers(&mut self) {}
     fn send_to_leader(&mut self, _question: RequestToLeader) {}
     fn probe_address(&mut self, _address: Address) {}
     fn delete_quarantine(&mut self) {}

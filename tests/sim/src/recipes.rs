@@ -296,13 +296,12 @@ impl World {
         let fills = recipe == Recipe::Cache && self.setup.tables.is_some() && client.rng.below(8) == 0;
         let asked = if fills {
             RecipeRequest::Commit(fill_cache_transaction(
-                self.setup.protocol_5_from_start < u64::MAX && client.rng.below(2) == 0,
+                Feature::TtlsInTables.is_in(self.setup.seed) && client.rng.below(2) == 0,
             ))
         } else {
             client.recipes.draw_next_request(recipe, permits, &mut client.rng)
         };
-        // Only a server of protocol 5 scans backwards.
-        let scans_back = Feature::PackedGets.is_in(self.setup.seed) && self.setup.protocol_5_from_start == 0;
+        let scans_back = Feature::PackedGets.is_in(self.setup.seed);
         let asked = match (asked, &client.recipes.candidacy) {
             (RecipeRequest::Read(Query::Scan(_), reads), Some(candidacy)) if scans_back => {
                 let wanted = SelectTarget::PageBack(lock_queue().scan_back_from(&candidacy.place, permits));

@@ -37,7 +37,8 @@ impl Reduction {
     /// Returns `setup` without the parts that this reduction removes.
     pub fn apply_to(self, mut setup: Setup) -> Setup {
         let without = |harm: &str| self.disabled_kinds.contains(harm);
-        if without("members") && setup.protocols.needs_handshake() {
+        let is_plain = !setup.faults.membership_changes && setup.operator.is_none() && setup.tables.is_none();
+        if without("members") && !is_plain {
             setup = Setup { planted_bug: setup.planted_bug, ..Setup::draw_with_static_members(setup.seed) };
         }
         setup.nodes = self.nodes.unwrap_or(setup.nodes);

@@ -26,7 +26,7 @@ use crate::features::Feature;
 use crate::history::{RecordedCallKind, RecordedOutcome};
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use crate::setup::{EnabledFaults, NetworkConditions, Protocols, Setup};
+use crate::setup::{EnabledFaults, NetworkConditions, Setup};
 use crate::tables::TableFaultRates;
 use crate::world::World;
 
@@ -89,8 +89,7 @@ pub enum Episode {
     AbsenceBesideWrites,
     /// Another program leaves a follower no room for a merge, and a second follower is down.
     FullFollowerAndAbsence,
-    /// Another program does that until the follower's tables have filled its disk, and then frees its space. Release 0.4.0 has
-    /// left members like that.
+    /// Another program does that until the follower's tables have filled its disk, and then frees its space.
     FilledFollower,
     /// Other programs take any amount of any disks, in the middle of writes.
     TakenDisks,
@@ -102,10 +101,6 @@ impl Setup {
         let mut setup = Self::draw_with_static_members(seed);
         let millis = Duration::from_millis;
         setup.nodes = rng.pick(&[3, 3, 3, 3, 5]);
-        setup.protocols = Protocols::AllV2;
-        setup.protocol_3_from_start = 0;
-        setup.protocol_4_from_start = 0;
-        setup.protocol_5_from_start = if Feature::Version5.is_in(seed) { 0 } else { u64::MAX };
         setup.coalesces_ticks = true;
         setup.varies_log_bound = false;
         setup.checks_disks_often = false;
@@ -136,7 +131,7 @@ impl Setup {
         setup.sizes.tail_bytes = 4_000;
         setup.tables = Some(TableFaultRates::default());
         let mut plan = TightDisks::draw(&mut rng, setup.nodes);
-        if Feature::Version5.is_in(seed) {
+        if Feature::TtlsInTables.is_in(seed) {
             plan.packing = rng.pick(&[Packing::Well, Packing::Badly, Packing::Unevenly, Packing::Unevenly]);
             plan.has_ttls = rng.below(2) == 0;
             plan.value_bytes /= if plan.has_ttls { rng.pick(&[1, 4]) } else { 1 };
@@ -177,7 +172,7 @@ impl TightDisks {
             slow_member: (rng.below(2) == 0).then(|| rng.index_below(nodes)),
             fill_percent: rng.pick(&[70, 90, 100, 100]),
             value_bytes: rng.pick(&[600, 1_000, 2_000]),
-            packing: Packing::Well,
+            packing: Packing::Badly,
             has_ttls: false,
             link_bytes_per_second: rng.pick(&[100_000, 400_000]),
             episodes: (0..3).map(|_| rng.pick(&kinds)).collect(),

@@ -13,8 +13,8 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// The random world of a test's seed. One seed in four also draws protocols. Most of those worlds have membership changes and
-/// no disk damage.
+/// The random world of a test's seed. One seed in four has all its features. Most of those worlds have membership changes
+/// and no disk damage.
 pub fn random_setup(seed: u64) -> Setup {
     if seed % 4 == 3 { Setup::draw(seed) } else { Setup::draw_with_static_members(seed).with_drawn_files() }
 }

@@ -3,18 +3,6 @@
 //!
 //! [`Setup::draw`] derives all of them from a seed. It favours small limits and a few kinds of fault at a time, because
 //! those make rare paths common. A test that needs a particular situation draws a setup and then overwrites fields.
-//!
-//! Earlier releases are simulated by the protocol that a node speaks. A cluster uses the newest protocol that all its
-//! members speak, which is called the *cluster version*:
-//!
-//! | protocol | release | what it adds                          |
-//! |----------|---------|---------------------------------------|
-//! | 1        | 0.1.0   |                                       |
-//! | 2        | 0.2.0   | handshakes and membership changes     |
-//! | 3        | 0.3.0   | log entries that hold several writes  |
-//! | 4        | 0.4.0   | tables, for maps that outgrow memory  |
-//! | 5        | 0.5.0   | compressed tables that also hold TTLs |
-//! | 6        |         | a random id for each leadership       |
 
 mod conditions;
 mod draw;
@@ -30,7 +18,7 @@ use raftmap::server::start::sizes::NodeSizeLimits;
 use raftmap::settings::{Limits, Timing};
 
 pub use self::conditions::{EnabledFaults, Load, NetworkConditions};
-use crate::features::Feature;
+use crate::old_logs::OldLogs;
 use crate::operator::Operator;
 use crate::reduction::Reduction;
 use crate::rng::SimRng;
@@ -49,16 +37,8 @@ pub struct Setup {
     pub seed: u64,
     /// The number of nodes with which the world begins.
     pub nodes: usize,
-    pub protocols: Protocols,
-    /// The number of restarts after which a node of protocol 2 speaks protocol 3; `u64::MAX` for never.
-    pub protocol_3_from_start: u64,
-    /// The number of restarts after which a node of protocol 3 speaks protocol 4. With `u64::MAX`, only the first node stays at
-    /// release 0.3.0, which keeps the cluster version from rising.
-    pub protocol_4_from_start: u64,
-    /// The number of restarts after which a node of protocol 4 speaks protocol 5; `u64::MAX` for never.
-    pub protocol_5_from_start: u64,
-    /// Whether the nodes speak protocol 6 wherever they would speak 5.
-    pub has_protocol_6: bool,
+    /// `Some` if the nodes begin on the logs of an old release. Otherwise the world founds a new cluster.
+    pub old_logs: Option<OldLogs>,
     pub timing: Timing,
     /// The *log bound*: the size in bytes at which a node compacts its log; `None` for no bound.
     pub max_raft_state: Option<u64>,
@@ -76,12 +56,10 @@ pub struct Setup {
     pub ends_with_restore: bool,
     /// The operator who makes mistakes, if there is one.
     pub operator: Option<Operator>,
-    /// A bit for each node that sends the hello of release 0.2.0, without the handshake extension.
-    pub short_hello_bits: u64,
     /// A bit for each node that has the `no_lead` option, and so hands leadership on.
     pub no_lead_bits: u64,
     /// How long a connection collects requests for one frame (a *pack*), and a client collects writes for one batch. Clients with
-    /// an odd index act as an earlier release, and do neither.
+    /// an odd index do neither.
     pub pack_delay: Option<Duration>,
     /// The memory of every node during the fault phase, in bytes. The map's quota follows from the memory, unless an
     /// operator sets a smaller quota.
@@ -125,37 +103,6 @@ pub struct Setup {
     pub reduction: Reduction,
 }
 
-/// Which protocol each node speaks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocols {
-    /// All nodes speak protocol 1, so membership never changes.
-    AllV1,
-    /// All nodes speak protocol 2 or later.
-    AllV2,
-    /// The nodes whose bit is set speak protocol 2 or later, and the others protocol 1. Membership does not change.
-    Mixed(u64),
-}
-
-impl Protocols {
-    /// Returns the protocol with which the node of this index begins: 1, or 2 for "2 or later".
-    pub fn max_protocol_of(self, node_index: usize) -> u32 {
-        match self {
-            Self::AllV1 => 1,
-            Self::AllV2 => 2,
-            Self::Mixed(bits) => 1 + (bits >> node_index & 1) as u32,
-        }
-    }
-
-    pub fn allows_membership_changes(self) -> bool {
-        self == Self::AllV2
-    }
-
-    /// Returns whether any nodes exchange handshakes before their messages.
-    pub fn needs_handshake(self) -> bool {
-        self != Self::AllV1
-    }
-}
-
 /// A deliberate bug, for tests that expect the world to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlantedBug {
@@ -179,11 +126,6 @@ impl PlantedBug {
 }
 
 impl Setup {
-    /// Returns whether servers tell clients their timeouts. Servers that take packs always do.
-    pub fn servers_announce_timing(&self) -> bool {
-        self.pack_delay.is_some() || Feature::AnnouncedTiming.is_in(self.seed)
-    }
-
     /// Returns the generator of the table size limits for the node with this index, or `None` in a world without
     /// tables.
     pub fn table_rng(&self, node_index: usize) -> Option<SimRng> {

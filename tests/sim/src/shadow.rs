@@ -17,13 +17,6 @@ pub fn fingerprints(entry: &Entry) -> impl Iterator<Item = (Index, EntryFingerpr
     spanned_positions(entry).map(move |Position { index, term }| (index, (term, crc)))
 }
 
-/// Whether the entry needs cluster version 4.
-pub fn is_span_with_transaction(entry: &Entry) -> bool {
-    let (count, body) = split_span_payload(&entry.payload);
-    entry_kind(&entry.payload) == Ok(EntryKind::Span)
-        && MultiWriteSpan::decode(count, body).is_ok_and(|span| span.transaction_count() > 0)
-}
-
 /// The proposal at each index of an entry; none for an entry that Raft itself appends.
 pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
     if entry_kind(&entry.payload) == Ok(EntryKind::Span) {

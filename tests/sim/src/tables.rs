@@ -51,7 +51,7 @@ impl Setup {
         self.tables.is_some_and(|faults| faults.damaged > 0)
     }
 
-    /// Moves a world with an operator to cluster version 4, with maps that outgrow memory.
+    /// Gives a world with an operator maps that outgrow memory.
     #[must_use]
     pub fn with_tables_for_operator(self) -> Self {
         let max_raft_state = self.max_raft_state.or(Some(16_000));
@@ -60,8 +60,6 @@ impl Setup {
             .then(|| TableFaultRates::draw(&mut SimRng::new(self.seed, "tables"), self.seed));
         Self {
             tables: Some(TableFaultRates { damaged: 0, ..faults.unwrap_or_default() }),
-            protocol_3_from_start: 0,
-            protocol_4_from_start: 0,
             max_raft_state,
             ..self
         }
@@ -74,11 +72,10 @@ impl Setup {
         Self { tables: setup.tables.map(|faults| TableFaultRates { damaged: 400, ..faults }), ..setup }
     }
 
-    /// Moves the world to cluster version 4, with maps that outgrow memory. One such world in four begins with a single node.
+    /// Gives the world maps that outgrow memory. One such world in four begins with a single node.
     pub(crate) fn with_tables(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "tables");
         self.tables = Some(TableFaultRates::draw(&mut rng, self.seed));
-        (self.protocol_3_from_start, self.protocol_4_from_start, self.short_hello_bits) = (0, 0, 0);
         self.max_raft_state = self.max_raft_state.or(Some(16_000));
         self.faults.full_disk |= rng.below(3) == 0;
         self.load.keys *= rng.pick(&[1, 4, 16]);
@@ -87,12 +84,8 @@ impl Setup {
             self.faults.membership_changes = rng.below(2) == 0;
         }
         let mut mix = SimRng::new(self.seed, "beside tables");
-        if Feature::MixedTables.is_in(self.seed) {
-            // Members are upgraded by their restarts, so the tables begin amid the faults.
-            self.protocol_4_from_start = mix.pick(&[0, 0, 0, 1]);
-            if mix.below(4) == 0 {
-                self = self.with_no_lead_members();
-            }
+        if Feature::MixedTables.is_in(self.seed) && mix.below(4) == 0 {
+            self = self.with_no_lead_members();
         }
         if rng.below(4) == 0 { self.with_packs() } else { self }
     }

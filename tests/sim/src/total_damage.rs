@@ -25,7 +25,7 @@ impl World {
     /// Stops all nodes, and damages each copy of one acknowledged record that has successors. Nothing is repaired afterwards.
     /// Returns the record's position; `None` if no record is in every log and followed by another sync.
     pub fn damage_all_copies_of_record(&mut self) -> Option<Position> {
-        if self.nodes.iter().any(|node| !matches!(node.damage, DiskDamage::None) || node.is_held_down) {
+        if self.nodes.iter().any(|node| !node.is_open_to_damage()) {
             return None;
         }
         for at in 0..self.nodes.len() {

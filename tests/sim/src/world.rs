@@ -18,7 +18,8 @@
 //!
 //! # The life of a world
 //!
-//! 1. A [`Setup`] is drawn from the seed, and `build` creates the nodes and clients.
+//! 1. A [`Setup`] is drawn from the seed, and `build` creates the nodes and clients. Their disks get a new cluster from
+//!    `founding`, or an old one from `old_logs`.
 //! 2. In the *fault phase*, clients read and write while `faults` crashes nodes, cuts links and damages disks.
 //! 3. The faults end, and the cluster must converge. Then `final_checks` examines the disks and the clients' history.
 //!
@@ -47,6 +48,7 @@ use crate::model::Model;
 use crate::nemesis::FaultSchedule;
 use crate::net::Links;
 use crate::node::{EffectBuffer, SimNode};
+use crate::old_logs::OldCluster;
 use crate::operator::ClusterLedger;
 use crate::queue::EventQueue;
 use crate::rng::WorldRngs;
@@ -75,6 +77,8 @@ pub struct World {
     /// The number of connections between nodes so far, which also numbers the newest connection.
     pub connections_made: u64,
     pub transfers: SnapshotTransfers,
+    /// What the cluster held at the start, in a world that begins on old logs.
+    pub old_cluster: Option<OldCluster>,
 
     // The cluster's users.
     pub clients: Vec<Client>,

@@ -21,7 +21,7 @@ fn random_worlds_keep_all_invariants_under_random_faults() {
     }
 }
 
-/// Whole packs and write batches are lost, late and sent again, beside members and clients that know neither. In some of these
+/// Whole packs and write batches are lost, late and sent again, beside clients that use neither. In some of these
 /// worlds there are voters that do not keep leadership.
 #[test]
 fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent() {
@@ -41,21 +41,28 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
     assert!(tally.worlds < 12 || tally.unreached_marks(usual.into_iter()).next().is_none());
 }
 
-/// Transactions travel in write batches: to clusters of version 4, and to those that a member of 0.3.0 keeps at version 3.
+/// Transactions travel in write batches, and share log entries with other writes.
 #[test]
 fn worlds_with_batched_transactions_keep_all_invariants() {
     let tally = run_seeds("worlds_with_batched_transactions_keep_all_invariants", 4, |seed| {
-        let suits = |setup: &Setup| setup.runs_recipes && setup.nodes > 1 && setup.protocol_3_from_start == 0;
-        let setup = (16 * seed..).map(|nth| nth_world_with(Feature::Packs, 0, nth)).find(suits).unwrap();
-        Setup { protocol_4_from_start: [0, u64::MAX][seed as usize % 2], short_hello_bits: 0, ..setup }
+        let suits = |setup: &Setup| setup.runs_recipes && setup.nodes > 1;
+        (16 * seed..).map(|nth| nth_world_with(Feature::Packs, 0, nth)).find(suits).unwrap()
     });
     tally.print();
-    let usual = [
-        "a write batch held a transaction",
-        "a transaction was applied from a span",
-        "a transaction ended a span below cluster version 4",
-    ];
+    let usual = ["a write batch held a transaction", "a transaction was applied from a span"];
     assert!(tally.worlds < 4 || tally.unreached_marks(usual.into_iter()).next().is_none());
+}
+
+/// Stopped clusters of versions 1 to 5 are raised amid faults, and keep their keys.
+#[test]
+fn worlds_on_old_logs_keep_all_invariants_and_end_at_the_newest_version() {
+    const WORLDS: u64 = 40;
+    let setup = |nth| nth_world_with(Feature::OldLogs, Feature::OldLogs.first_seed(), nth);
+    let tally =
+        run_seeds("worlds_on_old_logs_keep_all_invariants_and_end_at_the_newest_version", WORLDS, setup);
+    tally.print();
+    let missed: Vec<_> = tally.unreached_marks(marks::OLD_LOG_MARKS.iter().copied()).collect();
+    assert!(tally.worlds < WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// Worlds of every kind, in which most clients run in the process of a node.

@@ -132,20 +132,16 @@ fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
     assert_reaches(Setup::draw(20_001_065), "many ranges of the log were read before any member had moved");
 }
 
-/// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version
-/// 0.2.0; a copy's branch sends a snapshot of an earlier term; an empty node has met a member's earlier directory; an initial
-/// member bootstraps again at level 1; a sole voter is upgraded before the others have joined.
+/// In order: a member's id goes to another machine before that member hears of its removal; a copy's branch sends a
+/// snapshot of an earlier term; an empty node has met a member's earlier directory.
 #[test]
 fn seeds_that_once_found_membership_bugs_still_pass() {
     let found = [
         (1_000_445, "a member that was replaced or removed was told so"),
-        (2_001_518, "a member that was replaced or removed was told so"),
         (2_001_800, "a node was fenced because a leader lacked a committed entry"),
         (2_000_962, "a second machine was started under a member's id"),
-        (113_090, "a node that had bootstrapped again was given a new directory"),
         (103_495, "a member removed by an administrator could not rejoin"),
         (100_022, "a damaged directory was quarantined for a rebuild"),
-        (52_881_246_096, "a joiner was upgraded to its cluster's version"),
     ];
     for (seed, met) in found {
         assert_reaches(Setup::draw(seed), met);
@@ -161,24 +157,6 @@ fn seeds_that_once_found_faults_of_repairs_and_copies_still_pass() {
     ];
     for (seed, met) in found {
         assert_reaches(Setup::draw(seed), met);
-    }
-}
-
-/// Cases that few setups can reach. Each keeps the setup of the seed that found it, and draws its events from a second seed.
-///
-/// In order: an initial member bootstraps again; a node gets the snapshot of a history that has reused the term of its commit mark.
-#[test]
-fn setups_that_once_found_rare_faults_still_pass() {
-    let found = [
-        (1_000_447, 1_000_490, "a node that had bootstrapped again was given a new directory"),
-        (
-            7_211_072,
-            7_211_247,
-            "a node that had applied its commit mark followed a leader of another history",
-        ),
-    ];
-    for (setup_seed, seed, met) in found {
-        assert_reaches(Setup { seed, ..Setup::draw(setup_seed) }, met);
     }
 }
 

@@ -7,7 +7,7 @@ use raftmap::replica::tables::sizes::TableSizeLimits;
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::rng::SimRng;
-use raftmap_sim::setup::{Protocols, Setup};
+use raftmap_sim::setup::Setup;
 use raftmap_sim::tables::TableFaultRates;
 use raftmap_sim::world::{Event, World};
 
@@ -18,9 +18,6 @@ const ELECTION_MAX: Duration = Duration::from_millis(1_500);
 /// A cluster whose members have tables and scrub them quickly, under many writers. Returns it with the index of its leader.
 fn cluster_with_tables(voters: usize, heartbeat: Duration) -> (World, usize) {
     let mut setup = Setup {
-        protocols: Protocols::AllV2,
-        protocol_3_from_start: 0,
-        protocol_4_from_start: 0,
         tables: Some(TableFaultRates::default()),
         max_raft_state: Some(64_000),
         varies_log_bound: false,

@@ -4,9 +4,12 @@
 use std::time::Duration;
 
 use raftmap::cluster::ClusterUuid;
+use raftmap::storage::model::PowerCutEffect;
 use raftmap_sim::lifecycle::Crash;
+use raftmap_sim::net::LinkEnd;
 use raftmap_sim::operator::{BootstrapLayout, RestoreSource};
-use raftmap_sim::setup::{EnabledFaults, Setup};
+use raftmap_sim::rng::SimRng;
+use raftmap_sim::setup::{EnabledFaults, Setup, node_address};
 use raftmap_sim::world::{Event, World};
 
 const QUARANTINED_MARK: &str = "a restored copy was quarantined for a sibling";
@@ -81,6 +84,7 @@ pub(crate) fn serve_clients(world: &mut World) {
 fn restore_everywhere(world: &mut World) -> RestoreSource {
     let backup = world.backup_of(0).unwrap();
     ALL_NODES.into_iter().for_each(|at| world.restore_machine(at, &backup));
+    world.expect_one_restored_cluster();
     backup
 }
 
@@ -88,6 +92,16 @@ fn restore_everywhere(world: &mut World) -> RestoreSource {
 fn start(world: &mut World, node_index: usize) -> ClusterUuid {
     world.start_node(node_index);
     world.nodes[node_index].volume.cluster.unwrap()
+}
+
+/// Starts a restored machine without the addresses of those that are `lost`, so that it does not wait for them. Its next start
+/// lists them again. Returns its cluster.
+fn start_without(world: &mut World, node_index: usize, lost: &[usize]) -> ClusterUuid {
+    let join = world.nodes[node_index].join.clone();
+    world.drop_addresses(node_index, &Vec::from_iter(lost.iter().copied().map(node_address)));
+    let cluster = start(world, node_index);
+    world.nodes[node_index].join = join;
+    cluster
 }
 
 fn mark_count(world: &World, mark: &str) -> u64 {
@@ -108,7 +122,7 @@ fn one_backup_on_every_machine_becomes_one_cluster() {
     let delays = [[0, 0, 0], [600, 300, 0], [0, 3_000, 6_000], [6_000, 3_000, 0], [3_000, 0, 0]];
     for (seed, delays) in (0..).zip(delays) {
         let mut world =
-            running_cluster(seed, if seed % 2 == 0 { BootstrapLayout::Init } else { BootstrapLayout::Peers });
+            running_cluster(seed, if seed % 2 == 0 { BootstrapLayout::Join } else { BootstrapLayout::Peers });
         restore_everywhere(&mut world);
         ALL_NODES
             .into_iter()
@@ -125,27 +139,81 @@ fn one_backup_on_every_machine_becomes_one_cluster() {
 }
 
 #[test]
-fn restored_siblings_that_each_ran_alone_without_writes_merge_into_one_cluster() {
-    let mut world = running_cluster(5, BootstrapLayout::Init);
-    stop_clients(&mut world);
+fn restored_siblings_that_each_ran_alone_serve_nobody_and_merge_into_one_cluster() {
+    let mut world = running_cluster(5, BootstrapLayout::Join);
     restore_everywhere(&mut world);
-    let mut clusters = Vec::new();
+    run_for(&mut world, seconds(2));
+    let (mut clusters, before) = (Vec::new(), world.answered_calls);
     for at in ALL_NODES {
         clusters.push(start(&mut world, at));
         run_for(&mut world, seconds(3));
         world.crash(at, Crash::Kill);
     }
+    assert_eq!(world.answered_calls, before);
     ALL_NODES.into_iter().for_each(|at| world.start_node(at));
     assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), clusters[0], "the lowest id goes on");
 }
 
+/// Clients call all the time. The world's ledger fails the test if a second cluster answers one of them.
+#[test]
+fn one_backup_on_every_machine_never_gives_two_serving_clusters_amid_partitions_and_restarts() {
+    for seed in 0..12 {
+        let mut world =
+            running_cluster(seed, [BootstrapLayout::Join, BootstrapLayout::Peers][seed as usize % 2]);
+        restore_everywhere(&mut world);
+        let mut rng = SimRng::new(seed, "script");
+        for _ in 0..12 {
+            let pairs = [(0, 1), (0, 2), (1, 2)].into_iter().filter(|_| rng.below(2) == 0);
+            let links = pairs.flat_map(|(one, other)| [(one, other), (other, one)]);
+            world
+                .links
+                .set_cut_links(links.map(|(from, to)| (LinkEnd::Node(from), LinkEnd::Node(to))).collect());
+            for at in ALL_NODES {
+                if rng.below(4) == 0 {
+                    world.crash(at, rng.pick(&[Crash::Kill, Crash::Power(PowerCutEffect::LoseAll)]));
+                }
+                if rng.below(2) == 0 {
+                    world.start_node(at);
+                }
+            }
+            run_for(&mut world, Duration::from_millis(rng.pick(&[20, 300, 3_000])));
+        }
+
+        world.links.heal_partitions();
+        ALL_NODES.into_iter().for_each(|at| world.start_node(at));
+        run_until_one_cluster(&mut world, &ALL_NODES);
+        (0..world.clients.len()).for_each(|client| world.restart_client_at(client));
+        run_for(&mut world, seconds(3));
+        assert!(mark_count(&world, "a cluster served after a restore on every machine with full lists") > 0);
+    }
+}
+
+#[test]
+fn wiped_members_form_no_second_cluster_whatever_their_command_lines_list() {
+    for (layout, lists_nobody) in
+        [(BootstrapLayout::Join, false), (BootstrapLayout::Peers, false), (BootstrapLayout::Peers, true)]
+    {
+        let mut world = running_cluster(15, layout);
+        ALL_NODES.into_iter().for_each(|at| world.crash(at, Crash::Kill));
+        for at in [0, 1] {
+            world.mount_empty(at);
+            if lists_nobody {
+                world.nodes[at].config.peers.clear();
+            }
+            world.start_node(at);
+        }
+        run_for(&mut world, seconds(20));
+        assert!(!world.nodes[0].volume.has_log && !world.nodes[1].volume.has_log, "{layout:?}");
+    }
+}
+
 #[test]
 fn one_of_two_restored_siblings_with_writes_is_fenced() {
-    let mut world = running_cluster(6, BootstrapLayout::Init);
+    let mut world = running_cluster(6, BootstrapLayout::Join);
     restore_everywhere(&mut world);
     stop_operator_mistakes(&mut world);
     for at in [1, 0] {
-        start(&mut world, at);
+        start_without(&mut world, at, &[1 - at, 2]);
         serve_clients(&mut world);
         world.crash(at, Crash::Kill);
     }
@@ -159,26 +227,26 @@ fn one_of_two_restored_siblings_with_writes_is_fenced() {
     run_until_one_cluster(&mut world, &[0, 2]);
 }
 
-/// The test puts the old `LINEAGE` file back, as if release 0.3.0, which does not know that file, had run in between.
+/// The test puts the old `LINEAGE` file back, so that it says that the node has given way although its log has writes.
 #[test]
 fn a_restored_copy_written_to_after_yielding_to_a_sibling_is_not_quarantined() {
-    let mut world = running_cluster(14, BootstrapLayout::Init);
+    let mut world = running_cluster(14, BootstrapLayout::Join);
     stop_clients(&mut world);
     restore_everywhere(&mut world);
-    [0, 1].into_iter().for_each(|at| world.start_node(at));
+    for at in [0, 1] {
+        start_without(&mut world, at, &[2]);
+    }
     let until = world.now + seconds(10);
     while !world.nodes[1].volume.has_yielded_to_sibling {
         assert!(world.step_until(until), "node 2 does not give way");
     }
     world.crash(0, Crash::Kill);
     let path = world.nodes[1].dir().join("LINEAGE");
-    let (lineage, join) =
-        (world.nodes[1].disk.peek(&path).unwrap(), std::mem::take(&mut world.nodes[1].join));
-    let cluster = start(&mut world, 1);
+    let lineage = world.nodes[1].disk.peek(&path).unwrap();
+    let cluster = start_without(&mut world, 1, &ALL_NODES);
     serve_clients(&mut world);
     world.crash(1, Crash::Kill);
     world.nodes[1].disk.put(&path, lineage);
-    world.nodes[1].join = join;
     [0, 1].into_iter().for_each(|at| world.start_node(at));
     assert_eq!(run_until_one_cluster(&mut world, &[0, 1]), cluster);
 }
@@ -186,7 +254,7 @@ fn a_restored_copy_written_to_after_yielding_to_a_sibling_is_not_quarantined() {
 #[test]
 fn a_node_restored_from_a_newer_backup_wins_if_early_and_is_fenced_if_late() {
     for is_late in [false, true] {
-        let mut world = running_cluster(7, BootstrapLayout::Init);
+        let mut world = running_cluster(7, BootstrapLayout::Join);
         let older = world.backup_of(0).unwrap();
         run_for(&mut world, seconds(2));
         stop_clients(&mut world);
@@ -196,7 +264,9 @@ fn a_node_restored_from_a_newer_backup_wins_if_early_and_is_fenced_if_late() {
             .zip([&older, &older, &newer])
             .for_each(|(at, backup)| world.restore_machine(at, backup));
         stop_operator_mistakes(&mut world);
-        [0, 1].into_iter().for_each(|at| world.start_node(at));
+        for at in [0, 1] {
+            start_without(&mut world, at, if is_late { &[2] } else { &[] });
+        }
         if is_late {
             run_until_one_cluster(&mut world, &[0, 1]);
             world.start_node(2);
@@ -211,7 +281,7 @@ fn a_node_restored_from_a_newer_backup_wins_if_early_and_is_fenced_if_late() {
 
 #[test]
 fn a_restored_node_waits_only_for_addresses_that_do_not_answer() {
-    let mut world = running_cluster(8, BootstrapLayout::Init);
+    let mut world = running_cluster(8, BootstrapLayout::Join);
     let backup = world.backup_of(0).unwrap();
     world.restore_machine(0, &backup);
     [1, 2].into_iter().for_each(|at| world.replace_with_empty(at));
@@ -223,7 +293,7 @@ fn a_restored_node_waits_only_for_addresses_that_do_not_answer() {
 
 #[test]
 fn a_trial_restore_with_a_members_flags_fences_no_member_when_the_leader_stops() {
-    for (seed, layout) in [(9, BootstrapLayout::Init), (10, BootstrapLayout::Peers)] {
+    for (seed, layout) in [(9, BootstrapLayout::Join), (10, BootstrapLayout::Peers)] {
         let mut world = running_cluster(seed, layout);
         let (leader, backup) = (world.leader().unwrap(), world.backup_of(0).unwrap());
         let others: Vec<usize> = ALL_NODES.into_iter().filter(|at| *at != leader).collect();
@@ -245,13 +315,13 @@ fn a_trial_restore_with_a_members_flags_fences_no_member_when_the_leader_stops()
 
 #[test]
 fn a_member_is_replaced_while_a_trial_restore_runs_with_the_leaders_flags() {
-    let mut world = running_cluster(11, BootstrapLayout::Init);
+    let mut world = running_cluster(11, BootstrapLayout::Join);
     let (cluster, leader) = (run_until_one_cluster(&mut world, &ALL_NODES), world.leader().unwrap());
     let (backup, replaced) = (world.backup_of(0).unwrap(), (leader + 1) % 3);
     world.start_trial_restore(leader, &backup, true).unwrap();
     world.replace_with_empty(replaced);
     // The trial is the first to reach the new member.
-    let (one, other) = (raftmap_sim::net::LinkEnd::Node(leader), raftmap_sim::net::LinkEnd::Node(replaced));
+    let (one, other) = (LinkEnd::Node(leader), LinkEnd::Node(replaced));
     world.links.set_cut_links([(one, other), (other, one)].into());
     run_for(&mut world, seconds(4));
     world.links.heal_partitions();
@@ -260,18 +330,19 @@ fn a_member_is_replaced_while_a_trial_restore_runs_with_the_leaders_flags() {
 
 #[test]
 fn a_member_is_replaced_while_a_foreign_cluster_dials_its_address() {
-    let mut world = running_cluster(12, BootstrapLayout::Init);
+    let mut world = running_cluster(12, BootstrapLayout::Join);
     let (cluster, leader) = (run_until_one_cluster(&mut world, &ALL_NODES), world.leader().unwrap());
     let replaced = (leader + 1) % 3;
     let stranger = world.create_machine_like(leader).unwrap();
     let join = std::mem::take(&mut world.nodes[stranger].join);
+    world.nodes[stranger].is_standalone = true;
     world.start_node(stranger);
     run_for(&mut world, seconds(1));
     world.crash(stranger, Crash::Kill);
     world.nodes[stranger].join = join;
     world.start_node(stranger);
     world.replace_with_empty(replaced);
-    let (one, other) = (raftmap_sim::net::LinkEnd::Node(leader), raftmap_sim::net::LinkEnd::Node(replaced));
+    let (one, other) = (LinkEnd::Node(leader), LinkEnd::Node(replaced));
     world.links.set_cut_links([(one, other), (other, one)].into());
     run_for(&mut world, seconds(4));
     world.links.heal_partitions();
@@ -280,7 +351,7 @@ fn a_member_is_replaced_while_a_foreign_cluster_dials_its_address() {
 
 #[test]
 fn a_trial_restore_of_a_newer_backup_does_not_disturb_its_restored_sibling() {
-    let mut world = running_cluster(13, BootstrapLayout::Init);
+    let mut world = running_cluster(13, BootstrapLayout::Join);
     let older = world.backup_of(0).unwrap();
     run_for(&mut world, seconds(2));
     stop_clients(&mut world);
@@ -288,9 +359,12 @@ fn a_trial_restore_of_a_newer_backup_does_not_disturb_its_restored_sibling() {
     ALL_NODES.into_iter().for_each(|at| world.restore_machine(at, &older));
     let trials = [(0, &newer), (2, &older)]
         .map(|(like, backup)| world.start_trial_restore(like, backup, false).unwrap());
-    let restored = start(&mut world, 1);
+    let restored = start_without(&mut world, 1, &[0, 2]);
     run_for(&mut world, seconds(6));
-    world.start_node(0);
+    world.crash(1, Crash::Kill);
+    for at in [0, 1] {
+        start_without(&mut world, at, &[2]);
+    }
     assert_eq!(run_until_one_cluster(&mut world, &[0, 1]), restored);
     assert!(trials.iter().all(|at| world.nodes[*at].volume.is_trial && world.nodes[*at].process_number == 1));
 }

@@ -5,7 +5,6 @@ use raftmap::replica::tables::sizes::TableSizeLimits;
 use raftmap::storage::fs::Fs;
 use raftmap_sim::net::LinkEnd;
 use raftmap_sim::operator::{BootstrapLayout, Mistake, Operator};
-use raftmap_sim::setup::Protocols;
 use raftmap_sim::tables::TableFaultRates;
 
 use super::schedule_tests::{run_for, setup_without_faults};
@@ -29,10 +28,8 @@ enum Absence {
 }
 
 /// Three members under writes, with a log that is compacted often if they have tables, and otherwise never.
-/// `is_new` says which of them speak protocol 6 and not 5.
-fn cluster(has_tables: bool, is_new: [bool; 3]) -> World {
+fn cluster(has_tables: bool) -> World {
     let mut setup = Setup {
-        protocols: Protocols::AllV2,
         operator: Some(Operator {
             layout: BootstrapLayout::Peers,
             mistakes: Vec::new(),
@@ -46,8 +43,7 @@ fn cluster(has_tables: bool, is_new: [bool; 3]) -> World {
         max_raft_state: has_tables.then_some(8_000),
         varies_log_bound: false,
         fault_duration: Duration::from_secs(1_000),
-        has_protocol_6: is_new == [true; 3],
-        ..setup_without_faults(0, 3).at_version_6()
+        ..setup_without_faults(0, 3)
     };
     setup.load.keys = 1_000;
     setup.load.reads_per_mille = 0;
@@ -68,9 +64,8 @@ fn cluster(has_tables: bool, is_new: [bool; 3]) -> World {
     }
 
     let mut world = World::new(setup);
-    for (node, is_new) in world.nodes.iter_mut().zip(is_new) {
+    for node in &mut world.nodes {
         node.table_rng = None;
-        node.has_protocol_6 = is_new;
     }
     write(&mut world, 600);
     world
@@ -181,7 +176,7 @@ fn a_member_with_committed_entries_of_a_lost_history_is_fenced() {
         (true, Absence::Stopped),
         (true, Absence::StoppedWithoutCommitMark),
     ] {
-        let mut world = cluster(has_tables, [true; 3]);
+        let mut world = cluster(has_tables);
         roll_back_majority(&mut world, absence, [1, 2]);
         assert!(has_met(&world, FOUND) && !has_met(&world, CHANGES), "tables: {has_tables}, {absence:?}");
     }
@@ -189,86 +184,53 @@ fn a_member_with_committed_entries_of_a_lost_history_is_fenced() {
 
 #[test]
 fn entries_of_a_lost_history_that_are_not_known_to_be_committed_are_replaced() {
-    let mut world = cluster(false, [true; 3]);
+    let mut world = cluster(false);
     roll_back_majority(&mut world, Absence::StoppedWithoutCommitMark, [1, 1]);
     assert!(has_third_caught_up(&world));
 }
 
 #[test]
 fn a_member_with_the_later_terms_of_a_lost_history_is_not_followed() {
-    let mut world = cluster(true, [true; 3]);
+    let mut world = cluster(true);
     roll_back_majority(&mut world, Absence::Stopped, [4, 1]);
     assert!(has_met(&world, FENCED));
     assert!(!has_met(&world, CHANGES));
 }
 
 #[test]
-fn below_version_6_a_member_with_a_lost_history_is_sent_the_whole_map() {
-    for is_new in [[false; 3], [true, true, false], [false, false, true]] {
-        let mut world = cluster(true, is_new);
-        world.nodes[THIRD].is_limited_by_flag = is_new == [false; 3];
-        roll_back_majority(&mut world, Absence::Stopped, [1, 2]);
-        assert!(has_third_caught_up(&world) && has_met(&world, WHOLE_MAP), "{is_new:?}");
-    }
-}
-
-#[test]
-fn below_version_6_a_member_that_was_cut_off_compares_its_last_applied_entry() {
-    for is_limited_by_flag in [false, true] {
-        let mut world = cluster(false, [false, false, !is_limited_by_flag]);
-        world.nodes[THIRD].is_limited_by_flag = is_limited_by_flag;
-        roll_back_majority(&mut world, Absence::CutOff, [1, 2]);
-        assert!(has_met(&world, FENCED), "limited by a flag: {is_limited_by_flag}");
-    }
-}
-
-/// Below version 6, that needs a leader that has not restarted meanwhile.
-#[test]
 fn a_member_that_was_merely_away_is_sent_only_the_changes() {
-    for (is_new, restarts) in [([true; 3], 3), ([true, true, false], 0), ([false, false, true], 0)] {
-        let mut world = cluster(true, is_new);
-        stop(&mut world, &[THIRD]);
-        write(&mut world, 400);
-        for _ in 0..restarts {
-            restart_and_write(&mut world, &MAJORITY, 50);
-        }
-
-        // A handshake has the memory limit only after the first tick. Without it, a transfer may overtake the report.
-        cut_off_third(&mut world);
-        start(&mut world, &[THIRD]);
-        run_for(&mut world, Duration::from_millis(200));
-        let_third_return(&mut world);
-        assert!(
-            has_third_caught_up(&world) && has_met(&world, CHANGES) && !has_met(&world, WHOLE_MAP),
-            "{is_new:?}"
-        );
+    let mut world = cluster(true);
+    stop(&mut world, &[THIRD]);
+    write(&mut world, 400);
+    for _ in 0..3 {
+        restart_and_write(&mut world, &MAJORITY, 50);
     }
+
+    // A handshake has the memory limit only after the first tick. Without it, a transfer may overtake the report.
+    cut_off_third(&mut world);
+    start(&mut world, &[THIRD]);
+    run_for(&mut world, Duration::from_millis(200));
+    let_third_return(&mut world);
+    assert!(has_third_caught_up(&world) && has_met(&world, CHANGES) && !has_met(&world, WHOLE_MAP));
 }
 
 /// A copy's branch has used a term again, and sends its changes to a member of the other branch.
 #[test]
-fn the_worlds_that_once_mixed_two_histories_pass_with_and_without_version_6() {
-    // These worlds change easily, so each kind runs from its seed on until one has met the other history.
+fn the_worlds_that_once_mixed_two_histories_still_pass() {
+    // These worlds change easily, so they run from one seed on until one has met the other history.
     let setup = |seed| Setup { seed, ..Setup::draw(7_211_072) };
     let meets = |setup: Setup, mark: &str| World::new(setup).run_to_end().marks.contains_key(mark);
-    assert!((7_211_156..7_211_196).any(|seed| meets(setup(seed), FENCED)));
-    assert!((7_211_247..7_211_287).any(|seed| meets(setup(seed).at_version_6(), FOUND)));
+    assert!((7_211_247..7_211_287).any(|seed| meets(setup(seed), FOUND)));
 }
 
 #[test]
 fn no_member_mixes_two_histories_when_volumes_are_rolled_back_and_cloned_at_random() {
     let setup = |seed: u64| {
-        let mut setup = Setup::with_operator(seed).at_version_6();
+        let mut setup = Setup::with_operator(seed);
         setup.operator.as_mut().expect("the world has an operator").mistakes =
             vec![Mistake::RollBack, Mistake::RollBackAfterOutage, Mistake::Clone];
         if seed.is_multiple_of(2) { setup.with_tables_for_operator() } else { setup }
     };
     run_seeds("no_member_mixes_two_histories_when_volumes_are_rolled_back_and_cloned_at_random", 12, setup)
         .print();
-}
-
-#[test]
-fn worlds_of_every_kind_keep_all_invariants_at_version_6() {
-    let setup = |nth| Setup::draw(Feature::Version6.first_seed() + nth);
-    run_seeds("worlds_of_every_kind_keep_all_invariants_at_version_6", 12, setup).print();
 }

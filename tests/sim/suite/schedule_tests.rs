@@ -26,7 +26,7 @@ use raftmap_sim::history::{RecordedCallKind, RecordedOutcome};
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::seeds::run_seeds;
-use raftmap_sim::setup::{EnabledFaults, Protocols, Setup, WAKE_DELAY_MAX};
+use raftmap_sim::setup::{EnabledFaults, Setup, WAKE_DELAY_MAX};
 use raftmap_sim::tables::TableFaultRates;
 use raftmap_sim::world::{Event, World};
 

@@ -146,19 +146,23 @@ fn a_failing_simulation_shrinks_to_a_short_fault_schedule() {
     assert!(shrunk.failure.injected.len() <= 2, "{:?}", shrunk.failure.injected);
 }
 
-/// Two of three directories are wiped while the third node is away, as far as the fault atlas permits.
-fn run_with_two_of_three_wiped(planted_bug: Option<PlantedBug>) -> WorldReport {
+/// Two of three directories are rolled back while the third node is away, as far as the fault atlas permits.
+fn run_with_two_of_three_rolled_back(planted_bug: Option<PlantedBug>) -> WorldReport {
     let mut setup = Setup::draw_with_static_members(4);
     (setup.nodes, setup.planted_bug, setup.faults, setup.net.loss) =
         (3, planted_bug, EnabledFaults::none(), 0);
     (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![setup.sync_durations[0]; 3]);
     setup.fault_duration = Duration::from_secs(8);
     let mut world = World::new(setup);
+    while world.step_until(Duration::from_secs(1)) {}
+    for node in &mut world.nodes {
+        node.directory_copies.push(node.disk.fork_after_process_kill());
+    }
     while world.step_until(Duration::from_secs(2)) {}
     world.crash(2, Crash::Kill);
     world.nodes[2].is_held_down = true;
     world.schedule_after(Duration::from_secs(4), Event::SwapDirectory(2, DirectorySwap::Copied, 0));
-    (0..2).for_each(|at| world.stop_for_directory_swap(at, DirectorySwap::Emptied));
+    (0..2).for_each(|at| world.stop_for_directory_swap(at, DirectorySwap::RolledBack));
     world.run_to_end()
 }
 
@@ -166,8 +170,12 @@ fn run_with_two_of_three_wiped(planted_bug: Option<PlantedBug>) -> WorldReport {
 /// detect.
 #[test]
 fn the_simulator_detects_lost_writes_when_disk_faults_exceed_the_safe_bound() {
-    let beyond = || run_with_two_of_three_wiped(Some(PlantedBug::NoAtlas));
+    let beyond = || run_with_two_of_three_rolled_back(Some(PlantedBug::NoAtlas));
     assert!(catch_unwind(beyond).is_err());
-    let report = run_with_two_of_three_wiped(None);
-    assert_eq!(report.marks.get("a directory was emptied"), Some(&1), "the second one would be one too many");
+    let report = run_with_two_of_three_rolled_back(None);
+    assert_eq!(
+        report.marks.get("a directory was rolled back"),
+        Some(&1),
+        "the second one would be one too many"
+    );
 }

@@ -35,7 +35,7 @@ fn a_member_that_has_missed_a_replacement_meets_the_new_machine_in_every_order_o
     let [first, second, old_third, fourth, fifth, new_third] = [0, 1, 2, 3, 4, 5];
     for order in orders_of(&[first, second, old_third, new_third]) {
         println!("machines start in the order {order:?}");
-        let mut world = running_cluster_of(5, 1, BootstrapLayout::Init);
+        let mut world = running_cluster_of(5, 1, BootstrapLayout::Join);
         world.crash(first, Crash::Kill);
         world.crash(old_third, Crash::Kill);
         assert_eq!(world.create_machine_like(old_third), Some(new_third));

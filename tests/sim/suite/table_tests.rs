@@ -10,7 +10,7 @@ const RESIDENT_COPY_WORLDS: u64 = 10;
 const TIGHT_DISK_WORLDS: u64 = 24;
 const TAKEN_DISK_WORLDS: u64 = 4;
 /// The number of worlds with TTLs in tables.
-const VERSION_5_WORLDS: u64 = 16;
+const TTL_WORLDS: u64 = 16;
 
 /// The nth world from the seed `first` on that has tables and no operator.
 fn nth_table_world(first: u64, nth: u64) -> Setup {
@@ -139,16 +139,16 @@ fn disks_that_hide_free_space_refuse_no_write_within_the_quota() {
     run_seeds("disks_that_hide_free_space_refuse_no_write_within_the_quota", count, setup).print();
 }
 
-/// TTLs lie in the tables, blocks are packed, and the cluster version rises amid faults.
+/// TTLs lie in the tables, and blocks are packed.
 #[test]
 fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks() {
     let setup = |nth: u64| match nth % 2 {
         0 => nth_table_world(8_001_600, nth / 2),
         _ => nth_world_with(Feature::TightDisks, 8_012_000, nth / 2),
     };
-    assert!(Feature::Version5.is_in(setup(0).seed) && Feature::Version5.is_in(setup(1).seed));
+    assert!(Feature::TtlsInTables.is_in(setup(0).seed) && Feature::TtlsInTables.is_in(setup(1).seed));
     let name = "worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks";
-    let tally = run_seeds(name, VERSION_5_WORLDS, setup);
+    let tally = run_seeds(name, TTL_WORLDS, setup);
     tally.print();
     let usual = [
         "a TTL of a snapshot was loaded into a table",
@@ -156,7 +156,7 @@ fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disk
         "a packed block was read",
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
-    assert!(tally.worlds < VERSION_5_WORLDS || missed.is_empty(), "never met: {missed:?}");
+    assert!(tally.worlds < TTL_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
 #[test]
@@ -172,20 +172,15 @@ fn worlds_with_a_page_cache_keep_all_invariants() {
 }
 
 #[test]
-fn worlds_with_tables_keep_all_invariants_beside_upgrades_no_lead_members_and_wrong_addresses() {
-    let kinds: [fn(&Setup) -> bool; 3] = [
-        |setup| setup.protocol_4_from_start > 0,
+fn worlds_with_tables_keep_all_invariants_beside_no_lead_members_and_wrong_addresses() {
+    let kinds: [fn(&Setup) -> bool; 2] = [
         |setup| setup.no_lead_bits > 0 && setup.damages_tables(),
         |setup| setup.features().has(Feature::WrongAddresses),
     ];
     let setup = |nth: u64| {
         let seeds = Feature::MixedTables.first_seed() - 1 + 1_000 * (nth + 1)..;
-        seeds.map(Setup::draw).find(|setup| setup.tables.is_some() && kinds[nth as usize % 3](setup)).unwrap()
+        seeds.map(Setup::draw).find(|setup| setup.tables.is_some() && kinds[nth as usize % 2](setup)).unwrap()
     };
-    run_seeds(
-        "worlds_with_tables_keep_all_invariants_beside_upgrades_no_lead_members_and_wrong_addresses",
-        3,
-        setup,
-    )
-    .print();
+    run_seeds("worlds_with_tables_keep_all_invariants_beside_no_lead_members_and_wrong_addresses", 2, setup)
+        .print();
 }

@@ -21,7 +21,6 @@ fn cluster_with_idle_client(seed: u64) -> World {
     let timing = Timing { heartbeat: ms(10), election_min: ms(50), election_max: ms(100) };
     let mut setup = Setup { timing, ..speed::benchmark_setup(10_000 + seed, ms(3_600_000)) };
     (setup.load.clients, setup.load.pipeline) = (1, 0);
-    assert!(setup.servers_announce_timing());
     let mut world = World::new(setup);
     world.clients[0].stopped = true;
     while world.step_until(ms(1_000 + seed)) {}

@@ -98,9 +98,9 @@ fn old_seeds_keep_their_features() {
     let check = |seed, names: &str| assert_eq!(Features::of(seed).to_string(), names, "seed {seed}");
     check(2, "none");
     check(1_596, "operator");
-    check(1_612, "operator,restores,announced-timing");
-    check(300_027, "tables,mixed-tables,tight-disks,announced-timing");
-    check(7_211_072, "operator,tables,damaged-tables,mixed-tables,announced-timing");
+    check(1_612, "operator,restores");
+    check(300_027, "tables,mixed-tables,tight-disks");
+    check(7_211_072, "operator,tables,damaged-tables,mixed-tables");
 }
 
 #[test]

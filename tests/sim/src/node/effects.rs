@@ -31,7 +31,6 @@ pub enum Effect {
     /// Sends a control message outside Raft to a peer.
     Note(NodeId, PeerNote),
     Disconnect(NodeId),
-    Reconnect,
     AskLeader(RequestToLeader),
     /// Finds out which node, if any, answers at an address.
     Probe(Address),
@@ -129,10 +128,6 @@ impl MembershipEffects for EffectBuffer {
 
     fn disconnect(&mut self, peer: NodeId, _why: &str) {
         self.others.push(Effect::Disconnect(peer));
-    }
-
-    fn reconnect_peers(&mut self) {
-        self.others.push(Effect::Reconnect);
     }
 
     fn send_to_leader(&mut self, question: RequestToLeader) {

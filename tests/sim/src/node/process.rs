@@ -47,6 +47,8 @@ pub struct SimProcess {
     pub paused: Option<Vec<Event>>,
     /// The values of `--peers` and `--join` with which the process started.
     pub peers_and_join: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
+    /// Whether the process started as a standalone node.
+    pub is_standalone: bool,
 
     // The replica's thread.
     pub replica: Replica,

@@ -35,10 +35,7 @@ impl SimNode {
         self.prepare_tables_for_start();
 
         let opened = open::open_node_with_sizes(&self.disk, &self.options(config), CLUSTER, &self.sizes);
-        let mut opened = opened.map_err(|error| error_chain(&error))?;
-        if self.protocol_for_start() < 6 && !self.is_limited_by_flag {
-            opened.replica.imitate_release_0_6();
-        }
+        let opened = opened.map_err(|error| error_chain(&error))?;
 
         self.process_number += 1;
         self.repaired_by.clear();
@@ -114,6 +111,7 @@ impl SimNode {
             probes: Vec::new(),
             files: Arc::new(opened.files),
             peers_and_join: (self.config.peers.clone(), self.join.clone()),
+            is_standalone: self.is_standalone,
             is_dismissed: false,
             fencing: FencingState::default(),
             regressions_reported: 0,
@@ -132,7 +130,6 @@ impl SimNode {
         let mut options = self
             .with_advertise_flag(NodeOptions::of(config))
             .startup_wait(self.startup_wait)
-            .max_protocol(self.protocol_for_start())
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
 
         options = match self.wanted_role {
@@ -143,6 +140,9 @@ impl SimNode {
         if let Some(period) = self.scrub_period {
             options = options.scrub_period(period);
         }
+        if self.is_standalone {
+            options = options.standalone();
+        }
         if self.no_lead {
             options = options.no_lead();
         }
@@ -150,23 +150,6 @@ impl SimNode {
             options = options.let_log_follow_map();
         }
         options
-    }
-
-    /// Returns the highest protocol that the next process speaks. A node is upgraded by its restarts, and each protocol
-    /// needs the one before.
-    fn protocol_for_start(&self) -> u32 {
-        let starts = self.process_number;
-        if self.max_protocol != 2 || self.sends_0_2_hello || starts < self.protocol_3_from_start {
-            self.max_protocol
-        } else if self.is_release_0_3 || starts < self.protocol_4_from_start {
-            3
-        } else if starts < self.protocol_5_from_start {
-            4
-        } else if self.has_protocol_6 {
-            6
-        } else {
-            5
-        }
     }
 
     /// Adds the node's `--advertise`, if it has one, to `options`.

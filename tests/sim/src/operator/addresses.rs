@@ -30,10 +30,6 @@ const CONNECTION_NOTICE_DELAY: Duration = Duration::from_millis(200);
 /// The world's record of wrong addresses.
 #[derive(Debug, Default)]
 pub(super) struct AddressFaults {
-    /// A bit for each node that redirects as release 0.3.0 does: to the leader's advertised address, unchecked.
-    unchecked_redirect_bits: u64,
-    /// Whether `init` acts as release 0.3.0, which does not check `--advertise`.
-    init_skips_address_check: bool,
     /// Whether some `--peers` has wrong addresses, which may enter the first configuration.
     has_wrong_peers: bool,
     /// Nodes that have recorded a wrong address as the sole member. While no node answers there or at the next wrong address,
@@ -71,8 +67,6 @@ impl World {
             return;
         }
         let (mut rng, homes) = (SimRng::new(self.setup.seed, "addresses"), self.member_machines());
-        self.ledger.addresses.unchecked_redirect_bits = rng.pick(&[0, u64::MAX]);
-        self.ledger.addresses.init_skips_address_check = rng.below(3) == 0;
         let order = rng.permutation(homes.len());
         match rng.below(4) {
             0 => return,
@@ -119,7 +113,7 @@ impl World {
     /// Creates a machine that no member lists. If `runs`, it forms its own cluster under the id of the node at `like`.
     fn create_unlisted_machine(&mut self, like: usize, runs: bool) -> Option<usize> {
         let at = self.create_machine_like(like)?;
-        self.set_peer_flags(at, PeerFlagChoice::Alone);
+        self.set_peer_flags(at, PeerFlagChoice::Standalone);
         self.nodes[at].is_retired = !runs;
         self.start_node(at);
         Some(at)
@@ -137,7 +131,7 @@ impl World {
 
     /// Whether `init` sends its request. If `init` refuses, the operator corrects the flags.
     pub(super) fn passes_address_check(&mut self, places: &[usize], request: &ClusterInitRequest) -> bool {
-        if !self.has_wrong_addresses() || self.ledger.addresses.init_skips_address_check {
+        if !self.has_wrong_addresses() {
             return true;
         }
         let replica =
@@ -192,24 +186,16 @@ impl World {
         }
     }
 
-    /// Checks the addresses in a response of the node at `node_index`, and returns the response that its client gets.
-    pub fn check_response_addresses(&mut self, node_index: usize, mut response: Response) -> Response {
+    /// Checks the addresses in a response of the node at `node_index`.
+    pub fn check_response_addresses(&mut self, node_index: usize, response: &Response) {
         if !self.has_wrong_addresses() || !self.member_machines().contains(&node_index) {
-            return response;
+            return;
         }
-        match &mut response.body {
+        match &response.body {
             Err(
                 Refusal::NotLeader { leader: Some((id, given)) }
                 | Refusal::NotServing { leader: Some((id, given)), .. },
-            ) => {
-                self.check_response_address(node_index, *id, *given);
-                if self.ledger.addresses.unchecked_redirect_bits >> node_index & 1 == 1
-                    && let Some(wrong) = self.wrong_advertise(*id)
-                {
-                    self.trace.sometimes("a client was redirected to a wrong address");
-                    *given = wrong;
-                }
-            }
+            ) => self.check_response_address(node_index, *id, *given),
             Ok(ResponseBody::Members(members)) => {
                 for member in &members.members {
                     let given = member.address.as_ref().and_then(Address::socket);
@@ -220,7 +206,6 @@ impl World {
             }
             _ => {}
         }
-        response
     }
 
     /// Checks an address that a node gives to a client. An address from the log or from `--peers` may be wrong until the node has

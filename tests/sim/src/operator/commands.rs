@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::NodeConfig;
+use raftmap::admin::InitError;
 use raftmap::admin::init_plan::{self, InitStep};
 use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{RequestBody, Response, ResponseBody};
+use raftmap::wire::cluster::ClusterInitRequest;
 
 use super::mistakes::PeerFlagChoice;
 use super::{OperatorStep, Volume};
@@ -25,8 +27,8 @@ const REPLACE_SCRIPT_DURATION: Duration = Duration::from_secs(15);
 /// The machines of one `init`, and when it inspected them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorInit {
-    pub(super) machines: Vec<usize>,
-    pub(super) inspected_at: Duration,
+    pub(crate) machines: Vec<usize>,
+    pub(crate) inspected_at: Duration,
 }
 
 /// A command that is under way.
@@ -35,7 +37,7 @@ pub enum OperatorCommand {
     /// `init` inspects these machines, unless the time `killed` has passed.
     Inspect { machines: Vec<usize>, killed: Option<Duration> },
     /// The bootstrap request of `init` arrives.
-    Request(OperatorInit, raftmap::wire::cluster::ClusterInitRequest),
+    Request(OperatorInit, ClusterInitRequest),
     /// The machine has been asked to bootstrap.
     Requested(usize, OperatorInit),
     /// The disk replacement script asks the leader for `tolerates`, the number of further failures that the cluster survives.
@@ -57,19 +59,7 @@ impl World {
                 self.inspect_nodes_for_init(places, killed)
             }
             OperatorStep::Command(OperatorCommand::Request(init, request)) => {
-                let first = init
-                    .machines
-                    .iter()
-                    .copied()
-                    .find(|at| self.nodes[*at].id() == request.members[0].incarnation.id);
-                first.into_iter().for_each(|at| {
-                    self.nodes[at].volume.was_asked_to_init = true;
-                    self.submit_admin_request(
-                        AdminRequester::Operator(OperatorCommand::Requested(at, init.clone())),
-                        at,
-                        RequestBody::Init(request.clone()),
-                    )
-                });
+                self.send_init_request(init, request)
             }
             OperatorStep::Command(OperatorCommand::Poll { until }) => self.poll_fault_tolerance(until),
             OperatorStep::Command(other) => unreachable!("{other:?} waits for an answer"),
@@ -127,12 +117,8 @@ impl World {
         self.run_init(places, killed);
     }
 
-    fn inspect_nodes_for_init(&mut self, places: Vec<usize>, killed: Option<Duration>) {
-        if killed.is_some_and(|killed| self.now > killed || self.fault_schedule.has_ended())
-            || places.iter().any(|at| self.nodes[*at].is_retired)
-        {
-            return;
-        }
+    /// Inspects these machines as `init` does, and returns its decision.
+    pub(crate) fn next_init_step(&self, places: &[usize]) -> Result<InitStep, InitError> {
         let inspected = |at: &usize| {
             let replica = self.nodes[*at]
                 .process
@@ -145,7 +131,27 @@ impl World {
                 (node_address(*at).into(), info.ok_or_else(|| "no answer".to_owned())),
             )
         };
-        match init_plan::next_init_step(&places.iter().map(inspected).collect()) {
+        init_plan::next_init_step(&places.iter().map(inspected).collect())
+    }
+
+    /// Asks the first member of `request` to found the cluster.
+    pub(crate) fn send_init_request(&mut self, init: OperatorInit, request: ClusterInitRequest) {
+        let first_id = request.members[0].incarnation.id;
+        let Some(at) = init.machines.iter().copied().find(|at| self.nodes[*at].id() == first_id) else {
+            return;
+        };
+        self.nodes[at].volume.was_asked_to_init = true;
+        let requester = AdminRequester::Operator(OperatorCommand::Requested(at, init));
+        self.submit_admin_request(requester, at, RequestBody::Init(request));
+    }
+
+    fn inspect_nodes_for_init(&mut self, places: Vec<usize>, killed: Option<Duration>) {
+        if killed.is_some_and(|killed| self.now > killed || self.fault_schedule.has_ended())
+            || places.iter().any(|at| self.nodes[*at].is_retired)
+        {
+            return;
+        }
+        match self.next_init_step(&places) {
             Ok(InitStep::Bootstrap(request)) if !self.passes_address_check(&places, &request) => {}
             Ok(InitStep::Bootstrap(request)) => {
                 let late =

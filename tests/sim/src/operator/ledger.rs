@@ -3,13 +3,14 @@
 //! - Each cluster id has one history: equal entries and maps on all its nodes, and linearizable calls.
 //! - No node truncates an acknowledged write, follows another cluster's leader, or deletes another cluster's quarantined files.
 //! - No client goes from one cluster to another without being told.
-//! - No node bootstraps after it has learnt of an existing log, and `init` creates no cluster beside a surviving one.
+//! - No node founds a cluster unless `init` asks it to or it is standalone, whatever its command line lists. So wiped members
+//!   never form a second cluster.
+//! - No node founds a cluster after it has learnt of an existing log, and `init` creates no cluster beside a surviving one.
 //!
 //! One schedule exempts a cluster from the first two rules, and the world detects it itself: a data directory that lacks state
 //! which its disk id has acknowledged takes part, and not all others have answered its startup check. That covers a directory
-//! that was rolled back, a copy while each side has a quorum, and a wiped initial member at cluster version 1 that meets no
-//! member that knew it. Even then, no node follows a leader that lacks its commit mark, and each has the map of the leader
-//! that it follows. Only the protocols of releases up to 0.6.0 cannot keep that, once a term was used twice.
+//! that was rolled back, and a copy while each side has a quorum. Even then, no node follows a leader that lacks its commit
+//! mark, and each has the map of the leader that it follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,8 +49,6 @@ pub struct Volume {
     pub participation_count: u64,
     /// Whether the directory lacks state that its disk id has acknowledged, and has not caught up yet.
     pub is_stale: bool,
-    /// Whether the node has bootstrapped at cluster version 1, although an earlier directory of that node had a log.
-    pub has_bootstrapped_twice: bool,
     pub has_log: bool,
     /// Whether the directory is a copy of one that may have advanced since.
     pub is_copy: bool,
@@ -57,6 +56,8 @@ pub struct Volume {
     pub is_restored: bool,
     /// Whether the directory is a trial: restored on a machine that no member lists.
     pub is_trial: bool,
+    /// Whether a process on this restored directory has heard from every machine in its list, and so may have taken writes.
+    pub has_heard_all_listed: bool,
     /// Whether the node has stopped in order to quarantine this restored copy, for a sibling that lists it.
     pub has_yielded_to_sibling: bool,
     /// `init` has sent its request to this volume's node. The node may have granted it although no response came.
@@ -93,10 +94,6 @@ pub struct ClusterLedger {
     participation_count: BTreeMap<DiskId, u64>,
     /// Disk ids of which a copy was made and started.
     pub(super) copied_disks: BTreeSet<DiskId>,
-    /// The node ids that each disk id was connected to while they had a log.
-    pub(super) has_met: BTreeSet<(DiskId, NodeId)>,
-    /// Node ids that have had a log since all directories were last emptied.
-    pub(super) had_log: BTreeSet<NodeId>,
     /// The unmounted volumes, each with its node id; `None` for a volume that was mounted again.
     pub(super) unmounted: Vec<Option<(NodeId, ModelFs, Volume)>>,
     /// Which cluster gave each response that is on its way, by connection and request.
@@ -107,6 +104,8 @@ pub struct ClusterLedger {
     clients: BTreeMap<(usize, u64, u64), ClusterUuid>,
     /// The cluster of the response that a client is reading.
     delivering_cluster: Option<ClusterUuid>,
+    /// The latest restore on every machine, until the operator changes a volume or a command line.
+    pub(super) joint_restore: Option<super::restores::JointRestore>,
     pub(super) liveness: LivenessPhase,
     pub(super) addresses: super::addresses::AddressFaults,
 }
@@ -139,6 +138,8 @@ impl World {
         if node.process.as_ref().is_some_and(|process| !process.replica.raft().is_bootstrapped()) {
             node.volume.cluster = None;
         }
+        // A crash may also have undone the first entries of a founder, which then writes new ones.
+        node.volume.has_log &= node.shadow.durable.last() > Index(0);
         self.ledger.copied_disks.extend(node.disk_id.filter(|_| node.volume.is_copy));
         let marked = node.disk.peek(&node.dir().join("COMMIT")).and_then(|bytes| decode_commit_file(&bytes));
         let marked = marked.filter(|(disk, _)| Some(*disk) == node.disk_id).map(|(_, mark)| mark);
@@ -213,7 +214,7 @@ impl World {
     /// the leader whose entries it has acknowledged, the two maps are equal.
     fn check_map_is_the_leaders(&self, node_index: usize) {
         let node = &self.nodes[node_index];
-        if !self.setup.is_at_version_6() || !self.cluster_may_diverge(node.volume.cluster) {
+        if !self.cluster_may_diverge(node.volume.cluster) {
             return;
         }
 
@@ -239,22 +240,25 @@ impl World {
         );
     }
 
-    /// Records that this directory now has a log, from a snapshot or from its own bootstrap entry.
+    /// Records that this directory now has a log: from a leader's snapshot, or because its node has founded a cluster.
     fn record_log_start(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let Some(process) = &mut node.process else { return };
-        let configuration = process.replica.raft().configuration();
-        let has_bootstrapped = configuration.cluster_version.has_static_membership();
-        process.fencing.has_bootstrapped_alone = has_bootstrapped && configuration.members.len() == 1;
-        let had_log = !self.ledger.had_log.insert(NodeId(node.config.id));
         node.volume.has_log = true;
-        node.volume.has_bootstrapped_twice = has_bootstrapped && had_log;
-        if has_bootstrapped {
+        if process.replica.raft().snapshot_index() > Index(0) {
+            return;
+        }
+
+        // A copy of a directory may have been taken before its log was recorded here.
+        let is_founding = node.shadow.durable.last() == Index(0);
+        process.fencing.has_bootstrapped_alone = is_founding;
+        if is_founding {
             assert!(
                 !node.volume.knows_of_existing_log,
                 "node {} has heard of a log, and bootstraps",
                 node.id()
             );
+            self.check_may_found_cluster(node_index);
             self.trace.sometimes("a node bootstrapped");
         }
     }
@@ -332,16 +336,11 @@ impl World {
                 "node {id} of cluster {ours:?} follows a leader of cluster {theirs:?}"
             );
         }
-        // The node votes, or is counted, in place of an earlier directory that may have promised something else.
-        if node.volume.has_bootstrapped_twice && ours.is_none_or(|ours| theirs == Some(ours)) {
-            let earlier = theirs.filter(|id| self.ledger.clusters[id].machines.contains(&node_index));
-            earlier.into_iter().for_each(|id| self.allow_cluster_divergence(id));
-        }
     }
 
     /// Checks that the leader of `term`, to which the node acknowledges its log up to `matched`, has the entry of the node's
     /// commit mark.
-    fn check_leader_has_commit_mark(&mut self, node_index: usize, leader: usize, matched: Index, term: Term) {
+    fn check_leader_has_commit_mark(&self, node_index: usize, leader: usize, matched: Index, term: Term) {
         let node = &self.nodes[node_index];
         let Some(process) = &node.process else { return };
         let Some((index, mark)) = process.fencing.commit_mark else { return };
@@ -349,37 +348,11 @@ impl World {
             return;
         }
 
-        let leaders_log = &self.nodes[leader].shadow.log;
-        if leaders_log.holds(index, mark) {
-            self.nodes[node_index].process.as_mut().expect("it runs").fencing.has_confirmed_commit_mark =
-                true;
-            return;
-        }
-
-        // A copy and its original may have elected two leaders for one term. Before protocol 6, no message tells their
-        // entries apart.
-        let is_twin = |(index, ours): (Index, EntryFingerprint)| {
-            leaders_log.entries.get(index).is_some_and(|theirs| theirs.0 == ours.0 && theirs != ours)
-        };
-        let has_reused_term = node.shadow.log.entries.iter_from(index.next()).any(is_twin);
-
-        // A mark guards the time from a start until the node has applied its entry under a leader that confirmed it. A later leader
-        // is compared by terms alone, and the twins that let it pass may have been compacted here.
-        let is_spent = process.fencing.has_confirmed_commit_mark
-            && process.replica.map().applied_index() >= index
-            && node.shadow.log.holds(index, mark);
-
         assert!(
-            !self.setup.is_at_version_6()
-                && self.cluster_may_diverge(node.volume.cluster)
-                && (has_reused_term || is_spent),
+            self.nodes[leader].shadow.log.holds(index, mark),
             "node {} follows a leader that lacks entry {index}, which it knew to be committed",
             node.id()
         );
-        if is_spent {
-            self.trace
-                .sometimes("a node that had applied its commit mark followed a leader of another history");
-        }
     }
 
     fn allow_cluster_divergence(&mut self, id: ClusterUuid) {
@@ -480,6 +453,9 @@ impl World {
         self.ledger.responses.insert((connection, response.id), id);
         if matches!(response.body, Ok(ResponseBody::Got { .. })) {
             self.record_participation(node_index);
+        }
+        if matches!(response.body, Ok(ResponseBody::Got { .. } | ResponseBody::Written { .. })) {
+            self.check_one_restored_cluster_serves(node_index);
         }
         let Ok(ResponseBody::Written { index, .. }) = &response.body else { return };
         let Some(id) = id else { panic!("node {node} acknowledges a write before its cluster has an id") };

@@ -1,7 +1,7 @@
 //! Liveness in worlds with an operator. The mistakes are not undone: stray nodes and copies keep running. Each cluster with a
-//! connected quorum of healthy members must serve. Then all machines are wiped, and their command lines must bootstrap a
-//! cluster.
+//! connected quorum of healthy members must serve. Then all machines are wiped, and `init` must found a cluster.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap::cluster::ClusterUuid;
@@ -12,6 +12,7 @@ use raftmap::wire::client::RequestBody;
 
 use super::{OperatorCommand, OperatorStep};
 use crate::members::AdminRequester;
+use crate::node::SimNode;
 use crate::setup::node_address;
 use crate::world::{Event, World};
 
@@ -59,8 +60,7 @@ impl World {
     }
 
     pub(super) fn check_clusters_serve(&mut self) {
-        self.restart_nodes_that_wait_for_a_moved_sibling();
-        self.upgrade_nodes_that_are_too_old();
+        self.drop_dead_addresses_of_restored_nodes();
         let since = self.ledger.liveness.since;
         let serves = |id: &ClusterUuid| self.ledger.clusters[id].last_served_at.is_some_and(|at| at > since);
         let follows = |at: &usize| {
@@ -107,30 +107,26 @@ impl World {
         self.schedule_after(LIVENESS_CHECK_INTERVAL, Event::Operator(OperatorStep::CheckLiveness));
     }
 
-    /// A restored node waits until its own restart for a sibling that has served. Its log tells the operator so.
-    fn restart_nodes_that_wait_for_a_moved_sibling(&mut self) {
-        let waits = |at: &usize| {
-            let reason = self.admission(*at).map(|admission| admission.sibling_wait());
-            reason == Some(SiblingWait::Sibling)
-                && !self.lists_restored_cluster(*at)
-                && self.machines_listed_by(*at).into_iter().any(|other| self.nodes[other].is_retired)
+    /// Follows the advice of each restored node that waits for a machine that will not return: restarts the node without that
+    /// machine's address.
+    fn drop_dead_addresses_of_restored_nodes(&mut self) {
+        let is_dead = |node: &&SimNode| {
+            node.process.is_none() && (node.is_retired || node.refuses_to_start || node.volume.is_damaged)
         };
-        for at in (0..self.nodes.len()).filter(waits).collect::<Vec<_>>() {
-            self.crash_and_restart(at);
-        }
-    }
+        let dead: Vec<SocketAddr> =
+            self.nodes.iter().filter(is_dead).map(|node| node.config.listen).collect();
 
-    /// A sole voter that is upgraded raises the cluster version at once, and tells the operator to upgrade a node that joins late.
-    fn upgrade_nodes_that_are_too_old(&mut self) {
         for at in 0..self.nodes.len() {
-            let node = &mut self.nodes[at];
-            let lacks_common_protocol = std::mem::take(&mut node.lacks_common_protocol);
-            let awaits_upgrade = (node.process_number..u64::MAX).contains(&node.protocol_5_from_start);
-            if lacks_common_protocol && awaits_upgrade {
-                node.protocol_5_from_start = 0;
-                self.trace.sometimes("a joiner was upgraded to its cluster's version");
-                self.crash_and_restart(at);
+            let Some(process) = &self.nodes[at].process else { continue };
+            let (peers, join) = &process.peers_and_join;
+            let waits = process.replica.membership().admission().sibling_wait() != SiblingWait::Nothing;
+            if !waits || !peers.values().chain(join).any(|address| dead.contains(address)) {
+                continue;
             }
+
+            self.drop_addresses(at, &dead);
+            self.trace.sometimes("a dead address was dropped from a restored node's list");
+            self.crash_and_restart(at);
         }
     }
 

@@ -47,7 +47,7 @@ pub enum Mistake {
     Init,
     /// `restore` is run on any mix of volumes.
     Restore,
-    /// A node without peers is started under a member's id, at its address.
+    /// A node without peers, which may be standalone, is started under a member's id, at its address.
     StartWithoutPeers,
     /// A script replaces one disk after another, as fast as `tolerates` allows.
     ReplaceInTurn,
@@ -92,7 +92,10 @@ impl Mistake {
 pub(super) enum PeerFlagChoice {
     Peers,
     Join,
+    /// The node has an id, and lists nobody.
     Alone,
+    /// The node has no flags at all, and so founds a cluster in a new directory.
+    Standalone,
 }
 
 impl World {
@@ -111,13 +114,12 @@ impl World {
         if self.ledger.liveness.member_machines.is_empty() {
             self.ledger.liveness.member_machines = (0..self.setup.nodes).collect();
         }
-        self.ledger.had_log.clear();
         self.ledger.liveness.is_untouched = true;
         for (number, at) in self.member_machines().into_iter().enumerate() {
             let line = match layout {
                 BootstrapLayout::Peers => PeerFlagChoice::Peers,
                 BootstrapLayout::Grown if number == 0 => PeerFlagChoice::Alone,
-                BootstrapLayout::Grown | BootstrapLayout::Init => PeerFlagChoice::Join,
+                BootstrapLayout::Grown | BootstrapLayout::Join => PeerFlagChoice::Join,
             };
             self.set_peer_flags(at, line);
             let skew =
@@ -125,8 +127,13 @@ impl World {
             self.schedule_start_within(at, skew);
         }
         self.draw_first_addresses();
-        if layout == BootstrapLayout::Init {
-            (0..self.rngs.follow_up.between(1, 2)).for_each(|_| self.run_init(self.member_machines(), None));
+
+        let mut listed = self.member_machines();
+        if layout == BootstrapLayout::Grown {
+            listed.truncate(1);
+        }
+        for _ in 0..self.rngs.follow_up.between(1, 2) {
+            self.run_init(listed.clone(), None);
         }
     }
 
@@ -224,6 +231,7 @@ impl World {
     pub(super) fn mount_volume(&mut self, node_index: usize, disk: ModelFs, volume: Volume) {
         let node = &mut self.nodes[node_index];
         assert!(node.process.is_none(), "a volume is changed under a running node");
+        self.ledger.joint_restore = None;
         self.ledger.copied_disks.extend(volume.disk.filter(|_| volume.is_copy));
         (node.disk, node.disk_id, node.shadow, node.configuration) =
             (disk, volume.disk, ShadowLog::default(), None);
@@ -231,7 +239,8 @@ impl World {
         (node.directory_faults.first_valid_process, node.refuses_to_start) = (node.process_number + 1, false);
     }
 
-    pub(super) fn mount_empty(&mut self, node_index: usize) {
+    /// Gives a stopped machine an empty volume.
+    pub fn mount_empty(&mut self, node_index: usize) {
         let disk = ModelFs::new(self.rngs.disk.draw());
         self.mount_volume(node_index, disk, Volume::default());
     }
@@ -422,9 +431,15 @@ impl World {
         let line = (self.nodes[node_index].config.peers.clone(), self.nodes[node_index].join.clone());
         self.stop_machine(node_index);
         self.unmount_temporarily(node_index);
-        self.set_peer_flags(node_index, PeerFlagChoice::Alone);
+        let choice = self.rngs.fault.pick(&[
+            PeerFlagChoice::Alone,
+            PeerFlagChoice::Standalone,
+            PeerFlagChoice::Standalone,
+        ]);
+        self.set_peer_flags(node_index, choice);
         self.start_node(node_index);
         // The changed flags apply to this one start only.
+        self.nodes[node_index].is_standalone = false;
         (self.nodes[node_index].config.peers, self.nodes[node_index].join) = line;
     }
 
@@ -457,7 +472,7 @@ impl World {
             self.unmount_and_keep_volume(at);
             self.nodes[at].is_retired = at != homes[0];
         }
-        self.set_peer_flags(homes[0], PeerFlagChoice::Alone);
+        self.set_peer_flags(homes[0], PeerFlagChoice::Standalone);
         self.start_node(homes[0]);
     }
 
@@ -471,7 +486,9 @@ impl World {
         (node.config.peers, node.join, node.refuses_to_start) = match line {
             PeerFlagChoice::Peers => (members, Vec::new(), false),
             PeerFlagChoice::Join => (BTreeMap::new(), members.into_values().collect(), false),
-            PeerFlagChoice::Alone => (BTreeMap::new(), Vec::new(), false),
+            PeerFlagChoice::Alone | PeerFlagChoice::Standalone => (BTreeMap::new(), Vec::new(), false),
         };
+        node.is_standalone = line == PeerFlagChoice::Standalone;
+        self.ledger.joint_restore = None;
     }
 }

@@ -25,22 +25,22 @@ use std::time::Duration;
 
 use raftmap::settings::Timing;
 
-pub use self::commands::OperatorCommand;
+pub use self::commands::{OperatorCommand, OperatorInit};
 pub use self::ledger::{ClusterLedger, Volume};
 pub use self::mistakes::Mistake;
 pub use self::restores::RestoreSource;
 pub use self::stops::FencingState;
 use crate::rng::SimRng;
-use crate::setup::{EnabledFaults, Load, Protocols, Setup};
+use crate::setup::{EnabledFaults, Load, Setup};
 
-/// How the members' flags bootstrap a cluster.
+/// The members' flags, and which members the operator lists for `init`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootstrapLayout {
-    /// All members have `--join` with all addresses, and the operator runs `init`.
-    Init,
-    /// All members have `--peers`.
+    /// All members have `--join` with all addresses, and `init` lists them all.
+    Join,
+    /// All members have `--peers`, and `init` lists them all.
     Peers,
-    /// The first member has no peers, and the others join it.
+    /// The first member has no peers, and `init` lists only it. The others join it.
     Grown,
 }
 
@@ -77,8 +77,8 @@ impl Setup {
         let (mut setup, mut rng) = (Self::draw_with_static_members(seed), SimRng::new(seed, "operator"));
         let millis = Duration::from_millis;
         let layout = rng.pick(&[
-            BootstrapLayout::Init,
-            BootstrapLayout::Init,
+            BootstrapLayout::Join,
+            BootstrapLayout::Join,
             BootstrapLayout::Peers,
             BootstrapLayout::Peers,
             BootstrapLayout::Grown,
@@ -99,11 +99,9 @@ impl Setup {
         setup.clock_rates = (0..nodes).map(|_| rng.between(900, 1_100)).collect();
         setup.sync_durations = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(10))).collect();
         setup.clock_offsets = vec![Duration::ZERO; nodes];
-        (setup.protocols, setup.checks_invariants, setup.coalesces_ticks, setup.varies_log_bound) =
-            (Protocols::AllV2, false, true, false);
-        // A machine that the operator adds speaks the same protocol as the others.
-        setup.protocol_3_from_start = if Self::draw_protocol_3_start(seed) == 0 { 0 } else { u64::MAX };
-        setup.protocol_4_from_start = 0;
+        setup.checks_invariants = false;
+        setup.coalesces_ticks = true;
+        setup.varies_log_bound = false;
         (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
         // Other worlds test slow catch-up.
         setup.sizes = raftmap::server::start::sizes::NodeSizeLimits {

@@ -1,13 +1,16 @@
 //! Restores that deviate from the manual: one on every machine, as etcd requires, and a *trial*: a test restore on a new machine
 //! that keeps a member's flags. Clusters that were restored from one parent are *siblings*.
 //!
-//! - A restored sole voter acknowledges no write before its addresses have answered or its wait is over.
+//! - A restored sole voter acknowledges its first write only after all its addresses have answered. After a later restart it
+//!   waits for them until its startup wait is over.
+//! - If every machine is restored and lists all others, only one cluster ever serves, whatever the partitions and restarts.
 //! - Two siblings that have dialled each other do not both keep serving, unless both have gained members.
 //! - A restored copy is quarantined only if it has acknowledged no write, and only for a sibling that lists it.
 //! - A restart does not make a restored copy without writes rank as one with writes.
 //! - No empty node joins a trial whose address it does not list.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,6 +43,14 @@ const SOURCE_DIR: &str = "/left";
 /// A backup or a data directory, as the only files of a disk.
 #[derive(Clone)]
 pub struct RestoreSource(ModelFs, PathBuf);
+
+/// A restore on every machine, each of which lists all the others.
+#[derive(Debug)]
+pub(super) struct JointRestore {
+    machines: Vec<usize>,
+    /// The cluster that has answered a client since.
+    serving: Option<ClusterUuid>,
+}
 
 /// The handshakes that one process has seen.
 #[derive(Debug, Default)]
@@ -149,8 +160,32 @@ impl World {
             }
         }
         self.trace.sometimes("every machine was restored");
+        self.expect_one_restored_cluster();
         let skew = self.operator().start_skew;
         homes.into_iter().for_each(|at| self.schedule_start_within(at, skew));
+    }
+
+    /// Demands from now on that the members' machines serve as one cluster at most, if all were just restored and list each
+    /// other.
+    pub fn expect_one_restored_cluster(&mut self) {
+        let machines = self.member_machines();
+        let is_restored_with_full_list = |at: &usize| {
+            let node = &self.nodes[*at];
+            let listed =
+                Vec::from_iter(node.config.peers.values().chain(&node.join).copied().map(node_index_of));
+            node.volume.is_restored && machines.iter().all(|other| other == at || listed.contains(other))
+        };
+        if machines.iter().all(is_restored_with_full_list) {
+            self.ledger.joint_restore = Some(JointRestore { machines, serving: None });
+        }
+    }
+
+    /// Removes these addresses from the node's command line. From then on, a second restored cluster is the operator's doing.
+    pub fn drop_addresses(&mut self, node_index: usize, dropped: &[SocketAddr]) {
+        let node = &mut self.nodes[node_index];
+        node.config.peers.retain(|_, address| !dropped.contains(address));
+        node.join.retain(|address| !dropped.contains(address));
+        self.ledger.joint_restore = None;
     }
 
     /// Starts a trial on a new machine, with the id and peers of the machine at `like`, and perhaps advertising its address.
@@ -210,12 +245,8 @@ impl World {
             let raft = self.nodes[at].process.as_ref()?.replica.raft();
             raft.is_bootstrapped().then(|| raft.configuration().origin)
         };
-        // A second bootstrap with the same flags has the same origin, on other disks.
-        let (own_volume, volume) = (&self.nodes[node_index].volume, &self.nodes[other].volume);
-        let is_later_bootstrap = volume.has_bootstrapped_twice && volume.mounted_at > own_volume.mounted_at;
         let is_unnamed_cluster = self.cluster_of(other).is_none()
-            && origin_of(other)
-                .is_some_and(|origin| is_later_bootstrap || Some(origin) != origin_of(node_index));
+            && origin_of(other).is_some_and(|origin| Some(origin) != origin_of(node_index));
         let is_sibling = ours.zip(theirs).is_some_and(|(ours, theirs)| self.are_siblings(ours, theirs));
         let is_unlisted = has_dialled && !self.machines_listed_by(node_index).contains(&other);
         if is_sibling && is_unlisted && self.is_restored_sole_voter(node_index) {
@@ -234,6 +265,26 @@ impl World {
                 (*since, *last) = (if now > *last + REDIAL_INTERVAL_MAX { now } else { *since }, now);
             }
             theirs => met.callers.extend(theirs),
+        }
+    }
+
+    /// A machine on the node's command line whose handshake its process has not read, if any.
+    fn silent_listed_machine(&self, node_index: usize) -> Option<usize> {
+        let met = &self.nodes[node_index].process.as_ref()?.fencing.handshakes.machines;
+        self.machines_listed_by(node_index).into_iter().find(|other| !met.contains(other))
+    }
+
+    /// Checks that a node that answers a client belongs to the only cluster that has served since a joint restore.
+    pub(super) fn check_one_restored_cluster_serves(&mut self, node_index: usize) {
+        let Some(id) = self.cluster_of(node_index) else { return };
+        let Some(restore) = &mut self.ledger.joint_restore else { return };
+        if restore.machines.contains(&node_index) {
+            let first = *restore.serving.get_or_insert(id);
+            assert!(
+                first == id,
+                "every machine was restored with a full list, and both {first} and {id} serve"
+            );
+            self.trace.sometimes("a cluster served after a restore on every machine with full lists");
         }
     }
 
@@ -290,14 +341,12 @@ impl World {
         let Some(process) = node.process.as_ref().filter(|_| self.is_restored_sole_voter(node_index)) else {
             return;
         };
-        let silent = self
-            .machines_listed_by(node_index)
-            .into_iter()
-            .find(|other| !process.fencing.handshakes.machines.contains(other));
+        let silent = self.silent_listed_machine(node_index);
+        let may_have_writes = node.volume.has_heard_all_listed || !node.volume.is_restored;
         let has_waited = node.monotonic_time(now) - node.clock_offset + 2 * crate::replica_thread::TICK
             >= self.setup.timing.election_max * 2;
         assert!(
-            silent.is_none() || has_waited,
+            silent.is_none() || has_waited && may_have_writes,
             "node {} was restored, and acknowledges a write before machine {silent:?} has answered",
             node.id()
         );
@@ -337,7 +386,14 @@ impl World {
         );
     }
 
+    /// Records whether a restored node has heard from all listed machines, and how far its log is without writes.
     pub(super) fn record_unwritten_log(&mut self, node_index: usize) {
+        let volume = &self.nodes[node_index].volume;
+        if volume.is_restored && !volume.has_heard_all_listed {
+            self.nodes[node_index].volume.has_heard_all_listed =
+                self.silent_listed_machine(node_index).is_none();
+        }
+
         let node = &mut self.nodes[node_index];
         let Some(replica) = node.process.as_ref().map(|process| &process.replica) else { return };
         let lineage = replica.membership().admission().restore_lineage();

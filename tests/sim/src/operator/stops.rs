@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use raftmap::raft::MessageBody;
-use raftmap::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use raftmap::replica::membership::{MemberRecord, PeerHandshake, check_may_quarantine};
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, quarantine_log};
@@ -26,8 +25,6 @@ const REFUSED_COPY_BACKOFF: Duration = Duration::from_secs(10);
 pub struct FencingState {
     /// The entry that the `COMMIT` file named when the process started.
     pub(super) commit_mark: Option<(Index, EntryFingerprint)>,
-    /// Whether the process has acknowledged that entry to a leader that has it.
-    pub(super) has_confirmed_commit_mark: bool,
     /// The machine of the leader to which the process last acknowledged entries, and the number of its process.
     pub(super) followed: Option<(usize, u64)>,
     pub(super) has_bootstrapped_alone: bool,
@@ -80,15 +77,6 @@ impl World {
                 let logged = voter.address.as_ref().and_then(|address| address.socket());
                 logged.or(process.peers_and_join.0.get(&id.0).copied()) == Some(node_address(other))
             });
-        let lacks_initial_member = is_at_a_voters
-            && configuration.disk_of(peer.id()).is_some_and(|disk| {
-                disk == LOST_MEMBER_PLACEHOLDER_DISK_ID
-                    || configuration.cluster_version.has_static_membership()
-            });
-        let never_met = node.disk_id.is_some_and(|disk| !self.ledger.has_met.contains(&(disk, peer.id())));
-        let their_writes = their_id.and_then(|id| self.ledger.clusters[&id].acknowledged.first());
-        let has_writes = their_writes.is_some_and(|first| *first <= theirs.replica.map().applied_index());
-        let expects = listed.is_some() || theirs.peers_and_join.0.contains_key(&node.config.id);
         let has_another_disk = listed.is_some_and(|member| Some(member.disk) != node.disk_id)
             && their_raft.configuration().cluster_version.has_dynamic_membership();
         let end = |position: raftmap::storage::types::Position| (position.term, position.index);
@@ -102,10 +90,6 @@ impl World {
 
         let reasons = [
             (
-                is_other && lacks_initial_member && never_met && has_writes && expects,
-                "an initial member that its cluster never had",
-            ),
-            (
                 is_other && process.fencing.has_bootstrapped_alone && is_alone && has_another_disk,
                 "a member of the cluster that it replaces",
             ),
@@ -117,9 +101,7 @@ impl World {
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
-        let may = !is_same
-            && !is_child
-            && (lacks_initial_member || process.fencing.has_bootstrapped_alone && is_alone)
+        let may = !is_same && !is_child && process.fencing.has_bootstrapped_alone && is_alone
             || may_succeed_silent_server && state.leader.is_none();
         let original = self
             .connected_node(other, node.id())
@@ -184,9 +166,6 @@ impl World {
         let names_directories = peer.process.as_ref().is_some_and(|process| {
             process.replica.raft().newest_irrevocable_configuration().cluster_version.has_dynamic_membership()
         });
-        if let Some(disk) = node.disk_id.filter(|_| peer.volume.has_log) {
-            self.ledger.has_met.insert((disk, peer.id()));
-        }
         let id = peer.id();
         let refusing = node
             .process
@@ -276,8 +255,6 @@ impl World {
         } else if why.contains("belongs to another cluster") {
             !has_leader && process.fencing.handshakes.has_dialled_another_cluster()
                 || node.volume.cluster.is_none()
-        } else if why.contains("bootstrapped another cluster") {
-            !has_leader || node.volume.cluster.is_none()
         } else {
             process.is_dismissed
                 || node.allowance.allows_stop_reason(why)
@@ -317,8 +294,6 @@ impl World {
     pub fn handle_refused_start(&mut self, node_index: usize, why: &str) -> bool {
         if why.contains("is fenced") {
             self.trace.sometimes("a fenced node refused to start");
-            self.mark_unstartable(node_index);
-        } else if why.contains("bootstrapped with different settings") {
             self.mark_unstartable(node_index);
         } else if why.contains("offset")
             && (self.nodes[node_index].volume.is_damaged || why.contains("FORGOT"))

@@ -62,7 +62,6 @@ impl World {
                     process.writer.reclaim(step);
                 }
             }
-            Effect::Reconnect => self.disconnect_all_peers(node_index),
             Effect::AskLeader(question) => self.send_request_to_leader(node_index, question),
             Effect::Probe(address) => self.start_address_probe(node_index, address),
             Effect::DeleteQuarantine => {
@@ -90,6 +89,7 @@ impl World {
             observer.record_batch(&batch);
         }
         if self.setup.checks_invariants {
+            self.check_batch_on_old_log(node_index, &batch);
             self.count_campaign_after_clock_jump(node_index, &batch);
             if let Some(model) = &mut self.model {
                 model.record_written(&batch.entries);

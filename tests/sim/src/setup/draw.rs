@@ -1,7 +1,7 @@
 //! Draws the setup of a seed.
 //!
 //! The seed's [features](crate::features) choose the kind of world. An ordinary world is drawn in two layers: first a
-//! cluster whose members never change, and then the protocols, the membership changes and the features on top. The
+//! cluster whose members never change, and then the membership changes and the features on top. The
 //! other kinds are drawn in `operator` and `room`.
 //!
 //! Tests and known bugs name seeds, so an old seed must keep its world. Never add, remove or reorder the draws from an
@@ -12,7 +12,7 @@ use raftmap::server::start::sizes::NodeSizeLimits;
 use raftmap::settings::{Limits, Timing};
 use raftmap::storage::WalOptions;
 
-use super::{EnabledFaults, Load, NetworkConditions, Protocols, Setup, WAKE_DELAY_MAX, millis};
+use super::{EnabledFaults, Load, NetworkConditions, Setup, WAKE_DELAY_MAX, millis};
 use crate::faults::enabled_fault_names;
 use crate::features::{Feature, Features};
 use crate::reduction::Reduction;
@@ -53,13 +53,12 @@ impl Setup {
     /// Draws a world with random faults and no operator, in which every invariant is checked.
     fn draw_ordinary_world(seed: u64, features: Features) -> Self {
         let mut setup = Self::draw_with_static_members(seed).with_drawn_files();
-        setup.draw_releases(features);
 
         let mut rng = SimRng::new(seed, "manners");
         setup.log_follows_map = rng.below(3) == 0;
         setup.coalesces_ticks = rng.below(4) > 0;
         setup.load.refreshes_members = true;
-        if setup.protocols.allows_membership_changes() {
+        if draws_changing_members(seed) || features.has(Feature::Tables) {
             setup.draw_changing_members(&mut rng, features);
         }
 
@@ -73,40 +72,26 @@ impl Setup {
             setup = setup.with_no_lead_members();
         }
         if features.has(Feature::Tables) {
-            return setup.with_tables();
+            setup = setup.with_tables();
+        } else if features.has(Feature::Packs) {
+            setup = setup.with_packs();
         }
-        if features.has(Feature::Packs) { setup.with_packs() } else { setup }
+        if features.has(Feature::OldLogs) { setup.on_old_logs() } else { setup }
     }
 
-    /// Draws which protocols the nodes speak, and when they are upgraded.
-    fn draw_releases(&mut self, features: Features) {
-        let seed = self.seed;
-        self.protocols = Protocols::draw(&mut SimRng::new(seed, "protocols"), self.nodes);
-        if features.has(Feature::Tables) {
-            self.protocols = Protocols::AllV2;
-        }
-        self.protocol_3_from_start = Self::draw_protocol_3_start(seed);
-        self.protocol_4_from_start = Self::draw_protocol_4_start(seed);
-
-        let mut hello_rng = SimRng::new(seed, "hellos");
-        self.short_hello_bits = if hello_rng.below(4) == 0 { hello_rng.draw() } else { 0 };
-
-        // At the end all nodes are upgraded, so none may stay broken.
-        if self.protocols.needs_handshake() {
-            self.faults.broken_minority = false;
-            self.faults.total_damage = false;
-        }
-    }
-
-    /// Enables membership changes, and draws what else only clusters of protocol 2 or later do.
+    /// Enables membership changes, and draws what else only such worlds do.
     fn draw_changing_members(&mut self, rng: &mut SimRng, features: Features) {
         // The fault atlas assumes a fixed number of nodes, so here `directory_faults` damages disks instead.
         self.faults.membership_changes = true;
         self.faults.disk_damage = false;
         self.faults.directory_swap = false;
 
+        // In the end every machine must be a member, so none may stay broken.
+        self.faults.broken_minority = false;
+        self.faults.total_damage = false;
+
         self.runs_recipes = rng.below(2) == 0;
-        self.runs_recipes |= features.has(Feature::Tables) && features.has(Feature::Version5);
+        self.runs_recipes |= features.has(Feature::Tables) && features.has(Feature::TtlsInTables);
         self.ends_with_restore = rng.below(4) == 0;
         self.sizes.history_bytes = rng.pick(&[1_000, 20_000, 1 << 20]);
         self.faults.learners_and_rejoins = rng.below(2) == 0;
@@ -143,7 +128,7 @@ impl Setup {
         self
     }
 
-    /// Draws a world on protocol 1, whose members never change. Every other kind of world begins as such a world.
+    /// Draws a world whose members change only if a lost disk is replaced. Every other kind of world begins as such a world.
     pub fn draw_with_static_members(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "setup");
         let nodes = rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
@@ -207,17 +192,12 @@ impl Setup {
         Self {
             seed,
             nodes,
-            protocols: Protocols::AllV1,
-            protocol_3_from_start: u64::MAX,
-            protocol_4_from_start: u64::MAX,
-            protocol_5_from_start: Self::draw_protocol_5_start(seed),
-            has_protocol_6: Feature::Version6.is_in(seed),
+            old_logs: None,
             log_follows_map: false,
             coalesces_ticks: false,
             runs_recipes: false,
             ends_with_restore: false,
             operator: None,
-            short_hello_bits: 0,
             no_lead_bits: 0,
             pack_delay: None,
             memory: None,
@@ -260,41 +240,7 @@ impl Setup {
         self
     }
 
-    /// Draws [`Setup::protocol_3_from_start`]. Most clusters begin at version 3, some reach it by restarts, and some stay at 2.
-    pub fn draw_protocol_3_start(seed: u64) -> u64 {
-        SimRng::new(seed, "third protocol").pick(&[0, 0, 0, 0, 0, 1, 1, u64::MAX])
-    }
-
-    /// Draws [`Setup::protocol_4_from_start`], which matters only in clusters that reach version 3.
-    pub fn draw_protocol_4_start(seed: u64) -> u64 {
-        SimRng::new(seed, "fourth protocol").pick(&[0, 0, 0, 0, 1, 2, u64::MAX, u64::MAX])
-    }
-
-    /// Lets every node that has handshakes speak protocol 6 from its first start.
-    #[must_use]
-    pub fn at_version_6(self) -> Self {
-        Self {
-            protocol_3_from_start: 0,
-            protocol_4_from_start: 0,
-            protocol_5_from_start: 0,
-            has_protocol_6: true,
-            ..self
-        }
-    }
-
-    /// Returns whether no node of a world with an operator ever acts as a release before protocol 6.
-    pub fn is_at_version_6(&self) -> bool {
-        let upgrades = [self.protocol_3_from_start, self.protocol_4_from_start, self.protocol_5_from_start];
-        self.has_protocol_6 && upgrades == [0; 3]
-    }
-
-    /// Draws [`Setup::protocol_5_from_start`].
-    fn draw_protocol_5_start(seed: u64) -> u64 {
-        let drawn = SimRng::new(seed, "fifth protocol").pick(&[0, 0, 0, 0, 1, 1, 2, u64::MAX]);
-        if Feature::Version5.is_in(seed) { drawn } else { u64::MAX }
-    }
-
-    /// Adds clients that have many calls in flight and pack them, beside members and clients of earlier releases.
+    /// Adds clients that have many calls in flight and pack them.
     pub(crate) fn with_packs(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "packs");
         self.pack_delay = Some(rng.duration_between(millis(1) / 10, millis(10)));
@@ -305,15 +251,9 @@ impl Setup {
     }
 }
 
-impl Protocols {
-    fn draw(rng: &mut SimRng, nodes: usize) -> Self {
-        match rng.below(8) {
-            0 => Self::AllV1,
-            1..=6 => Self::AllV2,
-            // With two or more nodes, each protocol has at least one.
-            _ => Self::Mixed(rng.below(1 << nodes) & !1 | 2),
-        }
-    }
+/// Draws whether an ordinary world has membership changes, as three in four do.
+fn draws_changing_members(seed: u64) -> bool {
+    matches!(SimRng::new(seed, "protocols").below(8), 1..=6)
 }
 
 /// Draws the heartbeat interval, and election timeouts that begin at four to eight heartbeats.

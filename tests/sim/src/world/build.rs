@@ -30,9 +30,31 @@ use crate::transfer::SnapshotTransfers;
 
 impl World {
     /// Builds the world of `setup` at time zero. No event has been handled yet, so no node runs.
+    ///
+    /// The disks hold a stopped cluster. Only an operator, or a single standalone node, begins with empty disks.
     pub fn new(setup: Setup) -> Self {
+        let mut world = Self::with_empty_disks(setup);
+        if let Some(plan) = world.setup.old_logs {
+            world.store_old_logs(plan);
+        } else if !world.has_operator() {
+            world.found_cluster();
+        }
+
+        if world.setup.planted_bug == Some(PlantedBug::LyingDisks) {
+            world.make_disks_lie();
+        }
+
+        // Coverage marks are collected by thread. Discard those that an earlier world left on this one.
+        take_marks(|_| {});
+
+        world.schedule_initial_events();
+        world
+    }
+
+    /// Builds a world in which no node has ever run, and no event is queued.
+    pub(crate) fn with_empty_disks(setup: Setup) -> Self {
         let seed = setup.seed;
-        let mut world = Self {
+        Self {
             now: Duration::ZERO,
             queue: EventQueue::new(),
             events_handled: 0,
@@ -44,6 +66,7 @@ impl World {
             links: Links::new(setup.net.clone(), SimRng::new(seed, "net"), SimRng::new(seed, "each link")),
             connections_made: 0,
             transfers: SnapshotTransfers::default(),
+            old_cluster: None,
 
             clients: (0..setup.load.clients).map(|index| new_client(&setup, index)).collect(),
             connections: ClientConnections::default(),
@@ -62,19 +85,27 @@ impl World {
             ledger: ClusterLedger::default(),
             checked: BTreeMap::new(),
             setup,
-        };
+        }
+    }
 
-        // Coverage marks are collected by thread. Discard those that an earlier world left on this one.
-        take_marks(|_| {});
-
-        world.schedule_initial_events();
-        world
+    /// Makes every disk skip its syncs after a while, and report success.
+    fn make_disks_lie(&self) {
+        for node in &self.nodes {
+            node.disk.schedule_fault(ScheduledFsFault {
+                on: Some(FsOperation::SyncData),
+                after: 40,
+                effect: FaultEffect::SyncLied(self.setup.seed),
+                lasting: true,
+            });
+        }
     }
 
     /// Queues the start of the nodes, the clients' first calls, the first fault, and the end of the fault phase.
     fn schedule_initial_events(&mut self) {
         if self.has_operator() {
             self.deploy_cluster();
+        } else if self.setup.old_logs.is_some() {
+            self.start_on_old_logs();
         } else {
             for node_index in 0..self.nodes.len() {
                 self.schedule_at(Duration::ZERO, Event::Start(node_index));
@@ -111,7 +142,6 @@ fn new_node(setup: &Setup, index: usize) -> SimNode {
         setup.sync_durations[index],
     );
     node.clock_offset = setup.clock_offsets.get(index).copied().unwrap_or_default();
-    set_release(&mut node, setup, index);
 
     node.inbox_bounds = setup.inbox;
     node.log_follows_map = setup.log_follows_map;
@@ -125,28 +155,5 @@ fn new_node(setup: &Setup, index: usize) -> SimNode {
     if let Some(plan) = &setup.tight_disks {
         plan.equip(&mut node);
     }
-
-    if setup.planted_bug == Some(PlantedBug::LyingDisks) {
-        node.disk.schedule_fault(ScheduledFsFault {
-            on: Some(FsOperation::SyncData),
-            after: 40,
-            effect: FaultEffect::SyncLied(seed),
-            lasting: true,
-        });
-    }
     node
-}
-
-/// Sets which release the node acts as: the protocols that it speaks, and after how many starts it is upgraded.
-fn set_release(node: &mut SimNode, setup: &Setup, index: usize) {
-    node.max_protocol = setup.protocols.max_protocol_of(index);
-    node.sends_0_2_hello = setup.short_hello_bits >> index & 1 == 1;
-    node.protocol_3_from_start = setup.protocol_3_from_start;
-    node.protocol_5_from_start = setup.protocol_5_from_start;
-    node.has_protocol_6 = setup.has_protocol_6;
-
-    // If the cluster is never to reach version 4, only the first node lacks that protocol, and holds the others back.
-    let is_held_below_4 = setup.protocol_4_from_start == u64::MAX;
-    node.is_release_0_3 = is_held_below_4 && index == 0;
-    node.protocol_4_from_start = if is_held_below_4 { 0 } else { setup.protocol_4_from_start };
 }

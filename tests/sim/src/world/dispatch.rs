@@ -79,6 +79,7 @@ impl World {
             Event::Resume(at, process_number) => self.resume_node(at, process_number),
             Event::Fault => self.inject_next_fault(),
             Event::CrashLoopCrash(at, process_number) => self.on_crash_loop_crash(at, process_number),
+            Event::InterruptRaise(at) => self.interrupt_raise(at),
             Event::UnfreezeClock(at, process_number) => self.unfreeze_clock(at, process_number),
             Event::SwapDirectory(at, what, tries) => self.try_directory_swap(at, what, tries),
             Event::HealLinks => self.links.heal_partitions(),

@@ -60,6 +60,8 @@ pub enum Event {
     Fault,
     /// A node in a crash loop crashes again, unless it has restarted since.
     CrashLoopCrash(usize, u64),
+    /// A node that has just appended the raise of an old log crashes, or is cut off.
+    InterruptRaise(usize),
     /// A frozen clock resumes, unless its node has restarted since.
     UnfreezeClock(usize, u64),
     /// A node's data directory is to be replaced. The last field counts the earlier attempts.
@@ -105,6 +107,7 @@ impl Event {
             Self::ClientTick(client) => pair(28, *client, 0),
             Self::Start(at) => pair(29, *at, 0),
             Self::Resume(at, process_number) => [30, *at as u64, *process_number],
+            Self::InterruptRaise(at) => pair(48, *at, 0),
             Self::Fault => [31, 0, 0],
             Self::HealLinks => [32, 0, 0],
             Self::HealDisk(at) => pair(33, *at, 0),

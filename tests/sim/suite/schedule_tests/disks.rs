@@ -71,12 +71,7 @@ fn a_follower_with_a_slow_disk_does_not_slow_commits() {
 /// No member has a block cache, so every read of a key in a table is a cold one.
 #[test]
 fn a_leader_whose_cold_read_hangs_keeps_its_term_and_answers_other_calls() {
-    let mut setup = Setup {
-        protocols: Protocols::AllV2,
-        protocol_3_from_start: 0,
-        protocol_4_from_start: 0,
-        ..three_nodes_without_faults(0)
-    };
+    let mut setup = Setup { ..three_nodes_without_faults(0) };
     (setup.tables, setup.max_raft_state) = (Some(TableFaultRates::default()), Some(16_000));
     (setup.fault_duration, setup.load.keys, setup.load.reads_per_mille) = (Duration::from_secs(12), 16, 500);
     let (map_bytes, tree_bytes, cache_bytes, block_bytes) = (300, 1_000, 0, 64);

@@ -100,11 +100,8 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
 /// so the late message would seem to come from a copy.
 #[test]
 fn the_simulator_drops_a_late_greeting_request_from_a_dead_process() {
-    let mut world = World::new(Setup {
-        protocols: Protocols::AllV2,
-        fault_duration: LONGER_THAN_ANY_TEST,
-        ..three_nodes_without_faults(0)
-    });
+    let mut world =
+        World::new(Setup { fault_duration: LONGER_THAN_ANY_TEST, ..three_nodes_without_faults(0) });
     run_until(&mut world, Duration::from_secs(2));
     let (dead, disk) = (world.nodes[1].process_number, world.nodes[1].incarnation().disk);
     world.crash(1, Crash::Kill);

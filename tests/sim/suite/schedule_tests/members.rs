@@ -6,11 +6,7 @@ use super::*;
 #[test]
 fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
     for seed in 0..4 {
-        let mut setup = Setup {
-            protocols: Protocols::AllV2,
-            fault_duration: Duration::from_secs(60),
-            ..three_nodes_without_faults(seed)
-        };
+        let mut setup = Setup { fault_duration: Duration::from_secs(60), ..three_nodes_without_faults(seed) };
         let every = Some(millis(1_500));
         setup.faults = EnabledFaults {
             interval_max: every,
@@ -49,11 +45,8 @@ fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
 #[test]
 fn a_sole_voter_serves_local_reads_until_the_cluster_has_grown_to_three() {
     for seed in 0..4 {
-        let mut world = World::new(Setup {
-            protocols: Protocols::AllV2,
-            fault_duration: LONGER_THAN_ANY_TEST,
-            ..setup_without_faults(seed, 1)
-        });
+        let mut world =
+            World::new(Setup { fault_duration: LONGER_THAN_ANY_TEST, ..setup_without_faults(seed, 1) });
         let lends = |world: &World| {
             world.nodes[0].process.as_ref().is_some_and(|process| process.lent_linearizable_index.is_some())
         };
@@ -92,11 +85,7 @@ fn a_sole_voter_serves_local_reads_until_the_cluster_has_grown_to_three() {
 #[test]
 fn clients_that_refresh_the_member_list_survive_the_loss_of_their_only_seed_server() {
     let calls_after_its_end = |keeps_up| {
-        let mut setup = Setup {
-            protocols: Protocols::AllV2,
-            fault_duration: LONGER_THAN_ANY_TEST,
-            ..setup_without_faults(0, 1)
-        };
+        let mut setup = Setup { fault_duration: LONGER_THAN_ANY_TEST, ..setup_without_faults(0, 1) };
         setup.load.refreshes_members = keeps_up;
         let mut world = World::new(setup);
         run_for(&mut world, Duration::from_secs(2));
@@ -136,11 +125,8 @@ fn a_membership_change_waits_for_a_member_that_catches_up_slowly() {
 /// The second machine then loses its disk as the faults end. No other machine has its id, so the world must not retire it.
 #[test]
 fn a_second_machine_with_a_members_id_joins_once_the_first_is_replaced() {
-    let mut world = World::new(Setup {
-        protocols: Protocols::AllV2,
-        fault_duration: LONGER_THAN_ANY_TEST,
-        ..three_nodes_without_faults(0)
-    });
+    let mut world =
+        World::new(Setup { fault_duration: LONGER_THAN_ANY_TEST, ..three_nodes_without_faults(0) });
     let wait = |world: &mut World, comes: &dyn Fn(&World) -> bool| {
         while !comes(world) {
             assert!(
