@@ -147,7 +147,7 @@ pub(crate) enum OperatorMistake {
     CopyOne,
     /// Copies of all data directories run at other addresses.
     CopyAll,
-    /// A new standalone node runs with the id and the address of a member.
+    /// A new standalone node runs at the address of the member that has its id.
     StrayNode,
     /// A minority boots with the volumes of another cluster.
     ForeignVolume,

@@ -77,7 +77,7 @@ data directory or its machine permanently, and is rebuilt from the others.
 
 With `operator`, each cycle starts with an operator mistake: unmounted volumes, a repeated `init`, clones running elsewhere,
 and others. This adds to the run time. With `operator` alone, each cycle plays all ten mistakes, which takes over a minute.
-An even seed bootstraps the cluster with --join and `init`, an odd one with --peers.
+An even seed starts the nodes with --join, an odd one with --peers. The run calls `init` itself.
 
 With --large, the nodes get little and unequal memory, and the map outgrows it: most nodes keep it in tables on disk.
 `damage` then flips bytes in a table of one member at a time, which must find and repair that by itself.
@@ -262,7 +262,7 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
     let history = args.history_path(&directory)?;
     let seed = args.seed()?;
 
-    // The seed also selects how the cluster is bootstrapped, so that consecutive seeds test both ways.
+    // The seed also selects how the nodes list their peers, so that consecutive seeds test both ways.
     let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
     let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
     // The report starts out with only the parameters of the run.

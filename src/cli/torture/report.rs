@@ -49,7 +49,7 @@ pub(crate) struct TortureReport {
     pub(crate) fault_kinds: BTreeSet<FaultKind>,
     /// Whether the map outgrows the nodes' memory, as with `--large`.
     pub(crate) is_large: bool,
-    /// What the members' command lines say about their peers, which determines how the cluster is bootstrapped.
+    /// What the members' command lines say about their peers.
     pub(crate) peer_flags: PeerFlags,
     /// The length of the whole run, including setup and checks.
     pub(crate) ran: Duration,
@@ -240,7 +240,7 @@ impl TortureReport {
             "clients": self.clients,
             "faults": self.fault_kinds.iter().map(|kind| kind.json_name()).collect::<Vec<_>>(),
             "tables": self.is_large.then(|| stats.tables.json()),
-            "bootstrap": if self.peer_flags == PeerFlags::Join { "init" } else { "peers" },
+            "peer_flag": if self.peer_flags == PeerFlags::Join { "join" } else { "peers" },
             "cluster_id": stats.cluster_id.map(|id| id.to_string()),
             "seconds": self.ran.as_secs(),
             "cycles": stats.cycles,

@@ -42,7 +42,7 @@ use super::audit::{self, AuditClient, KEPT_CYCLES};
 use super::bulk::{BulkWriterTasks, TortureBulkWriters};
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
-use super::cluster::nodes::{NodeProcesses, PeerFlags};
+use super::cluster::nodes::NodeProcesses;
 use super::faults::{Crowding, FaultInjector};
 use super::invariants::WorkloadObservations;
 use super::ledger::{HistoryLedger, HistoryLedgerThread};
@@ -528,7 +528,7 @@ fn cannot_start(error: &dyn std::error::Error) -> Problem {
     format!("cannot start: {}", chain(error))
 }
 
-/// Starts all nodes, bootstraps the cluster as `report.peer_flags` says, and returns the id of the first leader.
+/// Starts all nodes with `report.peer_flags`, bootstraps the cluster, and returns the id of the first leader.
 /// `limit` is the timeout of each wait.
 async fn bootstrap_cluster(
     nodes: &mut NodeProcesses,
@@ -540,10 +540,8 @@ async fn bootstrap_cluster(
         nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
     }
 
-    // Nodes with `--join` wait for `init`. If that fails because a node has exited, the exit is the better explanation.
-    if report.peer_flags == PeerFlags::Join
-        && let Err(error) = nodes.init(limit).await
-    {
+    // If `init` fails because a node has exited, the exit is the better explanation.
+    if let Err(error) = nodes.init(limit).await {
         return Err(match nodes.take_unexpected_exit() {
             Some(exit) => exit.message,
             None => format!("init: {}", chain(&error)),

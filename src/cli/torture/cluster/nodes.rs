@@ -47,16 +47,18 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines quoted when a node exits unexpectedly.
 const QUOTED_LOG_LINES: usize = 3;
 
-/// What a node's command line says about the other members.
+/// What a node's command line says about the other members. With an id, only `raftmap init` bootstraps a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PeerFlags {
-    /// `--peers`: a majority with empty data directories bootstraps a cluster by itself.
+    /// `--peers`, with the ids and addresses of all nodes.
     #[default]
     Peers,
-    /// `--join`: only `raftmap init` bootstraps a cluster.
+    /// `--join`, with the addresses of all nodes.
     Join,
-    /// Neither flag: a node with an empty data directory bootstraps a cluster of its own.
+    /// Neither flag.
     Alone,
+    /// Neither flag, and no `--id`: the node has id 1, and bootstraps a cluster of its own in an empty data directory.
+    Standalone,
 }
 
 /// The nodes of one cluster, whether they are running or not. Dropping this value kills them.
@@ -242,7 +244,7 @@ impl NodeProcesses {
 
         command
             .arg("serve")
-            .args(["--id", &id.to_string()])
+            .args((member.peer_flags != PeerFlags::Standalone).then(|| format!("--id={id}")))
             .arg("--dir")
             .arg(dir)
             .args(["--listen", &member.address.to_string()])
@@ -447,7 +449,7 @@ impl NodeProcess {
                 let addresses: Vec<String> = self.peers.values().map(SocketAddr::to_string).collect();
                 vec![advertise, "--join".into(), addresses.join(",")]
             }
-            PeerFlags::Alone => vec![advertise],
+            PeerFlags::Alone | PeerFlags::Standalone => vec![advertise],
         }
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftmap::net::relay::{LinkFaults, Relay};
-use raftmap::{Node, NodeConfig};
+use raftmap::{Node, NodeConfig, NodeOptions};
 use tokio::time::sleep;
 
 use super::*;
@@ -78,7 +78,7 @@ async fn an_overdue_periodic_kill_finds_a_leader_that_responds_slowly() {
     let address = fixture.nodes.address(1).expect("address");
     let spare_address = fixture.nodes.address(2).expect("address");
     let config = NodeConfig::new(1, fixture.dir.path().join("real"), spare_address);
-    let leader = Node::start(config).await.expect("started");
+    let leader = Node::start(NodeOptions::of(config).standalone()).await.expect("started");
     leader.wait_ready(Duration::from_secs(60)).await.expect("leads");
     let relay = Relay::bind(address, spare_address, 1).await.expect("relay");
     relay.set_faults_to_target(LinkFaults::CUT);

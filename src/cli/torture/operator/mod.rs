@@ -10,15 +10,13 @@
 //! Each script waits for evidence that its mistake took effect, so a mistake either counts or fails the run.
 //!
 //! The scripts stay within what raftmap promises. A mistake during a partition may lose writes, so each mistake starts
-//! and ends with a healthy cluster, and overlaps no other fault. Starting a majority of empty data directories with
-//! `--peers` may lose writes too, so no script does that.
+//! and ends with a healthy cluster, and overlaps no other fault.
 //!
 //! The scripts use these terms:
 //!
 //! - A *volume* is a member's data directory. *Unmounting* moves the directory away, so that the node starts empty.
 //! - The *cluster id* is drawn at random by each bootstrap or restore, and tells clusters apart.
-//! - The *peer flags* decide what an empty node does. With `--peers` a majority bootstraps a cluster by itself, with
-//!   `--join` the node waits for `raftmap init`, and with neither flag it forms a cluster alone.
+//! - The *peer flags* are `--peers`, `--join` or neither. They tell a node where to look for its cluster.
 //! - A *marker key* is written to one cluster only, to show where the write ends up.
 
 use std::path::PathBuf;
@@ -33,14 +31,15 @@ use self::runner::{error_context, remove_directory, start_nodes};
 use super::catalogue::OperatorMistake;
 use super::cluster::nodes::{NodeProcesses, PeerFlags};
 use super::stats::Problem;
+use crate::cli::args::standalone::STANDALONE_NODE_ID;
 
 mod runner;
 
 /// How long a mistake stays in place after taking effect. A rejected node tries to connect several times in this
 /// period.
 const MISTAKE_HOLD_TIME: Duration = Duration::from_secs(2);
-/// How long a mistake stays in place if it must outlast a node's 5 s wait. A node waits that long before a majority
-/// bootstraps, and before it stops because its peers belong to another cluster.
+/// How long a mistake stays in place if it must outlast a node's 5 s wait. A node waits that long before it stops
+/// because its peers belong to another cluster.
 const MISTAKE_HOLD_TIME_LONG: Duration = Duration::from_secs(6);
 /// The marker key that is written to the run's own cluster, before that cluster is copied and after it has moved.
 const OWN_CLUSTER_MARKER_KEY: &str = "operator/own";
@@ -60,7 +59,7 @@ impl OperatorMistakeRunner<'_> {
             OperatorMistake::InitAgain => self.repeat_init().await,
             OperatorMistake::CopyOne => self.run_member_copy(first(1)).await,
             OperatorMistake::CopyAll => self.run_cluster_copy(order).await,
-            OperatorMistake::StrayNode => self.run_fresh_member(first(1)).await,
+            OperatorMistake::StrayNode => self.run_standalone_node().await,
             OperatorMistake::ForeignVolume => self.boot_with_foreign_volumes(first(minority)).await,
             OperatorMistake::EditedCommandLines => self.change_peer_flags(order).await,
             OperatorMistake::MoveAll => self.move_all_members(order).await,
@@ -74,7 +73,6 @@ impl OperatorMistakeRunner<'_> {
     async fn boot_without_volumes(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
         self.kill(all).await?;
         self.unmount_volume(majority).await?;
-        self.nodes.set_peer_flags(majority, PeerFlags::Join);
 
         // First the empty majority runs alone, and then together with the other nodes.
         for (nodes, hold) in [(majority, MISTAKE_HOLD_TIME_LONG), (all, MISTAKE_HOLD_TIME)] {
@@ -145,13 +143,14 @@ impl OperatorMistakeRunner<'_> {
         stop_copied_nodes(copies).await
     }
 
-    /// Runs a plain `serve` with a new data directory, under the id and at the address of the one node in `member`.
+    /// Runs a plain `serve` with a new data directory, at the address of the member that has a standalone node's id.
     ///
     /// That node bootstraps a cluster of its own. It must then be *fenced*, which means that it stops for good because
     /// its log conflicts with the cluster's, while the other members keep serving.
-    async fn run_fresh_member(&mut self, member: &[u64]) -> Result<(), Problem> {
+    async fn run_standalone_node(&mut self) -> Result<(), Problem> {
+        let member = &[STANDALONE_NODE_ID];
         self.unmount_volume(member).await?;
-        self.nodes.set_peer_flags(member, PeerFlags::Alone);
+        self.nodes.set_peer_flags(member, PeerFlags::Standalone);
         self.start_foreign_nodes(member)?;
 
         // A fenced node leaves a marker file in its data directory.
@@ -268,7 +267,7 @@ impl OperatorMistakeRunner<'_> {
             return Err("the restored cluster has the id of its source".into());
         }
 
-        // The restored cluster must have the data, and must accept a write.
+        // The restored cluster must have the data, and must accept a write. It would wait for any address in its flags.
         trial.set_peer_flags(&[id], PeerFlags::Alone);
         self.start_extra_nodes(&mut trial, &[id]).await?;
         let clerk =

@@ -9,7 +9,7 @@
 //! - A member's *volume* is its data directory. *Unmounting* the volume moves it to a scratch directory.
 //! - A *foreign node* runs at the address of an unmounted member, but belongs to another cluster.
 //! - *Extra nodes* run beside the members at other addresses, for example on copies of the volumes.
-//! - The *peer flags* are `--peers`, `--join` or neither. They decide whether an empty node bootstraps a cluster.
+//! - The *peer flags* are `--peers`, `--join` or neither. They tell a node where to look for its cluster.
 //!
 //! Every wait also checks that no member has exited, and that every member still reports the *cluster id*, the random
 //! id that the run's bootstrap has drawn.
