@@ -89,7 +89,7 @@ struct Cli {
 enum CliSubcommand {
     /// Run a node
     Serve(Box<serve::ServeArgs>),
-    /// Bootstrap a cluster on nodes that were started with --join
+    /// Bootstrap a cluster on running nodes that are still empty
     Init(init::InitArgs),
     /// Store a value under a key
     Put(calls::PutArgs),

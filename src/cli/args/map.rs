@@ -221,7 +221,7 @@ fn open_failure(error: &StartError, dir: &Path, map_use: MapUse) -> CliFailure {
         StartError::NoMap { .. } => CliFailure::usage(chain(error)),
         StartError::Storage(OpenError::InUse { .. }) | StartError::NotAlone { .. } => {
             member_failure(&found, dir, CliExitCode::Storage).unwrap_or_else(|| {
-                // A node of a release up to 0.7.0 may leave no sign of itself in the directory.
+                // The directory may lack the file in which a node says how to reach it.
                 let may_be_node = matches!(error, StartError::NotAlone { .. }) || found.occupant == Occupant::UnsharedWriter;
                 if may_be_node {
                     storage_failure(error).append_message("a node of `raftmap serve` is reached with --servers")

@@ -40,7 +40,7 @@ Exit codes: 0 done, or the backup is intact, 1 --check found corruption or no ba
 cannot be written or read, or is of another format, such as an encrypted one.
 
 A follower sends the backup, and keeps overwritten values in memory meanwhile. An unfinished backup leaves FILE.part-…, which \
-the next backup to that name deletes. A backup at cluster version 1 has no cluster id.
+the next backup to that name deletes. An old backup from cluster version 1 has no cluster id.
 
 A piped or gzipped backup is verified in a private, unencrypted file in `TMPDIR`. The copy stops at nine tenths of the free \
 space there, or 16 MiB after a checksum that fails. The file has no name, so not even a kill leaves it behind.

@@ -290,7 +290,7 @@ fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Cli
     }
 
     // `key` is no path, so it must be a fingerprint. The leader refuses a CA's fingerprint too. It is checked here as
-    // well, because a leader of an earlier release, or one that has not loaded that CA yet, would accept it.
+    // well, because a leader that has not loaded that CA yet would accept it.
     let fingerprint =
         key.parse().map_err(|why| CliFailure::usage(format!("there is no file {key:?}, and {why}")))?;
     if own.is_some_and(|own| own.trusted_fingerprints().contains(&fingerprint)) {

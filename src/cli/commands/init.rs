@@ -1,6 +1,6 @@
 //! `raftmap init`: bootstraps a new cluster on nodes that are already running.
 //!
-//! A node that was started with `--join` never forms a cluster by itself, because it cannot know whether one exists
+//! A node that was started with `--id` never forms a cluster by itself, because it cannot know whether one exists
 //! already. This subcommand asks all initial members, and bootstraps the cluster only if each of them is empty. The
 //! protocol is in the library's `admin` module. This module shows its progress, and turns its outcome into an exit
 //! code.
@@ -21,9 +21,12 @@ use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::progress;
 
 const INIT_HELP: &str = "\
-Start every member with --join and the addresses of all members; such a node never bootstraps by itself. Then run this once. The \
+A node with --id never bootstraps by itself, because it cannot tell its first start from a start without its volume. Start every \
+member with --join or --peers and the addresses of all members; a single node needs neither. Then run this once. The \
 cluster is bootstrapped only if every listed node responds, is empty and knows of no cluster. If a cluster exists, nothing is \
 changed: the command is safe to repeat, to run concurrently, or to kill.
+
+The cluster takes its limits, such as --limit-value, from the node with the lowest id.
 
 Each listed node must be reachable at its --advertise address. Do not list a node that was started with --learner. If a node was \
 started with a wrong secret or --id and has never joined, restart it correctly: it can keep its data directory.
@@ -34,7 +37,7 @@ Exit codes: 0 the cluster is serving, 1 refused, 2 invalid arguments, 3 the clus
 every node was ready, and nothing was changed.
 
 Concurrent runs with the same list make one cluster. So do runs with different lists, if all nodes are up and list each other in \
-`--join`, because a list without the lowest id is refused. Of `--peers 1=…,2=…` and `--peers 2=…,3=…` only the first bootstraps, \
+--join or --peers, because a list without the lowest id is refused. Of `--peers 1=…,2=…` and `--peers 2=…,3=…` only the first bootstraps, \
 and node 3 then joins by itself.
 
 --json prints `cluster_id` and `created`.

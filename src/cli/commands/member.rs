@@ -2,11 +2,7 @@
 //!
 //! The leader carries out every change. This module sends the request, shows what the leader is waiting for meanwhile,
 //! and formats the resulting list of members. There is no subcommand for adding a member, because a node joins by
-//! itself when it is started with `--join`.
-//!
-//! Several messages depend on the *cluster version*, the set of features that all members have agreed on. It rises by
-//! itself once every member supports a later version, and never falls. At version 1 the membership is fixed.
-//! [`Members::level`] reports 1 for that version, and 2 for all later ones.
+//! itself when it is started with `--join` or `--peers`.
 //!
 //! The cluster describes its membership by [`Members`], in which these fields are not self-explanatory:
 //!
@@ -30,8 +26,6 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress;
 
-/// How long to wait for a server's metrics. They affect only warnings.
-const GAUGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the list of members from which a progress message is made.
 const PROGRESS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The silence, in milliseconds, after which a member is shown as unreachable. It spans many heartbeats.
@@ -45,7 +39,7 @@ To add a member, start it: raftmap serve --id 4 … --join HOST:PORT. To replace
 and an empty data directory. Neither needs a `member` command.
 
 To promote a learner, restart it without --learner: it asks to become a voter after ten seconds. To grow a standalone node into a \
-cluster, give it a certificate and a reachable address, and let the new nodes join it. From then on, start it with --join too.
+cluster, give it a certificate and a reachable address, and let the new nodes join it. From then on, start it with --id 1 and --join too.
 
 To replace every member's disk in turn, wait until `raftmap status` shows that a voter may fail before you stop each member, \
 including the first.
@@ -124,7 +118,11 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
                 progress::show_progress_during(remove, async || member_change_waiting_text(&clerk).await)
                     .await?;
 
-            let state = if was_member { "is out".into() } else { removed_non_member_message(id, &members) };
+            // The cluster records an id as removed even if it was no member.
+            let state = match was_member {
+                true => "is out".into(),
+                false => format!("was no member, and stays out until: raftmap member allow {id}"),
+            };
             let mut object = members_json(&members, clerk.cluster_id());
             object["was_member"] = was_member.into();
             style.print(|| format!("node {id} {state}; {}", fault_tolerance_text(&members)), || object)
@@ -148,34 +146,8 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
 /// Removes the member `id`. Returns whether it was a member, and the remaining members.
 async fn remove_member(clerk: &Clerk, id: u64) -> Result<(bool, Members), CliFailure> {
     let was_member = clerk.members().await?.get(id).is_some();
-    // This gauge holds the id of the member that alone keeps the cluster version from rising. It must be read while
-    // that member is still there.
-    let held_version_back = read_gauge(clerk, "raft_version_held_by_now").await == Some(id);
-
     let members = clerk.remove_member(id).await.map_err(to_failure)?;
-    if held_version_back {
-        output::print_note(&format!(
-            "raftmap: node {id} was the last member with an earlier release or --max-protocol: the cluster version \
-             rises, and no member can then be downgraded to that release"
-        ));
-    }
-
     Ok((was_member, members))
-}
-
-/// Returns the gauge `name` from the metrics of the server that answered `clerk` last. Returns `None` if that server
-/// has no such gauge, or does not answer promptly.
-pub(super) async fn read_gauge(clerk: &Clerk, name: &str) -> Option<u64> {
-    clerk.with_deadline(GAUGE_TIMEOUT).server_metrics().await.ok()?.counters.get(name).copied()
-}
-
-/// Describes the result of removing `id`, which was not a member. The cluster still records the id as removed, except
-/// at cluster version 1, which keeps no such list.
-fn removed_non_member_message(id: u64, members: &Members) -> String {
-    match members.level > 1 {
-        true => format!("was no member, and stays out until: raftmap member allow {id}"),
-        false => "was no member".into(),
-    }
 }
 
 /// Asks the cluster what its membership change is waiting for, and returns that as a progress message.
@@ -258,9 +230,6 @@ fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
 
     let mut lines = vec![table, fault_tolerance_text(members)];
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
-    if members.level == 1 {
-        lines.push("membership cannot change until every member is up and supports protocol 2".into());
-    }
     lines.extend(cluster_id.map(|id| format!("cluster id {id}")));
     lines.join("\n")
 }

@@ -4,17 +4,13 @@
 //! quota from the voters' disks and memory. An operator may *set* a quota instead. The library's [`Quota`] reports
 //! both, and as `limit` the one in force.
 //!
-//! The subcommand warns of three consequences of a set quota that are easy to overlook: the map may be full at once,
-//! members can no longer be downgraded, and the members may lack the capacity for so large a map.
-//!
-//! Two warnings depend on the *cluster version*, the set of features that all members have agreed on. Quotas came with
-//! version 3 (release 0.3.0). Version 4 lets a map outgrow memory, by keeping it in LSM tables on disk.
+//! The subcommand warns of two consequences of a set quota that are easy to overlook: the map may be full at once, and
+//! the members may lack the capacity for so large a map.
 
-use raftmap::Clerk;
 use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
 
-use super::member::{read_gauge, to_failure};
+use super::member::to_failure;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::args::size::{self, SizeLimit};
 use crate::cli::commands::calls::exit_after_effect;
@@ -23,17 +19,12 @@ use crate::cli::terminal::output::{self, OutputStyle};
 
 /// The quota, in bytes, with which an operator freezes the map at its current size.
 const FREEZING_QUOTA: u64 = 1;
-/// The first cluster version whose members all understand a quota. Release 0.2.0 cannot read one.
-const VERSION_WITH_QUOTAS: u64 = 3;
-/// The first cluster version at which a map may outgrow memory.
-const VERSION_WITH_TABLES: u64 = 4;
 
 const QUOTA_HELP: &str = "\
 The quota is the maximum size of the map. At the quota, writes that would grow the map are refused, and the command that sent them \
 exits with 4. Reads, locks, backups, expiry and all other writes continue.
 
-Setting a quota requires a member's or an operator's certificate. It also prevents a downgrade to release 0.2.0, so it is refused \
-while a member runs with --max-protocol 2.
+Setting a quota requires a member's or an operator's certificate.
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
 
@@ -43,14 +34,14 @@ large a map in memory, because that voter's snapshot takes the space twice. A vo
 The default does not fall when other programs fill a disk. Writes then fail once no quorum has the free space for another copy of the \
 map. ZFS is an exception, because it reports its pool's free space as its size: a member that starts on a full pool lowers the default.
 
-If the map cannot move to tables on disk, as beside a member of release 0.3.0 or earlier, the default follows the smallest voter's \
+If the map cannot move to tables on disk, as with --max-raft-state never, the default follows the smallest voter's \
 memory. A larger quota may then exhaust the members' memory.
 
 An upgrade or a cut in memory may leave the map more than an eighth above its default quota. The default then rises to twice what \
 fits in memory, unless the disks allow more, so that writes continue. For example, a map of 600 MiB on members that can hold 512 MiB \
 gets a quota of 1 GiB. If the map cannot move to tables, the members log a warning.
 
-Two more bounds can refuse writes: the free disk space and, for a large map at cluster version 4, the memory for TTLs. Members log a \
+One more bound can refuse writes: the free disk space. Members log a \
 warning at 80 % of each bound. On a small disk, a member keeps its log shorter, and writes its latest changes to tables sooner.
 
 Locks and a few similar writes may exceed each bound by a headroom. The headroom is a sixteenth of the bound, from 64 KiB to 16 MiB. \
@@ -109,7 +100,7 @@ pub(crate) async fn run(args: QuotaArgs, style: OutputStyle) -> CliCommandResult
         printed?;
     }
 
-    // Two warnings concern only a size that this very command has set.
+    // This warning concerns only a size that this very command has set.
     let has_set = matches!(requested, Some(SizeLimit(Some(_))));
     if has_set
         && let Some(bytes) = set
@@ -122,39 +113,17 @@ pub(crate) async fn run(args: QuotaArgs, style: OutputStyle) -> CliCommandResult
         ));
     }
 
-    if has_set && cluster_version(&clerk).await.is_some_and(|version| version < VERSION_WITH_QUOTAS) {
-        output::print_note(
-            "raftmap: the cluster has a quota, so no member can be downgraded to release 0.2.0 any more",
-        );
-    }
-
     // The set quota is larger than the automatic one, which is what the members are known to have capacity for.
     if let (Some(set), Some(automatic)) = (set, automatic)
         && set > automatic
     {
-        warn_of_large_quota(&clerk, automatic).await;
+        output::print_note(&format!(
+            "raftmap: the default quota is {}: a map that outgrows a member's memory goes on in tables, and needs three times \
+             its size on that member's disk",
+            size::format_bytes(automatic)
+        ));
     }
     Ok(CliExitCode::Done)
-}
-
-/// Warns of what happens when the map outgrows the `automatic` quota, in bytes.
-async fn warn_of_large_quota(clerk: &Clerk, automatic: u64) {
-    let fits = size::format_bytes(automatic);
-    let allows_tables = cluster_version(clerk).await.is_some_and(|version| version >= VERSION_WITH_TABLES);
-    output::print_note(&match allows_tables {
-        true => format!(
-            "raftmap: the default quota is {fits}: a map that outgrows a member's memory goes on in tables, and needs three times \
-             its size on that member's disk"
-        ),
-        false => {
-            format!("raftmap: the smallest voter has room for {fits}: a larger map may get it killed")
-        }
-    });
-}
-
-/// Returns the cluster version, or `None` if the server does not report it.
-async fn cluster_version(clerk: &Clerk) -> Option<u64> {
-    read_gauge(clerk, "raft_cluster_version").await
 }
 
 /// Formats the map's size, `used` bytes, against its `quota`. `set_by` says what determines the quota.

@@ -49,15 +49,17 @@ intact. The sources are not changed. Sources from different clusters are refused
 cluster id.
 
 Stop every old member, because it could replicate the old data to an empty node. Start the restored member, then the others with \
-new data directories and --join instead of --peers: otherwise two of them could bootstrap an empty cluster. Keep the old data \
+new data directories. Do not run `raftmap init`. Keep the old data \
 directories until you have checked the restored data.
 
 The command needs no identity, and --id need not be the id of a surviving member. Keys keep their versions. If the command is \
 interrupted, run it again: no node starts on an unfinished restore. The new directory needs space for two copies of the map, and \
 usually 16 MiB for its log.
 
-The restored node has a new cluster id. It starts serving once its --join addresses have answered, or --startup-wait has elapsed. \
-Until then it is not ready, and `raftmap status` and its log say why.
+The restored node has a new cluster id. It serves only once a node has answered at every address of its --join or --peers, however \
+long that takes, because the same backup may have been restored there too. Until then it is not ready, and `raftmap status` and its \
+log name the missing addresses. To go on without a machine, restart the node without that address. After its first write, a restart \
+waits only for --startup-wait.
 
 Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is invalid, 5 the sources or the new directory are \
 unusable.
@@ -195,7 +197,9 @@ fn restored_text(id: u64, restored: &Restored) -> String {
 
     format!(
         "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
-         new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
+         new data directories; keep the old directories until you have checked the data\n\
+         it serves once a node has answered at every address of its --join or --peers; to go on without a machine, start it \
+         without that address\n\
          cluster id of the sources: {}\nnew cluster id: {}",
         cluster_id_text(restored.source_cluster_id),
         restored.cluster_id

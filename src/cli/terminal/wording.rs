@@ -87,7 +87,6 @@ pub(crate) fn with_flag_names(message: &str) -> Cow<'_, str> {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::errors::OptionsError;
 
     use super::*;
 

@@ -102,7 +102,6 @@ function problemOf(node) {
   if (node.seat === "waiting") return "has no data yet";
   if (node.seat === "retired") return "was replaced, and will stop";
   if (node.seat === "out") return "is not a member";
-  if (node.advises_join) return "could bootstrap a second cluster: start it with --join";
   return null;
 }
 
@@ -117,7 +116,6 @@ function warnings({ tables, memory, no_space: isFull, disk_spare_bytes: spare },
     lacksRoom && `may lack disk space for ${tables ? "a merge of its tables" : "its next snapshot"}`,
     tables?.repairs > 0 && `has had ${counted(tables.repairs, "repair")} of damaged tables since its start: check its disk`,
     tables?.writes_wait > 0 && "holds writes back until its merges have caught up",
-    tables?.ttl_bytes > QUOTA_WARN * tables?.ttl_limit_bytes && `uses ${percent(tables.ttl_bytes / tables.ttl_limit_bytes)} of its memory for TTLs`,
     // In a program that embeds a member, the process has more than the member's share.
     memoryShare > MEMORY_WARN && memoryShare <= 1 && `uses ${percent(memoryShare)} of its memory`,
   ].filter(Boolean);
@@ -172,7 +170,6 @@ function verdictOf(report, needsAttention) {
 function withoutLeader(report) {
   const { bootstrap_state: state, seat } = servingNode(report) ?? {};
   if (state === "awaits_init") return ["warn", "No cluster yet", "This node has no data, and waits for raftmap init, or for a program's call of init."];
-  if (state === "awaits_peers") return ["warn", "No cluster yet", "This node has no data, and waits for its peers to bootstrap a cluster."];
   if (seat === "waiting" || seat === "filling") {
     const headline = seat === "filling" ? "This node is being rebuilt" : "This node is waiting for its data";
     return ["warn", headline, "It does not know the members yet. For the state of the cluster, open another member's page."];

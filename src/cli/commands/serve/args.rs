@@ -58,11 +58,13 @@ listens, and its readiness as STATUS.
 The node also stops when its terminal closes, unless it was started with nohup. Without a terminal SIGHUP is ignored; SIGUSR1 \
 and SIGUSR2 always are. Logging never blocks the node: lines that are not read in time are dropped and counted.
 
-On several machines, start each member with --join and the addresses of all members, then run `raftmap init` once. To add a \
-member, start it with --join too. To replace a member, run its command line on a machine with an empty data directory: the node \
+On several machines, start each member with --join or --peers and the addresses of all members, then run `raftmap init` once. A \
+node with --id and an empty data directory waits for that, or for its cluster to add it, even if it lists nobody. To add a member, \
+start it with --join too. To replace a member, run its command line on a machine with an empty data directory: the node \
 catches up from the others, and then becomes a voter.
 
-Without --id the node runs standalone: on loopback, it bootstraps a cluster of one by itself. Its data directory is raftmap/data in the user's state directory \
+Without --id the node runs standalone, as node 1. On loopback it bootstraps a cluster of one by itself; at any other address it \
+waits for `raftmap init --peers 1=HOST:PORT`. Its data directory is raftmap/data in the user's state directory \
 (XDG_STATE_HOME, or else ~/.local/state), unless --dir is given. It listens on 127.0.0.1:7238, or on RAFTMAP_ADDRESS, which is \
 also where commands without --servers connect.
 
@@ -210,15 +212,15 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = TIMING_FLAGS)]
     startup_wait: Option<Duration>,
 
-    /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
+    /// Maximum key size; fixed at bootstrap, by the member with the lowest id [default: 4KiB]
     #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
     #[arg(help_heading = LIMITS_FLAGS)]
     limit_key: Option<BootstrapSetting<u32>>,
-    /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
+    /// Maximum value size; fixed at bootstrap, by the member with the lowest id [default: 1MiB]
     #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size::<64>)]
     #[arg(help_heading = LIMITS_FLAGS)]
     limit_value: Option<BootstrapSetting<u32>>,
-    /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
+    /// A client session expires after this long unused; fixed at bootstrap, by the member with the lowest id
     #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
     #[arg(help_heading = LIMITS_FLAGS)]
     session_ttl: Option<BootstrapSetting<Duration>>,

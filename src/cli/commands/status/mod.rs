@@ -41,8 +41,8 @@ in the leader's log that are not yet on this node's disk, and `free` is the spac
 stopping writes, and what a membership change is waiting for; `raftmap member list` has details. Further lines show who holds the cluster \
 version back, and each node's release and loaded CAs. A CA is named by the first 8 digits of its key's fingerprint.
 
-Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes`, the block \
-`cache` and, below cluster version 5, the `TTLs`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
+Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes` and the block \
+`cache`; `TTLs` take memory only until data of cluster version 4 has risen. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
 are counted since the member's start. `scrub` is how much of the tables the current search for damage has read.
 
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
@@ -71,9 +71,9 @@ With --json, these fields are worth an alert:
   `used_bytes` nears `quota_bytes`: writes will be refused at the quota
 
 So are these fields of each node:
-  `advises_join`: the node could bootstrap a second cluster. Start it with --join
+  `advises_join`: the node runs release 0.8.0, and could bootstrap a second cluster. Upgrade it
   `forgot` is not null: the node quarantined its data directory at startup. Check its disk
-  `waits_for` persists: the node is no member yet, its handshakes fail, or it cannot apply writes
+  `waits_for` persists: the node is no member yet, was restored and waits for an address, its handshakes fail, or it cannot apply writes
   `disk_short`, `no_space`: the disk is nearly full, or full
   `disk_spare_bytes` falls, or `tables.room_needed_bytes` nears `tables.room_bytes`: the disk is filling up
   `tables.damaged`, `tables.repairs`: a table is damaged, or was repaired. Check the disk
@@ -81,7 +81,8 @@ So are these fields of each node:
 every write
 
 With --json, these fields describe a node:
-  `bootstrap_state` is not `has_log`: the node `awaits_init`, `awaits_peers`, `awaits_leader` or is `initializing`
+  `bootstrap_state` is not `has_log`: the node `awaits_init`, `awaits_leader` or is `initializing`. Only release 0.8.0 \
+`awaits_peers`
   `seat` is `waiting` or `filling`: its data directory is empty, or it is installing a snapshot
   `seat` is `retired` or `out`: it was replaced or is no member, and will stop. Members are `voter`, `learner`, `joining` or \
 `leaving`

@@ -3,8 +3,7 @@
 //! Both end with a step that is hard to undo, and an operator reads these lines before it:
 //!
 //! - The *cluster version* is the set of features that all members have agreed on. It rises by itself once every member
-//!   is up and supports a later version, and members can then no longer be downgraded. A member that prevents the rise
-//!   *holds it back*.
+//!   is up and supports a later version, and never falls. A member that prevents the rise *holds it back*.
 //! - During a *rotation*, nodes trust both the old and the new certificate authority (CA). The old CA may be dropped
 //!   only when every node has a certificate from the new one.
 //!
@@ -16,20 +15,16 @@ use raftmap::status::{
 };
 
 /// Returns the line that says which members hold the cluster version back, and below it the remedy. Returns `None` if
-/// the version is the newest or unknown.
+/// no member is known to do so.
 pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
     let holders = version_holders(rows)?;
     if holders.is_empty() {
-        // At cluster version 1 (`level` 1), the line that shows the version already says when it rises, so nothing is
-        // added.
-        return (newest_members(rows).level > 1).then(|| {
-            "no member is known to hold the cluster version back: it rises once all have been up for a minute".into()
-        });
+        return None;
     }
 
     let holders = holders.iter().map(|VersionHolder { id, why }| format!("node {id} {why}"));
     Some(format!(
-        "the cluster version is held back: {}\nit rises once all members run the newest release, without --max-protocol",
+        "the cluster version is held back: {}\nit rises once all members are up, and support the newest protocol",
         Vec::from_iter(holders).join("; ")
     ))
 }

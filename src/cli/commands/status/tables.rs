@@ -9,7 +9,6 @@
 //!   another member.
 //! - *Room* is the disk space that is available to tables (`room_bytes`). It must suffice to merge them all, which
 //!   takes `room_needed_bytes`.
-//! - TTLs stay in memory, up to a limit, until *cluster version 5*: the feature level from which tables can hold them.
 //!
 //! This module formats one row for each such member, and warnings about whatever needs an operator's attention. Every
 //! field of a `TableStatus` is a number, so a flag such as `awaits_repair` is set if it is above 0.
@@ -82,21 +81,13 @@ fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterato
         warnings.push("writes wait until its merges have caught up".into());
     }
 
-    let TableStatus { room_bytes, room_needed_bytes, ttl_bytes, ttl_limit_bytes, .. } = *tables;
+    let TableStatus { room_bytes, room_needed_bytes, .. } = *tables;
     if !is_stalled && room_bytes > 0 && is_near_bound(room_needed_bytes, room_bytes) {
         warnings.push(format!(
             "its disk has {} for tables, and needs {} to merge them; without that room on a quorum, writes that \
              store a value are refused: free some space, or delete keys",
             format_bytes(room_bytes),
             format_bytes(room_needed_bytes)
-        ));
-    }
-
-    if is_near_bound(ttl_bytes, ttl_limit_bytes) {
-        warnings.push(format!(
-            "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused below cluster version 5",
-            format_bytes(ttl_bytes),
-            format_bytes(ttl_limit_bytes)
         ));
     }
     warnings.into_iter()

@@ -5,7 +5,6 @@ use raftmap::status::find_leader;
 use raftmap::storage::types::{DiskId, Index, NodeId, Term};
 use serde_json::json;
 
-use super::text::cluster_version_1_explanation;
 use super::*;
 
 fn node(id: u64, role: &str, term: u64, last: u64) -> NodeStatus {
@@ -226,20 +225,12 @@ fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
 }
 
 #[test]
-fn status_shows_each_nodes_bootstrap_state_and_the_advice_to_use_join() {
+fn status_shows_each_nodes_bootstrap_state() {
     let mut rows = rows();
     (rows[0].info, rows[1].info) = (info(Some(1), "HasLog", true), info(None, "AwaitsInit", false));
     let (table, nodes) = (format_status_table(&rows), status_json(&rows)["nodes"].take());
-    assert!(table.contains("7001: start it with --join") && !table.contains("7002: start"), "{table}");
     assert!(table.contains("7002: has no log, and waits for raftmap init"), "{table}");
     assert!(nodes[0]["advises_join"] == true && nodes[1]["bootstrap_state"] == "awaits_init", "{nodes}");
-}
-
-#[test]
-fn status_names_the_node_that_holds_the_cluster_at_version_1() {
-    let mut rows = rows();
-    rows[0].counters.insert("node_speaks".into(), 2);
-    assert!(cluster_version_1_explanation(&rows).contains("while node 2 supports"));
 }
 
 #[test]
@@ -274,7 +265,7 @@ fn status_names_every_member_that_holds_the_cluster_version_back() {
     let check = |rows: &[NodeStatusRow], holders: &str| {
         let table = format_status_table(rows);
         assert!(table.contains(&format!("held back: {holders}\n")), "{table}");
-        assert!(table.contains("without --max-protocol"), "{table}");
+        assert!(table.contains("support the newest protocol"), "{table}");
     };
     check(&rows, "node 2 runs release 0.4.0 with protocol 4; node 3 is down");
     assert_eq!(status_json(&rows)["version_held_by"][1], json!({ "id": 3, "why": "is down" }));

@@ -8,11 +8,10 @@
 //! - `info`: the node's cluster id, and its state in the *bootstrap*, the first forming of the cluster.
 //! - `counters`: the node's metrics by name.
 //!
-//! Old releases report only `answer`, or omit `info`. The nodes may disagree, so cluster-wide facts are taken from the
-//! leader, or else from the node with the newest configuration.
+//! A report may lack the parts that did not arrive in time. The nodes may disagree, so cluster-wide facts are taken from
+//! the leader, or else from the node with the newest configuration.
 //!
-//! The *cluster version* is the set of features that all members have agreed on. At version 1 the membership cannot
-//! change. [`Members::level`] is 1 for that version, 2 for all later ones, and 0 if no node has reported the members.
+//! The *cluster version* is the set of features that all members have agreed on.
 
 use raftmap::cluster::{BootstrapState, Members, NodeStatus};
 use raftmap::status::{
@@ -83,19 +82,10 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
 /// Returns the line with the cluster version and the number of voters that may fail. Returns `None` if no node has
 /// reported the members.
 fn cluster_version_line(rows: &[NodeStatusRow], members: &Members) -> Option<String> {
-    match members.level {
-        0 => None,
-        1 => Some(format!(
-            "cluster version 1; {}; {}",
-            fault_tolerance_text(members),
-            cluster_version_1_explanation(rows)
-        )),
-        _ => Some(format!(
-            "cluster version {}; {}",
-            cluster_version(rows, members),
-            fault_tolerance_text(members)
-        )),
+    if members.level == 0 {
+        return None;
     }
+    Some(format!("cluster version {}; {}", cluster_version(rows, members), fault_tolerance_text(members)))
 }
 
 /// Returns what each node says about itself: that it has *quarantined* its data directory (set corrupt or stale files
@@ -125,19 +115,6 @@ fn silent_server_cells(row: &NodeStatusRow, members: &Members) -> Vec<String> {
         _ => String::new(),
     };
     vec![id, row.address.to_string(), format!("{state}{silence}")]
-}
-
-/// Explains why the cluster is still at version 1: some nodes support no later protocol, or the version has not had
-/// time to rise.
-pub(super) fn cluster_version_1_explanation(rows: &[NodeStatusRow]) -> String {
-    // The counter `node_speaks` is the highest protocol version that a node supports. Release 0.1.0 reports no
-    // counters.
-    let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
-    let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
-    match older.is_empty() {
-        true => "the cluster version rises once all members have been up for a minute".into(),
-        false => format!("membership cannot change while node {} supports only protocol 1", older.join(", ")),
-    }
 }
 
 /// Returns the cells of a server that has answered with `node`, in the order of [`NODE_STATUS_HEADING`].
@@ -222,13 +199,6 @@ fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
             && !names_own_cause
         {
             lines.push(format!("{address}: {state}"));
-        }
-
-        if info.advises_join {
-            lines.push(format!(
-                "{address}: start it with --join: its present command line would bootstrap a second cluster if data \
-                 directories were lost"
-            ));
         }
     }
     lines
