@@ -43,7 +43,7 @@ fn a_changed_cluster_id_fails_an_import_and_a_watch_continues() {
     });
     watch.wait_for_line("old255");
     drop(node);
-    let mut serve = raftmap_command(&["serve", "--id", "1", "--listen", &address]);
+    let mut serve = raftmap_command(&["serve", "--listen", &address]);
     let _node = RunningProcess::start(serve.arg("--dir").arg(dir.path().join("empty")));
     watch.wait_for_line("\tgap");
     feed("new");

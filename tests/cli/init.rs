@@ -7,7 +7,7 @@ fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
     let mut serve = raftmap_command(&["serve", "--id", "7", "--listen", &address, "--join", &address]);
     let node = RunningProcess::start(serve.arg("--dir").arg(dir.path().join("data")));
-    node.wait_for_line("to bootstrap a new one, run raftmap init");
+    node.wait_for_line("to bootstrap a new cluster, run raftmap init");
     let call =
         |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", TIMEOUT]].concat()).expect_code(0);
     let status = call(&["status"]);

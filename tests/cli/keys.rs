@@ -405,7 +405,7 @@ fn a_revocation_that_would_shut_nobody_out_is_refused() {
         assert!(refused.stderr.contains("raftmap cert new-authority"), "{refused:?}");
     }
 
-    // The node does not know this CA, as a leader of an earlier release would not: the command itself must refuse.
+    // The node does not know this CA: the command itself must refuse.
     folder.run("cert new-cluster --out next").expect_code(0);
     let next = folder.path("next").display().to_string();
     let shown = folder.run("cert show next --json").json();

@@ -115,8 +115,8 @@ fn a_single_server_imports_more_than_its_memory_allows_and_its_quota_follows_the
 }
 
 #[test]
-fn a_single_server_that_can_still_be_downgraded_to_0_3_stays_within_its_memory() {
-    let alone = SingleNode::start(&["--memory", "16MiB", "--max-protocol", "3"]);
+fn a_single_server_that_keeps_its_whole_log_stays_within_its_memory() {
+    let alone = SingleNode::start(&["--memory", "16MiB", "--max-raft-state", "never"]);
     let quota = alone.call(&["quota", "--json"]).expect_code(0).json();
     assert!(quota["set_by"].as_str().unwrap().contains("memory"), "{quota}");
 }

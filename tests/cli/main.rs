@@ -17,6 +17,7 @@ mod cluster_id;
 mod crash;
 mod dir;
 mod examples;
+mod founding;
 mod giving_way;
 mod init;
 mod interrupted;

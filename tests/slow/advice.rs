@@ -90,7 +90,7 @@ fn every_command_on_the_directory_of_a_member_prints_the_command_that_works() {
     assert!(refused.stderr.contains("does not run here"), "{refused:?}");
     assert_eq!(follow(refused).stdout_text(), value);
 
-    // An earlier release leaves no note.
+    // Without its note, the directory does not lead to the cluster.
     std::fs::remove_file(site.dir(2).join("RAFTMAP-MEMBER")).unwrap();
     let refused = site.call(2, &["status"]).expect_code(5);
     assert!(refused.stderr.contains("replace --dir by --servers"), "{refused:?}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap::settings::Limits;
 use raftmap::{Clerk, Error as CallError, Node};
-use support::{Nodes, free_addresses, node_config, pause, within_deadline};
+use support::{Member, Nodes, free_addresses, node_config, pause, within_deadline};
 
 type TestResult = Result<(), Box<dyn Error>>;
 
@@ -121,10 +121,13 @@ async fn initial_members_and_limits_are_fixed_at_bootstrap() -> TestResult {
     let dir = tempfile::tempdir()?;
     let peers = free_addresses(2);
     let mut config = node_config(1, dir.path(), peers[&1]);
-    Node::start(config.clone()).await?.shutdown().await?;
+    let member = Member::start(config.clone()).await;
+    member.wait_ready().await;
+    member.node.shutdown().await?;
     config.peers = peers;
-    let error = Node::start(config.clone()).await.expect_err("another list of members").to_string();
-    assert!(error.contains("[nodes 1,") && error.contains("[nodes 1 2,"), "{error}");
+    let member = Member::start(config.clone()).await;
+    assert_eq!(member.members().await?.members.len(), 1, "a list has changed the members");
+    member.node.shutdown().await?;
     config.peers.clear();
     config.limits.key_bytes = 7;
     let error = Node::start(config).await.expect_err("other limits").to_string();

@@ -1,6 +1,6 @@
 //! `raftmap init` on real processes: killed, and given nodes that must not become a cluster.
 
-use raftmap::cluster::BootstrapState::{AwaitsInit, AwaitsPeers, Initializing};
+use raftmap::cluster::BootstrapState::{AwaitsInit, Initializing};
 use support::{
     Cluster, CommandOutput, PeerGate, RunningProcess, THREE_IDS, TIMEOUT, eventually, raftmap_command,
 };
@@ -38,7 +38,7 @@ async fn no_write_is_accepted_before_all_members_vote_and_bootstrap_survives_a_k
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn init_refuses_while_a_listed_node_is_down_has_another_id_or_would_bootstrap_itself() {
+async fn init_refuses_while_a_listed_node_is_down_has_another_id_or_is_a_learner() {
     let mut cluster = Cluster::prepare_with_join(3);
     cluster.spawn_each(&[1, 2]);
     // `init` has heard nodes 1 and 2 when it reports this.
@@ -58,14 +58,8 @@ async fn init_refuses_while_a_listed_node_is_down_has_another_id_or_would_bootst
     let refused = CommandOutput::from_output(plain.output().unwrap()).expect_code(1);
     assert!(refused.stderr.contains("operator"), "{refused:?}");
 
-    cluster.initial_members = THREE_IDS.into();
-    cluster.spawn(3);
+    cluster.spawn_with(3, &["--learner"]);
     let refused = cluster.init(&THREE_IDS, TIMEOUT).expect_code(1);
-    assert!(
-        refused.stderr.contains("node 3 bootstraps by its own list of peers: start it with --join"),
-        "{refused:?}"
-    );
-    cluster
-        .assert_no_write_is_acknowledged(&[(1, AwaitsInit), (2, AwaitsInit), (3, AwaitsPeers)], "1s")
-        .await;
+    assert!(refused.stderr.contains("node 3 was started with --learner"), "{refused:?}");
+    cluster.assert_no_write_is_acknowledged(&THREE_IDS.map(|id| (id, AwaitsInit)), "1s").await;
 }

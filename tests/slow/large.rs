@@ -17,6 +17,7 @@ async fn start(memory: [u64; 3]) -> Nodes {
     for (id, memory) in (1..).zip(memory) {
         spawn_with_memory(&mut nodes, id, memory).await;
     }
+    nodes.init().await;
     for id in 1..=3 {
         let follows_disk =
             async || matches!(nodes[id].quota().await.unwrap().set_by, Some(QuotaSource::Disk { .. }));
@@ -89,21 +90,4 @@ async fn a_member_with_enough_memory_keeps_no_tables_and_a_down_voter_still_limi
     spawn_with_memory(&mut nodes, 1, SMALL_MEMORY).await;
     nodes.wait_equal_digests().await;
     assert!(counter(&nodes, 1, "map_tables_now").await > 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_joins_a_large_map_of_cluster_version_3_never_loads_it_into_memory() {
-    let mut nodes = Nodes::prepare(2);
-    nodes.configs.values_mut().for_each(|config| config.peers.clear());
-    nodes.spawn_with(1, |options| options.max_protocol(3)).await;
-    put_keys(&nodes, 0..KEYS / 2, 1).await;
-    nodes.shutdown(1).await;
-    spawn_with_memory(&mut nodes, 1, SMALL_MEMORY).await;
-    eventually("a table", async || counter(&nodes, 1, "map_tables_now").await > 0).await;
-
-    let first = nodes.address(1);
-    nodes.spawn_with(2, |options| options.memory(SMALL_MEMORY).join([first.into()])).await;
-    eventually("the map", async || nodes[2].node.node_status().await.unwrap().pairs == KEYS as u64 / 2).await;
-    let tables = nodes[2].node.metrics().await.unwrap().tables();
-    assert_eq!(tables.map(|tables| tables.flushes), Some(0));
 }

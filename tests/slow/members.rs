@@ -114,10 +114,11 @@ fn has_rebuilt_member(ids: &[u64], id: u64, before: &Members) -> impl Fn(&Member
 
 /// The first three of five members, and their configuration.
 async fn start_three_of_five() -> (Cluster, Members) {
-    let flags = [&SHORT_WAITS[..], &["--max-protocol", "2", "--max-raft-state", "64KiB"]].concat();
+    let flags = [&SHORT_WAITS[..], &["--max-raft-state", "64KiB"]].concat();
     let mut cluster = Cluster::prepare(5, &flags);
     cluster.initial_members = THREE_IDS.into();
     cluster.spawn_each(&THREE_IDS);
+    cluster.bootstrap();
     let members = wait_for_members(&cluster.clerk(), "a new cluster", has_exactly_voters(&THREE_IDS)).await;
     (cluster, members)
 }
@@ -127,6 +128,7 @@ fn start_first_of(nodes: u64) -> Cluster {
     let mut cluster = Cluster::prepare(nodes, &SHORT_WAITS);
     cluster.initial_members = vec![1];
     cluster.spawn(1);
+    cluster.bootstrap();
     cluster
 }
 
@@ -328,6 +330,7 @@ async fn a_repair_touches_no_copied_directory_and_no_files_of_another_cluster() 
     fs::rename(&dir, &foreign).unwrap();
     [1, 2].into_iter().for_each(|id| fs::remove_dir_all(cluster.node_dir(id)).unwrap());
     cluster.spawn_each(&THREE_IDS);
+    cluster.bootstrap();
     wait_for_members(&cluster.clerk(), "a second cluster", has_exactly_voters(&THREE_IDS)).await;
     cluster.stop_each(&[3]).await;
     damage_log(&dir);
@@ -392,10 +395,6 @@ async fn a_stale_copy_of_a_data_directory_is_never_accepted_as_the_member() {
 async fn status_does_not_report_a_wiped_member_as_a_voter() {
     let mut cluster = Cluster::prepare(2, &[]);
     cluster.spawn_all().await;
-    cluster.clerk().add("at level 2", 1).await.unwrap();
-    let has_version_6 =
-        async || cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).json()["cluster_version"] == 6;
-    eventually("cluster version 6", has_version_6).await;
     cluster.kill(2);
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     cluster.spawn(2);
@@ -416,7 +415,7 @@ async fn status_does_not_report_a_wiped_member_as_a_voter() {
 async fn a_long_startup_check_saves_a_write_whose_only_holder_starts_late() {
     let mut cluster = Cluster::start(&["--startup-wait", "10m"]).await;
     let clerk = cluster.clerk();
-    clerk.add("at level 2", 1).await.unwrap();
+    clerk.add("early", 1).await.unwrap();
     cluster.wait_equal_digests().await;
     cluster.kill_all();
     cluster.copy_volume(2);
@@ -495,12 +494,4 @@ async fn status_and_backup_tolerate_a_server_name_that_does_not_resolve() {
     assert!(
         cluster.call_as_operator(&["member", "remove", "1"]).expect_code(1).stderr.contains("the last voter")
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn removing_a_non_member_at_cluster_version_1_does_not_claim_to_ban_it() {
-    let mut cluster = Cluster::prepare(1, &["--max-protocol", "1"]);
-    cluster.spawn(1);
-    let output = cluster.call_as_operator(&["member", "remove", "7"]).expect_code(0);
-    assert!(output.stdout_text().starts_with("node 7 was no member; "), "{output:?}");
 }

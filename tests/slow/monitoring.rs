@@ -54,6 +54,7 @@ async fn a_node_is_live_without_a_quorum_and_ready_only_with_one() {
     assert_eq!(send_http_request(first, "GET /readyz").unwrap().0, 503);
 
     let all = [first, spawn_with_http(&mut cluster, 2), spawn_with_http(&mut cluster, 3)];
+    cluster.bootstrap();
     all.iter().for_each(|address| assert_eq!(wait_for_http_status(*address, "/readyz", 200), "ready\n"));
     let json = eventually_blocking("all to be ready", || {
         let status = cluster.call(&["status", "--ready", "--json"]);
@@ -142,6 +143,7 @@ async fn every_metric_that_an_alert_rule_names_is_exported() {
         spawn_with_http(&mut cluster, 1),
         spawn_with_http_and_flags(&mut cluster, 2, &["--memory", "16MiB"]),
     ];
+    cluster.bootstrap();
     // Only node 2 moves to tables.
     (0..40).for_each(|key| _ = cluster.call(&["put", &key.to_string(), &"v".repeat(100_000)]).expect_code(0));
     let rules = include_str!("../../examples/deploy/monitoring/alerts.yml");
@@ -162,6 +164,7 @@ async fn every_metric_that_an_alert_rule_names_is_exported() {
 async fn many_http_clients_do_not_lock_out_a_health_probe() {
     let mut cluster = Cluster::prepare(1, &[]);
     let address = spawn_with_http(&mut cluster, 1);
+    cluster.bootstrap();
     wait_for_http_status(address, "/readyz", 200);
     let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", cluster.pid(1))).unwrap().count();
     let before = descriptors();
@@ -232,6 +235,7 @@ async fn a_joiner_whose_disk_is_too_small_says_so_in_status_at_readyz_and_in_a_m
     let mut cluster = Cluster::prepare(2, &["--memory", "32MiB"]);
     cluster.initial_members = vec![1];
     cluster.spawn(1);
+    cluster.bootstrap();
     let clerk = cluster.clerk_of(&[1]);
     eventually("a quota by the disk", async || clerk.quota().await.is_ok_and(|it| it.limit > Some(32 << 20)))
         .await;

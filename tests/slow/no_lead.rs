@@ -8,6 +8,7 @@ async fn a_no_lead_voter_preserves_the_latest_write_and_hands_leadership_over() 
     cluster.spawn(1);
     cluster.spawn(2);
     cluster.spawn_with(3, &["--no-lead"]);
+    cluster.bootstrap();
     cluster.wait_all_applied().await;
     cluster.clerk().put("early", "v").await.unwrap();
     cluster.wait_all_applied().await;

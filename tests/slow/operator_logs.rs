@@ -1,9 +1,9 @@
-//! Problems that only a node's log can report: a missing volume, or a certificate of another cluster.
+//! Problems that only a node's log can report: a missing volume, a certificate of another cluster, or a step without return.
 
 use std::fs;
 use std::process::Stdio;
 
-use support::{Cluster, RunningProcess, eventually_blocking, raftmap_command, run};
+use support::{Cluster, RunningProcess, eventually_blocking, free_address, raftmap_command, run};
 
 /// Waits for the line of a node's log that contains `expected`.
 #[track_caller]
@@ -15,7 +15,7 @@ fn wait_for_log_line(cluster: &Cluster, expected: &str) -> String {
 
 /// A relative path leads elsewhere when a service is started from elsewhere: the whole one shows it.
 #[test]
-fn a_member_that_bootstraps_logs_the_absolute_path_of_its_directory() {
+fn an_empty_member_logs_the_absolute_path_of_its_directory() {
     let cluster = Cluster::prepare(3, &[]);
     let (root, dir) = (cluster.dir.path(), cluster.node_dir(1));
     let serve = cluster.serve_command(1);
@@ -41,6 +41,7 @@ fn a_certificate_is_renewed_under_a_running_node() {
     issue("renewed");
     let (used, renewed) = (path("identity-1"), path("renewed"));
     cluster.spawn(1);
+    cluster.bootstrap();
     wait_for_log_line(&cluster, "is ready");
     fs::copy(renewed.join("cert.pem"), used.join("cert.pem")).unwrap();
     let output = wait_for_log_line(&cluster, "keeps its current certificate");
@@ -66,4 +67,23 @@ fn a_dialled_member_logs_that_the_certificates_do_not_match() {
         &cluster,
         &format!("addr={one} trouble=\"it dials in, but one side rejects the other's certificate"),
     );
+}
+
+/// The private map has cluster version 4.
+#[test]
+fn a_rise_of_the_cluster_version_is_logged_once_and_not_again_at_a_restart() {
+    let temp = tempfile::tempdir().unwrap();
+    let stored = concat!(env!("CARGO_MANIFEST_DIR"), "/released/fixtures/v0_4/directories.tar");
+    tar::Archive::new(fs::File::open(stored).unwrap()).unpack(&temp).unwrap();
+
+    for rises in [1, 0] {
+        let mut serve =
+            raftmap_command(&["serve", "--dir", "private-memory", "--listen", &free_address().to_string()]);
+        let node = RunningProcess::start(serve.current_dir(&temp));
+        if rises > 0 {
+            node.wait_for_line("the cluster version has risen to 6");
+        }
+        eventually_blocking("readiness", || node.stderr().contains("is ready"));
+        assert_eq!(node.stderr().matches("has risen").count(), rises, "{}", node.stderr());
+    }
 }

@@ -1,4 +1,4 @@
-//! Nodes with a small `--memory` and no explicit quota. Below cluster version 4 they refuse writes that do not fit.
+//! Nodes with a small `--memory` and no explicit quota. If they keep their whole log, they refuse writes that do not fit.
 
 use raftmap::{Error, Keys};
 use tokio::task::JoinSet;
@@ -18,7 +18,7 @@ fn peak_memory(cluster: &Cluster, id: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
-    let mut cluster = Cluster::start(&["--memory", "300MiB", "--max-protocol", "3"]).await;
+    let mut cluster = Cluster::start(&["--memory", "300MiB", "--max-raft-state", "never"]).await;
     let (map, mut writers) = (cluster.clerk(), JoinSet::new());
     for writer in 0..8 {
         let map = map.clone();
@@ -90,6 +90,7 @@ async fn a_single_node_outgrows_its_memory_and_restarts_under_a_limit_on_address
         cluster.spawn_command(1, serve.stdin(std::process::Stdio::piped()));
     };
     start(&mut cluster);
+    cluster.bootstrap();
     let (map, mut written) = (cluster.clerk(), 0_u64);
     while map.server_metrics().await.unwrap().counters["map_tables_now"] < 3 {
         assert!(written < 5_000, "the map is still in memory");
@@ -100,23 +101,4 @@ async fn a_single_node_outgrows_its_memory_and_restarts_under_a_limit_on_address
     cluster.kill(1);
     start(&mut cluster);
     assert_eq!(map.len().await.unwrap(), written);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removing_the_last_member_that_allows_a_downgrade_prints_a_warning() {
-    let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
-    cluster.spawn_with(3, &["--max-protocol", "2"]);
-    cluster.spawn_each(&[1, 2]);
-    cluster.wait_all_voting(3).await;
-    assert!(
-        cluster
-            .call_as_operator(&["quota", "64MiB"])
-            .expect_code(1)
-            .stderr
-            .contains("node 3 keeps it open with --max-protocol 2")
-    );
-    assert!(
-        cluster.call_as_operator(&["member", "remove", "3"]).expect_code(0).stderr.contains("downgraded")
-    );
-    cluster.wait_logged("ends the way back").await;
 }

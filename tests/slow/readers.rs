@@ -39,6 +39,7 @@ async fn a_node_whose_stderr_is_not_read_still_serves_and_stops() {
     let (stderr, unread) = full_pipe();
     let mut serve = cluster.serve_command(1);
     let node = serve.env("RAFTMAP_LOG", "trace").stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
+    cluster.bootstrap();
     cluster.clerk().put("color", "green").await.unwrap();
     signal(node.id(), "TERM");
     assert_eq!(exit_code(node), Some(0));
@@ -51,6 +52,7 @@ async fn unrelated_signals_do_not_stop_a_node() {
     // As `nohup` does it, for this test may have a terminal.
     let mut shell = after_shell_command("trap '' HUP", &cluster.serve_command(1));
     let node = shell.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    cluster.bootstrap();
     let clerk = cluster.clerk();
     clerk.put("color", "green").await.unwrap();
     ["HUP", "USR1", "USR2"].iter().for_each(|name| signal(node.id(), name));
@@ -76,6 +78,7 @@ fn a_node_shuts_down_cleanly_when_its_terminal_hangs_up() {
     let mut terminal = with_environment_of("script", &serve);
     terminal.args(["-qc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::null());
     let mut terminal = terminal.spawn().unwrap();
+    cluster.bootstrap();
     wait_for("is ready");
     terminal.kill().unwrap();
     terminal.wait().unwrap();

@@ -37,7 +37,7 @@ async fn wait_until_node_2_votes(clerk: &Clerk) {
 /// One disk of three is gone, and the two others are damaged, each in another place.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_any_of_them() {
-    let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
+    let mut cluster = Cluster::start(&[]).await;
     let clerk = cluster.clerk();
     let mut versions = BTreeMap::new();
     for number in 0..40 {
@@ -155,7 +155,7 @@ fn an_impossible_restore_is_refused_with_its_reason() {
 /// member is fenced at the next election.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_has_seen_the_restored_cluster_refuses_the_old_cluster() {
-    let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
+    let mut cluster = Cluster::start(&[]).await;
     cluster.clerk().put("color", "green").await.unwrap();
     cluster.wait_equal_digests().await;
     cluster.terminate(1).await;

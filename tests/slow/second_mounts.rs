@@ -61,7 +61,7 @@ fn a_mount_that_keeps_its_locks_has_one_writer_at_a_time() {
 fn an_idle_node_on_the_local_disk_keeps_a_writer_on_another_mount_out() {
     let volume = Volume::mount_twice(&[]);
     let config = raftmap::NodeConfig::new(1, &volume.folder, free_address());
-    let local = Map::start(config).unwrap().with_deadline(DEADLINE);
+    let local = Map::start(raftmap::NodeOptions::of(config).standalone()).unwrap().with_deadline(DEADLINE);
     local.put("key", "value").unwrap();
 
     let refusal = refusal(&volume.mounts[0], OpenOptions::new());

@@ -308,23 +308,3 @@ fn serve_gives_the_cause_of_its_wait_in_the_words_of_the_command() {
     joiner.wait_for_line("all members need the same secret");
     first.wait_for_line("one side rejects the other's certificate");
 }
-
-#[test]
-fn a_rise_of_the_cluster_version_is_logged_once_and_not_again_at_a_restart() {
-    let site = Site::new();
-    let mut node = serve(&site, 1, &["--max-protocol", "4"]);
-    let servers = site.addresses[&1].to_string();
-    let secret = site.path("secret").display().to_string();
-    run(&["init", "--peers", &format!("1={servers}"), "--identity", &secret, "--timeout", TIMEOUT])
-        .expect_code(0);
-    node.wait_for_line("the cluster version has risen to 4");
-
-    let status = run(&["status", "--servers", &servers, "--identity", &secret, "--timeout", TIMEOUT]);
-    assert!(status.stdout_text().contains("held back: node 1 runs release"), "{status:?}");
-    node.kill();
-    assert_eq!(node.stderr().matches("has risen to 4").count(), 1, "{}", node.stderr());
-
-    let restarted = serve(&site, 1, &["--max-protocol", "4"]);
-    restarted.wait_for_line("is ready");
-    assert!(!restarted.stderr().contains("has risen"), "{}", restarted.stderr());
-}

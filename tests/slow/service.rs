@@ -36,6 +36,7 @@ fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() 
     node.env("NOTIFY_SOCKET", dir.path().join("notify")).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut node = node.spawn().unwrap();
     until("READY=1");
+    run(&["init", "--peers", &format!("7={listen}"), "--timeout", TIMEOUT]).expect_code(0);
     until("STATUS=ready");
     assert_eq!(
         run(&["status", "--json", "--servers", &listen, "--timeout", TIMEOUT]).expect_code(0).json()["leader"],

@@ -115,6 +115,7 @@ pub(crate) async fn start_nodes_on(fs: &impl Fs, count: u64, bound: u64, timing:
         (config.max_raft_state, config.timing) = (Some(bound), timing);
         spawn_on(fs, &mut nodes, id).await;
     }
+    nodes.init().await;
     nodes.wait_all_applied().await;
     nodes
 }

@@ -10,10 +10,9 @@ use serde_json::{Value, json};
 
 use super::process::{signal, suspend};
 use super::runs::{SEED_OF_LEADERS, assert_torture_is_clean, command, node_pids_in};
-use support::{RunningProcess, eventually_blocking, run};
+use support::{RunningProcess, TIMEOUT, eventually_blocking, raftmap_command, run};
 
-/// A unit test of the plan pins this seed: its second fault kills all nodes. It is odd, so the nodes have `--peers` and
-/// bootstrap a second cluster.
+/// A unit test of the plan pins this seed: its second fault kills all nodes.
 const SEED_OF_ALL: &str = "923";
 
 /// Waits until the ledger has more acknowledged appends than it has now.
@@ -59,7 +58,7 @@ fn a_short_torture_run_with_every_fault_passes() {
     assert_torture_is_clean(&ended, 3);
     let json = ended.json();
     was_only_interrupted(&json);
-    assert!(json["processes_killed"] != 0 && json["bootstrap"] == "peers", "{json}");
+    assert!(json["processes_killed"] != 0 && json["peer_flag"] == "peers", "{json}");
     assert_eq!(json["history"], "history.jsonl", "{json}");
     assert_ledger_is_complete(&history, &json);
     assert_eq!(run(&["check", history.to_str().unwrap(), "--json"]).expect_code(0).json()["passed"], true);
@@ -122,7 +121,7 @@ fn assert_ledger_is_complete(path: &Path, json: &Value) {
     assert_eq!(ended, counted.iter().sum::<u64>(), "lines with an outcome, {counted:?} operations");
 }
 
-/// The data directories are deleted while the run has killed all nodes.
+/// The data directories are deleted while the run has killed all nodes, and `init` bootstraps a second cluster on them.
 #[test]
 fn torture_detects_a_lost_write() {
     let temp = tempfile::tempdir().unwrap();
@@ -144,6 +143,18 @@ fn torture_detects_a_lost_write() {
         torture.signal("CONT");
         are_down
     });
+    let peers = [1, 2, 3].map(|id| {
+        let log = fs::read_to_string(dir.join(format!("node-{id}.log"))).unwrap();
+        format!("{id}={}", log.split_once(" listens on ").unwrap().1.lines().next().unwrap())
+    });
+    // The run may end before `init` has seen the new cluster serve.
+    let _init = RunningProcess::start(&mut raftmap_command(&[
+        "init",
+        "--peers",
+        &peers.join(","),
+        "--timeout",
+        TIMEOUT,
+    ]));
     let json = torture.wait_output().expect_code(1).json();
     assert!(dir.join("history.jsonl").exists() && dir.join("node-1.log").exists(), "kept");
     assert_eq!(json["history"], dir.join("history.jsonl").display().to_string(), "{json}");

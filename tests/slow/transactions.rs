@@ -68,11 +68,3 @@ fn a_ttl_is_set_and_extended_until_the_key_expires() {
         serde_json::from_str(exported.stdout_text().lines().next().unwrap()).unwrap();
     assert!(long["for_ms"].as_u64() > Some(2 * 3_600_000), "{long}");
 }
-
-#[test]
-fn members_limited_to_protocol_1_refuse_transactions_with_an_explanation() {
-    let node = SingleNode::start(&["--max-protocol", "1"]);
-    let refused = node.call(&["add", "visits"]).expect_code(4);
-    assert!(refused.stderr.contains("too old") && refused.stderr.contains("upgrade"), "{refused:?}");
-    node.call(&["get", "visits"]).expect_code(1);
-}

@@ -39,6 +39,7 @@ fn large_value_key(number: u64) -> String {
 async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
     let mut cluster = Cluster::prepare(1, &["--memory", "256MiB"]);
     cluster.spawn(1);
+    cluster.bootstrap();
     let map = cluster.clerk().with_deadline(Duration::from_secs(300));
     let check = |load: &str| {
         let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(1))).unwrap();

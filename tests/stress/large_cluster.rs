@@ -13,6 +13,7 @@ async fn start_loaded_cluster() -> (Cluster, Clerk, BulkPairs) {
     let mut cluster = Cluster::prepare(JOINER_ID, &[&["--memory", "32MiB"][..], &SHORT_WAITS].concat());
     cluster.initial_members = INITIAL_MEMBERS.into();
     cluster.spawn_each(&INITIAL_MEMBERS);
+    cluster.bootstrap();
     let (clerk, mut bulk) = (cluster.clerk(), BulkPairs::default());
     eventually("the quota to follow the disks", async || {
         clerk.quota().await.unwrap().limit > Some(4 * MEMORY)

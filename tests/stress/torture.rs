@@ -8,10 +8,10 @@ use support::{RunningProcess, eventually_blocking, pause_blocking};
 
 #[test]
 fn torture_injects_every_operator_mistake_and_no_write_is_lost() {
-    let json = run_passing_torture(3, "--clients 1 --faults operator --seed 2");
+    let json = run_passing_torture(3, "--clients 1 --faults operator --seed 3");
     let mistakes = json["slips"].as_object().unwrap();
     assert!(mistakes.len() == 10 && mistakes.values().all(|count| *count == 1), "{json}");
-    assert!(json["bootstrap"] == "init" && json["cluster_id"].is_string(), "{json}");
+    assert!(json["peer_flag"] == "peers" && json["cluster_id"].is_string(), "{json}");
 }
 
 #[test]

@@ -58,8 +58,7 @@ impl Server {
     }
 
     fn start_at(dir: &Path, address: String) -> Self {
-        let mut serve =
-            raftmap_command_in(dir, &["serve", "--exit-with-stdin", "--id", "1", "--dir", "node"]);
+        let mut serve = raftmap_command_in(dir, &["serve", "--exit-with-stdin", "--dir", "node"]);
         let process = RunningProcess::start(serve.args(["--listen", &address]).stdin(Stdio::piped()));
         process.wait_for_line("is ready");
         Self { address, dir: dir.into(), process }

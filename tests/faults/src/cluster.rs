@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raftmap::errors::StartError;
-use raftmap::{Clerk, ConnectOptions, Node, NodeConfig};
+use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, NodeOptions};
 use support::RunningProcess;
 
 use crate::device::Mounted;
@@ -28,8 +28,9 @@ pub(crate) const LOG_BYTES: u64 = 64 * 1024;
 pub(crate) const VALUE_BYTES: u32 = 8 * 1024;
 
 const START_DEADLINE: Duration = Duration::from_secs(10);
+const INIT_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The members' directories, addresses and certificates.
+/// The members' directories, addresses and certificates. A single member is standalone, and several need `init`.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberLayout {
     pub(crate) dirs: BTreeMap<u64, PathBuf>,
@@ -81,13 +82,13 @@ impl MemberLayout {
     }
 
     /// The configuration for running member `id` in this process, with the limits that [`Self::start`] gives it.
-    fn config(&self, id: u64) -> NodeConfig {
+    fn config(&self, id: u64) -> NodeOptions {
         let mut config = NodeConfig::new(id, &self.dirs[&id], self.addresses[&id]);
         config.peers = self.addresses.clone();
         config.max_raft_state = Some(self.log_bytes);
         config.limits.value_bytes = VALUE_BYTES;
         config.limits.key_bytes = self.key_bytes.unwrap_or(config.limits.key_bytes);
-        config
+        NodeOptions::of(config).standalone()
     }
 
     /// Starts member `id` in this process, on a disk that skips the sync `lie`. A storage error fails the check. Other errors, such
@@ -112,10 +113,17 @@ impl MemberLayout {
         }
     }
 
+    /// Starts all members in this process, and bootstraps their cluster unless it exists. A power cut may precede its bootstrap.
     pub(crate) async fn start_nodes(&self, lie: Option<SkippedSync>) -> Result<BTreeMap<u64, Node>> {
         let mut nodes = BTreeMap::new();
         for &id in self.addresses.keys() {
             nodes.insert(id, self.start_node(id, lie).await?);
+        }
+
+        if let Some(first) = nodes.get(&1) {
+            let serves = first.init_cluster(INIT_DEADLINE).await;
+            serves
+                .map_err(|error| ScriptError::CheckFailed(format!("the cluster does not serve: {error}")))?;
         }
         Ok(nodes)
     }
@@ -123,13 +131,14 @@ impl MemberLayout {
     /// Starts member `id` under the wrapper command `prefix`, which must `exec` the member, so that the child's
     /// pid is the member's.
     pub(crate) fn start(&self, id: u64, prefix: &[String]) -> Result<RunningProcess> {
-        let peers: Vec<String> =
-            self.addresses.iter().map(|(id, address)| format!("{id}={address}")).collect();
         let program = raftmap_program()?.display().to_string();
         let mut args = prefix.to_vec();
         args.extend([program, "serve".into(), "--exit-with-stdin".into()]);
-        args.extend(["--id".into(), id.to_string(), "--dir".into(), self.dirs[&id].display().to_string()]);
-        args.extend(["--listen".into(), self.addresses[&id].to_string(), "--peers".into(), peers.join(",")]);
+        args.extend(["--dir".into(), self.dirs[&id].display().to_string()]);
+        args.extend(["--listen".into(), self.addresses[&id].to_string()]);
+        if self.addresses.len() > 1 {
+            args.extend(["--id".into(), id.to_string(), "--peers".into(), self.peers()]);
+        }
         args.extend(["--max-raft-state".into(), self.log_bytes.to_string()]);
         args.extend(["--limit-value".into(), VALUE_BYTES.to_string()]);
         args.extend(self.serve_flags.iter().map(ToString::to_string));
@@ -139,8 +148,39 @@ impl MemberLayout {
         Ok(RunningProcess::start(Command::new(&args[0]).args(&args[1..]).stdin(Stdio::piped())))
     }
 
+    /// Starts all members as processes, and bootstraps their cluster if they are new.
     pub(crate) fn start_all(&self) -> Result<BTreeMap<u64, RunningProcess>> {
-        self.addresses.keys().map(|id| Ok((*id, self.start(*id, &[])?))).collect()
+        let is_new = !self.dirs.values().any(|dir| dir.join("NODE").exists());
+        let mut processes = BTreeMap::new();
+        for &id in self.addresses.keys() {
+            processes.insert(id, self.start(id, &[])?);
+        }
+
+        if is_new && processes.len() > 1 {
+            self.bootstrap()?;
+        }
+        Ok(processes)
+    }
+
+    /// Runs `raftmap init` on the members, which must be running.
+    pub(crate) fn bootstrap(&self) -> Result<()> {
+        let mut init = Command::new(raftmap_program()?);
+        init.args(["init", "--peers", &self.peers(), "--timeout", &format!("{}s", INIT_DEADLINE.as_secs())]);
+        if let Some(dir) = &self.identities {
+            init.arg("--identity").arg(dir.join("node-1"));
+        }
+
+        let output = init.output().or_broken("running init")?;
+        if !output.status.success() {
+            let why = String::from_utf8_lossy(&output.stderr);
+            return Err(ScriptError::SetupFailed(format!("init has failed: {why}")));
+        }
+        Ok(())
+    }
+
+    /// The value of `--peers`.
+    fn peers(&self) -> String {
+        Vec::from_iter(self.addresses.iter().map(|(id, address)| format!("{id}={address}"))).join(",")
     }
 
     pub(crate) fn clerk(&self, deadline: Duration) -> Result<Clerk> {

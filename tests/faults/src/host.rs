@@ -86,6 +86,7 @@ async fn check_out_of_memory_kill(scratch: &Path) -> Result<()> {
     let prefix = ["sh", "-c", &enter, "sh"].map(String::from);
     let mut limited = members.start(1, &prefix)?;
     let mut others = vec![members.start(2, &[])?, members.start(3, &[])?];
+    members.bootstrap()?;
     let (clerk, mut work) = (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default());
     if !work.write_until_acked(&clerk, 20, &mut limited, SCENARIO_TIMEOUT).await {
         return Err(ScriptError::SetupFailed("the cluster does not serve before".into()));
@@ -187,6 +188,7 @@ async fn check_wall_clock_jumps(scratch: &Path) -> Result<()> {
     ];
     let mut leaping = members.start(1, &prefix)?;
     let mut others = vec![members.start(2, &[])?, members.start(3, &[])?];
+    members.bootstrap()?;
     let (clerk, mut work) = (members.clerk(CALL_TIMEOUT)?, CheckedWorkload::default());
     for leap in ["+0d", "+365d", "-365d", "+0d"] {
         // The member whose clock jumps must lead, or the other two could serve without it.

@@ -232,6 +232,7 @@ async fn run_scenarios(members: &MemberLayout, only: Option<&str>, time: Duratio
         let prefix = ["ip", "netns", "exec", &format!("m{id}")].map(String::from);
         processes.insert(id, members.start(id, &prefix)?);
     }
+    members.bootstrap()?;
     let mut work = CheckedWorkload::default();
     let clerk = members.clerk(CALL_TIMEOUT)?;
     if !write_until(&mut work, &clerk, 20, &mut processes).await? {

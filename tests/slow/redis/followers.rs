@@ -90,6 +90,7 @@ async fn reads_at_followers_are_linearizable_through_elections_transfers_restart
     for id in [1, 2, 3] {
         spawn(&mut cluster, id);
     }
+    cluster.bootstrap();
     let clerk = cluster.clerk();
     clerk.add("n", 0).await.unwrap();
     let as_node = raftmap::ConnectOptions { identity: Some(cluster.dir.path().join("identity-1")) };

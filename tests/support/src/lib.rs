@@ -32,7 +32,7 @@ pub use self::command::{CommandOutput, raftmap_command, run, with_environment_of
 pub use self::load::AppendLoad;
 pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
 pub use self::noise::noise;
-pub use self::operator::{LONGER_THAN_BOOTSTRAP_WAIT, PeerGate, RunningInit, THREE_IDS, read_data_files};
+pub use self::operator::{PeerGate, RunningInit, THREE_IDS, read_data_files};
 pub use self::ports::{free_address, free_addresses};
 pub use self::prerequisites::skips_without;
 pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir, link_dir};

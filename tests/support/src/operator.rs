@@ -18,8 +18,6 @@ use crate::{
     free_address, raftmap_command, run,
 };
 
-/// Longer than a node with [`SHORT_WAITS`] waits for the others before it bootstraps.
-pub const LONGER_THAN_BOOTSTRAP_WAIT: &str = "3s";
 pub const THREE_IDS: [u64; 3] = [1, 2, 3];
 
 /// Ways to create a cluster.
@@ -40,7 +38,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts three nodes with `--peers`, and waits until they vote at cluster version 2 or later.
+    /// Starts three nodes with `--peers`, bootstraps them, and waits until they vote.
     pub async fn start_with_peers() -> Self {
         let cluster = Self::start(&SHORT_WAITS).await;
         cluster.wait_all_voting(3).await;
@@ -198,7 +196,7 @@ fn keys_of(scan: &CommandOutput) -> Vec<String> {
 
 /// Waiting for a state of the cluster or of a node.
 impl Cluster {
-    /// Waits until there are `voters` voters at cluster version 2 or later, all of them answer, and no change is in progress.
+    /// Waits until there are `voters` voters, all of them answer, and no change is in progress.
     pub async fn wait_all_voting(&self, voters: usize) -> Members {
         let clerk = self.clerk_of(&Vec::from_iter(self.addresses.keys().copied()));
         let is_whole = |members: &Members| {
@@ -256,11 +254,6 @@ impl Cluster {
             "node {id}: {marks:?}\n{}",
             self.logs()
         );
-    }
-
-    /// Lets a fenced node start again, by removing its `FENCED` file.
-    pub fn unfence(&self, id: u64) {
-        fs::remove_file(self.node_dir(id).join("FENCED")).unwrap();
     }
 }
 

@@ -120,7 +120,7 @@ impl Cluster {
 
     /// Runs `init` on the initial members, which must be running.
     pub fn bootstrap(&self) {
-        let peers = self.initial_members.iter().map(|id| format!("{id}={}", self.addresses[id]));
+        let peers = self.initial_members.iter().map(|id| format!("{id}={}", self.address_seen_by(*id, *id)));
         let mut init = self.operator_command(&Program::current());
         init.args(["init", "--peers", &Vec::from_iter(peers).join(","), "--timeout", TIMEOUT]);
         CommandOutput::run(&mut init).expect_code(0);
