@@ -47,6 +47,9 @@ class Cluster(Processes):
         super().__enter__()
         for id in self.IDS:
             self.serve(id)
+        # An earlier release may refuse this, because it bootstraps by itself.
+        peers = ",".join(f"{id}={address}" for id, address in zip(self.IDS, self.SERVERS.split(",")))
+        subprocess.run([str(self.binary), "init", "--peers", peers], capture_output=True)
         time.sleep(1)
         return self
 

@@ -154,9 +154,17 @@ class Raftmap(Members):
     def address(*ids: int) -> str:
         return ",".join(f"127.0.0.1:{PORT + id}" for id in ids)
 
+    def start(self, *ids: int) -> None:
+        is_new = not any((self.home / str(id) / "NODE").exists() for id in INITIAL_MEMBERS)
+        super().start(*ids)
+        if is_new:
+            peers = ",".join(f"{id}={self.address(id)}" for id in INITIAL_MEMBERS)
+            Client(
+                self.options.step_timeout, self.options.binary, "init", "--json", "--peers", peers
+            ).result()
+
     def serve(self, id: int) -> list[object]:
-        peers = ",".join(f"{id}={self.address(id)}" for id in INITIAL_MEMBERS)
-        others = ("--peers", peers) if id in INITIAL_MEMBERS else ("--join", self.address(*INITIAL_MEMBERS))
+        others = "--join", self.address(*INITIAL_MEMBERS)
         own = "--id", id, "--dir", self.home / str(id), "--listen", self.address(id)
         return [self.options.binary, "serve", *own, *others, *self.options.serve.split()]
 

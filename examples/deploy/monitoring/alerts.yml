@@ -29,9 +29,9 @@ groups:
           summary: "Prometheus has no raftmap target{{ with $labels.cluster }} in cluster {{ . }}{{ end }}"
           description: "No other alert can fire. The members were deleted, or service discovery has lost them."
 
-      # A member may remember a leader that no quorum confirms. Releases before 0.4.0 lack `raftmap_ready`.
+      # A member may remember a leader that no quorum confirms.
       - alert: RaftmapNoLeader
-        expr: max by (cluster) (raftmap_has_leader) == 0 or max by (cluster) (raftmap_ready or raftmap_has_leader) == 0
+        expr: max by (cluster) (raftmap_has_leader) == 0 or max by (cluster) (raftmap_ready) == 0
         for: 1m
         labels:
           severity: critical
@@ -78,7 +78,7 @@ groups:
           severity: critical
         annotations:
           summary: "No member has joined the restored node {{ $labels.instance }}"
-          description: "Every write is on one disk only. Start the other members with --join and empty data directories."
+          description: "It waits for an address that `raftmap status` names, or has every write on one disk only. Start the other members with empty data directories."
 
       # Reads may go on meanwhile, so the members can be ready.
       - alert: RaftmapWritesStalled
@@ -97,7 +97,7 @@ groups:
           severity: critical
         annotations:
           summary: "Cluster {{ $labels.cluster }} refuses writes at its quota"
-          description: "Delete keys, or add the memory or disk that `raftmap quota` names. With RaftmapTtlsNearLimit, add memory."
+          description: "Delete keys, or add the memory or disk that `raftmap quota` names."
 
       # A member keeps room for another copy of the map, so this can begin while the disk is far from full.
       - alert: RaftmapWritesRefusedForSpace
@@ -221,15 +221,6 @@ groups:
         annotations:
           summary: "The map of cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota"
           description: "At the quota, writes that grow the map are refused. Delete keys, or add the memory or disk that `raftmap quota` names."
-
-      - alert: RaftmapTtlsNearLimit
-        expr: raftmap_table_memory_bytes{part="ttls"} / raftmap_table_memory_limit_bytes > 0.8
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "The TTLs on {{ $labels.instance }} use {{ $value | humanizePercentage }} of their memory"
-          description: "At cluster version 4, TTLs stay in memory, and new ones are refused at the limit. Finish the upgrade, or add memory."
 
       # A process with more than the limit embeds a member, which has only a share of it.
       - alert: RaftmapMemoryNearLimit

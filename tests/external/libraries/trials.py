@@ -112,6 +112,7 @@ class Cluster:
         return process
 
     def start(self, *ports: int) -> None:
+        is_new = not self.running
         peers = ",".join(f"{id}=127.0.0.1:{self.relay.public[own]}" for id, own in self.members.values())
         for port in ports:
             id, own = self.members[port]
@@ -124,6 +125,8 @@ class Cluster:
             ]
             redis = [f"--redis=127.0.0.1:{port}", "--redis-prefix=0/,1/"]
             self.running[port] = self.spawn(f"node-{id}", str(self.binary), "serve", *node, *redis)
+        if is_new:
+            self.spawn("init", str(self.binary), "init", f"--peers={peers}", "--timeout=60s").wait()
         wait("the members answer", lambda: all(ask(port, "DEL none") == ":0" for port in ports))
 
     def kill(self, port: int) -> None:

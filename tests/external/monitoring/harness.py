@@ -142,10 +142,13 @@ class Cluster:
     def __init__(self, binary: Path, box: Sandbox, *flags: str) -> None:
         self.binary, self.box, self.flags = binary, box, flags
         self.addresses = {id: f"127.0.0.1:{free_port()}" for id in IDS}
+        self.peers = ",".join(f"{id}={address}" for id, address in self.addresses.items())
         self.http = {id: f"127.0.0.1:{free_port()}" for id in IDS}
         self.running: dict[int, subprocess.Popen[bytes]] = {}
         for id in IDS:
             self.start(id)
+        init = [str(binary), "init", f"--peers={self.peers}", "--timeout=60s"]
+        subprocess.run(init, env=box.environment, capture_output=True, check=True)
         eventually(
             "three members are ready",
             lambda: [fetch(self.url(id, "readyz")).status for id in IDS],
@@ -156,7 +159,6 @@ class Cluster:
         return f"http://{self.http[id]}/{path}"
 
     def start(self, id: int) -> None:
-        peers = ",".join(f"{id}={address}" for id, address in self.addresses.items())
         self.running[id] = self.box.start(
             f"node-{id}",
             self.binary,
@@ -164,7 +166,7 @@ class Cluster:
             f"--id={id}",
             f"--dir={self.box.directory / str(id)}",
             f"--listen={self.addresses[id]}",
-            f"--peers={peers}",
+            f"--peers={self.peers}",
             f"--http={self.http[id]}",
             # A browser that starts on a busy machine must not cause an election.
             "--election-min=1s",

@@ -66,14 +66,14 @@ def observe(binary: Path, box: Sandbox) -> Real:
 
     def alone(name: str, listen: str, *flags: str) -> Scrape:
         http = f"127.0.0.1:{free_port()}"
-        own = ["--id=1", f"--dir={box.directory / name}", f"--listen={listen}", f"--http={http}"]
+        own = [f"--dir={box.directory / name}", f"--listen={listen}", f"--http={http}"]
         node = box.start(name, binary, "serve", *own, *flags)
         found = scrape(http, "ready 1")
+        run("put", "k", "v", f"--servers={listen}", "--timeout=60s")
         kill(node)
         return found
 
-    # Cluster version 4 exports every series: only it has a limit on the memory of TTLs.
-    cluster = Cluster(binary, box, "--max-protocol=4")
+    cluster = Cluster(binary, box)
     servers, backup = ",".join(cluster.addresses.values()), box.directory / "backup"
     run("backup", f"--servers={servers}", "--timeout=60s", f"--out={backup}")
     order = sorted(IDS, key=lambda id: id != cluster.leader())
@@ -86,11 +86,11 @@ def observe(binary: Path, box: Sandbox) -> Real:
     survivor = scrape(cluster.http[order[2]], "has_leader 0")
     cluster.kill(order[2])
     listen = cluster.addresses[1]
-    for name in ("restored", "restored-single"):
-        target = ["--id=1", f"--dir={box.directory / name}", f"--listen={listen}"]
-        run("restore", f"--from={backup}", *target, "--accept-lost-writes")
-    single, restored_single = alone("single", listen), alone("restored-single", listen)
-    restored = alone("restored", listen, f"--join={servers}")
+    target = ["--id=1", f"--dir={box.directory / 'restored'}", f"--listen={listen}"]
+    run("restore", f"--from={backup}", *target, "--accept-lost-writes")
+    single, restored_single = alone("single", listen), alone("restored", listen)
+    # It has taken a write by now, and so serves without an answer from the others.
+    restored = alone("restored", listen, "--id=1", f"--join={servers}")
     return Real(members, survivor, single, restored_single, restored, large)
 
 
@@ -285,12 +285,6 @@ def outages(real: Real) -> list[Case]:
             1,
             "WritesRefusedForSpace!",
         ),
-        (
-            "TTLs take nearly all their memory",
-            [large().set([2], "table_memory_limit_bytes", 100, 0).set([2], "table_memory_bytes", 81)],
-            6,
-            "TtlsNearLimit",
-        ),
         ("one member of three is damaged", [large().set([2], "table_damaged", 1)], 20, "TableDamaged"),
         (
             "damage is repaired between two scrapes",
@@ -353,8 +347,6 @@ def operations(real: Real) -> list[Case]:
     snapshots.set([2], "disk_spare_bytes", lambda minute: (100 - 3 * minute) * GIB, end=START + 10)
     rejoined = Story([real.restored]).become(1, real.members[0], 3).set([1], "restore_epoch", 1, 0)
     filling = Story([real.members[0]]).set([1], "restore_epoch", 1, 0).set([1], "voters", 1, 0)
-    upgrade = three().set([3], "ready", 0, end=START + 3)
-    del upgrade.series[1, "ready", ""], upgrade.series[2, "ready", ""]
     full_cache = Story(real.large).set([2], "table_memory_limit_bytes", 100, 0)
     full_cache.set([2], "table_memory_bytes", 0, 0).set([2], 'table_memory_bytes part="cache"', 100)
     burst = Story(real.large).set([2], "merge_wait_seconds_total", lambda minute: 60 * min(minute, 10))
@@ -366,7 +358,6 @@ def operations(real: Real) -> list[Case]:
         "two clusters are healthy": [three(), Story([real.single], cluster="other")],
         "a cluster is busy": [busy],
         "the members restart in turn": [rolling],
-        "the first member to be upgraded catches up": [upgrade],
         "a leader is elected": [election],
         "a single node restarts": [Story([real.single]).restart([1], [START], 1)],
         "a single pod is replaced": [Story([real.single]).vanish([1], end=START + 1)],

@@ -317,7 +317,6 @@ def verdicts(canned: Canned) -> None:
         ({"damaged": 1, "awaits_repair": 1}, "has a damaged table, and awaits its repair"),
         ({"repairs": 2}, "has had 2 repairs"),
         ({"writes_wait": 1}, "until its merges have caught up"),
-        ({"ttl_bytes": 90, "ttl_limit_bytes": 100}, "90% of its memory for TTLs"),
         ({"full_merge_bytes": 1 << 50}, "for a merge of its tables"),
     ]
     for fields, words in findings:
