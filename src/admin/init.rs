@@ -348,11 +348,7 @@ impl ClusterInitRun<'_> {
         for (id, Routed { via, answer }, address) in asking.join_all().await {
             let info = match answer {
                 Some(Ok(ResponseBody::ClusterInfo(info))) => Ok(info),
-                Some(Ok(_) | Err(Error::Unsupported(_))) => {
-                    return Err(InitError::Refused(format!(
-                        "node {id} at {address} runs a version before 0.3.0: upgrade it"
-                    )));
-                }
+                Some(Ok(_)) => Err("its response does not fit the request".into()),
                 Some(Err(Error::Unreachable { why, .. })) => Err(why),
                 Some(Err(Error::NoAnswer { .. })) => Err("is it up, and does UDP pass?".into()),
                 Some(Err(error)) => Err(chain(&error)),

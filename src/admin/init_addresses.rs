@@ -26,8 +26,7 @@ use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, Init
 use crate::wire::members::Address;
 use crate::wire::roster::RosterReport;
 
-/// The addresses that the listed nodes have reported, by node id. A node of release 0.3.0 cannot report them, and is
-/// left out.
+/// The addresses that the listed nodes have reported, by node id.
 pub type ReportedAddresses = BTreeMap<u64, NodeAddresses>;
 
 /// Returns the advertised addresses and the join addresses that are not in the member list. `init` has yet to dial

@@ -17,8 +17,8 @@ use super::command::WriteFingerprint;
 use super::limits::Limits;
 use super::query::scan::Keys;
 use super::transaction::{
-    CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX, PAIRS_COUNTED_OR_CLEARED_MAX,
-    PUSHED_KEY_SUFFIX_DIGITS, STEPS_MAX, Transaction, TransactionLimitError, TransactionWriteStep,
+    CONDITIONS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, PUSHED_KEY_SUFFIX_DIGITS, STEPS_MAX,
+    Transaction, TransactionLimitError, TransactionWriteStep,
 };
 use crate::codec::ZeroCopyDecoder;
 
@@ -137,12 +137,6 @@ impl<'a> TransactionRef<'a> {
     /// Returns the same checksum as [`Transaction::fingerprint`].
     pub(super) fn fingerprint(&self) -> WriteFingerprint {
         WriteFingerprint(crc32fast::hash(self.bytes))
-    }
-
-    /// Returns whether the transaction has more parts than a log below cluster version 5 may hold.
-    pub(crate) fn is_wide(&self) -> bool {
-        let conditions = decode_part_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
-        conditions + self.step_count > NARROW_TRANSACTION_PARTS_MAX
     }
 
     /// Returns whether [`Transaction::check`] is sure to pass. This test is quick but conservative: after `false`, the

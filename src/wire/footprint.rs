@@ -83,7 +83,7 @@ table_status! {
     cache_limit_bytes: "map_cache_limit_bytes_now",
     /// The memory used by TTLs.
     ttl_bytes: "map_ttl_bytes_now",
-    /// The memory for TTLs, beyond which new TTLs are refused. Locks may exceed this limit by a margin.
+    /// The memory that TTLs may use. 0 means that they have no limit of their own.
     ttl_limit_bytes: "map_ttl_limit_bytes_now",
     /// The data blocks that reads and writes have found in the cache. Long scans and merges bypass the cache.
     cache_hits: "map_cache_hits",

@@ -50,10 +50,9 @@ use crate::codec::{self, CodecError};
 /// The frame kind of a Raft message between members ([`peer`]).
 pub const FRAME_KIND_RAFT: u8 = 16;
 /// The frame kind of a greeting and of the request for one, by which a starting member checks that its data directory
-/// is not stale. They are encoded like other Raft messages, but have their own kind because release 0.1.0 cannot decode
-/// them, and ignores this kind.
+/// is not stale. They are encoded like other Raft messages.
 pub const FRAME_KIND_GREETING: u8 = 17;
-/// The frame kind of a [`handshake::PeerNote`]. Notes go only to members whose handshake had an extension.
+/// The frame kind of a [`handshake::PeerNote`].
 pub const FRAME_KIND_PEER_NOTE: u8 = 18;
 
 /// Why a message could not be encoded or decoded. If received bytes are refused, their connection is closed.

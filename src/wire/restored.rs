@@ -85,8 +85,7 @@ impl MemberHello {
         Self { bootstrap, ..self }
     }
 
-    /// Returns the information about the sender's restored cluster. Returns `None` if its cluster was not restored, or
-    /// if it runs release 0.3.0 or earlier.
+    /// Returns the information about the sender's restored cluster. Returns `None` if its cluster was not restored.
     pub fn restored_info(&self) -> Option<RestoredClusterInfo> {
         let rest = self.bootstrap.strip_prefix(RESTORED_CLUSTER_INFO_MAGIC)?;
         let (era, rest) = rest.split_first_chunk()?;

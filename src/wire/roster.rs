@@ -97,7 +97,7 @@ impl fmt::Display for AddressFamilies {
     }
 }
 
-/// One node's report about the other members. A node of release 0.6.0 or earlier reports nothing.
+/// One node's report about the other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RosterReport {
     /// Where the cluster differs from the node's list of members. Empty if the node has no list, or no log.

@@ -80,8 +80,7 @@ impl LoadedAuthorities {
         gauges
     }
 
-    /// Decodes the CAs from a node's metrics. Returns `None` if the node reports none, because it has no network or is
-    /// of release 0.5.0 or earlier.
+    /// Decodes the CAs from a node's metrics. Returns `None` if the node reports none, because it has no network.
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
         // The positions of the trusted CAs are consecutive, so the first missing gauge ends the list.
         let trusted: Vec<AuthorityId> =

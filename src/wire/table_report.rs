@@ -2,7 +2,7 @@
 //!
 //! A map that outgrows a member's memory moves to *tables*, which are immutable sorted files. The leader uses these
 //! reports to choose what to send a lagging member, to derive the quota, and to refuse writes before a quorum runs out
-//! of disk space. Reports are exchanged from protocol version 4 on, which introduced tables.
+//! of disk space.
 
 use serde::{Deserialize, Serialize};
 

@@ -14,40 +14,18 @@
 //! that key adds 160 + 2 * 4 = 168 more. A transaction that deletes such a pair without a TTL, and stores a new pair
 //! with a footprint of 200, has a *gross* growth of 200 and a *net* growth of 32.
 //!
-//! # TTLs in memory
-//!
-//! While the log is below cluster version 5, TTLs cannot be stored in LSM tables and must fit
-//! in memory. Their share of the footprint has a limit of its own, and is therefore also measured separately.
-//!
-//! A new counter is charged for a TTL even if it has none yet. Suppose that a rate limiter creates a counter with one
-//! write, and gives it a TTL with the next. If only the second write were refused, the counter would never expire. So
-//! the first write is refused instead. `ttl_bytes_growth_bound` applies this rule in stage 1, to the encoded steps.
-//! `new_counter_ttl_bytes` applies it in stage 2, to the decoded steps.
-//!
-//! # Measures
-//!
-//! | what is measured | current size | growth in stage 1        | growth in stage 2 |
-//! |------------------|--------------|--------------------------|-------------------|
-//! | pairs and TTLs   | `footprint`  | `footprint_growth_bound` | `net`, `gross`    |
-//! | TTLs in memory   | `ttl_bytes`  | `ttl_bytes_growth_bound` | `ttl_net`         |
-//!
 //! `pair_records_bytes` and `table_record_bytes` are no footprints. They give the size of the data in a snapshot.
-//!
-//! # Steps
-//!
-//! The steps of a transaction that matter here are *add*, which increments a decimal counter; *replace*, which stores a
-//! value and keeps the TTL; *insert*, which generates its key from a prefix; and *clear*, which removes a range.
 
 use super::pairs::PairStore;
 use crate::kv::command::Request;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
-use crate::kv::encoded::{StepKind, TransactionStepRef};
+use crate::kv::encoded::StepKind;
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::operation::WriteOperation;
 use crate::kv::query::history::KeyEffect;
 use crate::kv::snapshot::format::StoredPair;
-use crate::kv::transaction::{Condition, PUSHED_KEY_SUFFIX_DIGITS, TransactionWriteStep};
+use crate::kv::transaction::{Condition, PUSHED_KEY_SUFFIX_DIGITS};
 
 /// The overhead of a pair in bytes: its header, and its share of a page and of the tree.
 pub(in crate::kv) const PAIR_FOOTPRINT_BYTES: u64 = 64;
@@ -65,9 +43,6 @@ pub struct FootprintGrowth {
     pub net: u64,
     /// The bytes that the write adds, ignoring what it frees under other keys. At least `net`.
     pub gross: u64,
-    /// The net growth of the TTLs alone, which may be positive even if `net` is 0. A counter that the write creates is
-    /// charged for a TTL even if it has none yet, because it often gets one with the next write.
-    pub ttl_net: u64,
     /// The keys that the write stores or removes.
     pub changed: Vec<Vec<u8>>,
     /// The keys in `changed` that the write removes or makes smaller.
@@ -169,37 +144,11 @@ impl WriteOperation<'_> {
     }
 }
 
-/// Returns the maximum number of bytes that a TTL adds for `key`, or for a key that is generated with `key` as its
-/// prefix.
-fn ttl_footprint_bound(key: &[u8]) -> u64 {
-    TTL_FOOTPRINT_BYTES + KEY_COPIES_PER_TTL * (key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64
-}
-
-/// Returns whether a step changes a value and leaves its TTL alone, as the steps of a counter do.
-///
-/// Such a step is charged for a TTL if it creates its key. The module's documentation gives the reason.
-fn keeps_ttl(step: &TransactionStepRef<'_>) -> bool {
-    matches!(step.verb, StepKind::Add { .. } | StepKind::Replace)
-}
-
 impl StateMachine {
-    /// Returns the part of the [`footprint`](Self::footprint) that is due to TTLs that must stay in memory. This is 0
-    /// once TTLs can go into tables.
+    /// Returns the part of the [`footprint`](Self::footprint) that is due to TTLs that must stay in memory, as they
+    /// do in stored data below cluster version 5.
     pub(crate) fn ttl_bytes(&self) -> u64 {
         if self.allows_ttls_in_tables() { 0 } else { self.pairs.ttl_footprint() }
-    }
-
-    /// Returns an upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
-    pub(crate) fn ttl_bytes_growth_bound(&self, operation: WriteOperation<'_>) -> u64 {
-        let WriteOperation::Transaction(transaction) = operation else { return 0 };
-
-        // Charge each step that may lead to a TTL, unless its key already has one. `expiries.records` holds the keys
-        // with a TTL that are in memory. An insert always creates a new key.
-        let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some() || keeps_ttl(step));
-        let new = with_ttl.filter(|step| {
-            step.verb == StepKind::Insert || self.pairs.ttls.expiries.records.get(step.key).is_none()
-        });
-        new.map(|step| ttl_footprint_bound(step.key)).sum()
     }
 
     /// Returns the map's size as the quota counts it: the bytes of all keys and values, plus the overhead of each pair
@@ -244,19 +193,9 @@ impl StateMachine {
         // Compare the totals.
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
-        let ttl_bytes = trial.ttl_footprint() + self.new_counter_ttl_bytes(request)?;
-        let ttl_net = ttl_bytes.saturating_sub(self.pairs.ttl_footprint());
 
         let conditions = self.condition_state(&conditions)?;
-        Ok(FootprintGrowth {
-            net,
-            ttl_net,
-            gross: added.max(net),
-            changed,
-            freed,
-            adds_only_ttls,
-            conditions,
-        })
+        Ok(FootprintGrowth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions })
     }
 
     /// Executes `request` on a clone of the pairs, as the next entry. Its conditions are set aside, because writes
@@ -307,23 +246,6 @@ impl StateMachine {
         }
 
         Ok(Trial { pairs: trial, changed, conditions })
-    }
-
-    /// Returns the bytes to charge for the future TTLs of the counters that `request` creates. See [`keeps_ttl`].
-    fn new_counter_ttl_bytes(&self, request: &Request) -> ReadResult<u64> {
-        let Request::Transact { transact, .. } = request else { return Ok(0) };
-
-        let mut bytes = 0;
-        for step in &transact.transaction.steps {
-            if let TransactionWriteStep::Add { key, ttl_ms: None, .. }
-            | TransactionWriteStep::Replace { key, .. } = step
-                && !self.sessions.has_executed(transact.id)
-                && self.pairs.find(key)?.is_none()
-            {
-                bytes += ttl_footprint_bound(key);
-            }
-        }
-        Ok(bytes)
     }
 
     /// Returns whether `conditions` are met in the current map, or could still be met later.

@@ -310,7 +310,7 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
 
     let used = [("tree", tables.tree_bytes), ("cache", tables.cache_bytes), ("ttls", tables.ttl_bytes)];
     all.add_labelled("table_memory_bytes", "The memory of a map with tables.", "part", used);
-    let limits = [("cache", tables.cache_limit_bytes), ("ttls", tables.ttl_limit_bytes)];
+    let limits = [("cache", tables.cache_limit_bytes)];
     let limits = limits.into_iter().filter(|(_, bytes)| *bytes > 0);
     all.add_labelled("table_memory_limit_bytes", "The most memory that the part may have.", "part", limits);
 

@@ -1,18 +1,14 @@
 //! Computes the bounds on the map's growth as they stand now: for each, the bytes that are used and the limit.
 //!
-//! The leader does this for every write. Besides the *quota*, which limits the map's size, there are two bounds:
-//!
-//! - The *TTL bound* limits the memory that TTLs take while the pairs are in *tables*, sorted files on disk, and the
-//!   TTLs are not.
-//! - The *merge bound* keeps enough of this node's disk free to write the map again, by a merge of all tables or by a
-//!   snapshot. Only that drops overwritten and deleted pairs, so a disk without this reserve could never be emptied. The
-//!   bound also counts as reached while no quorum has such a reserve.
+//! The leader does this for every write. The *quota* limits the map's size. The *merge bound* keeps enough of this
+//! node's disk free to write the map again, by a merge of all tables or by a snapshot. Only that drops overwritten and
+//! deleted pairs, so a disk without this reserve could never be emptied. The merge bound also counts as reached while
+//! no quorum has such a reserve.
 
 use super::kinds::{Bound, Bounds};
 use super::{BoundsView, WriteBounds};
 use crate::replica::tables::ChangeOutlook;
 use crate::replica::tables::budget::DiskBudget;
-use crate::replica::tables::sizes::ttl_memory_limit;
 use crate::wire::quota::QuotaSource;
 
 /// What the disks allow.
@@ -43,7 +39,7 @@ impl WriteBounds {
     #[inline]
     pub(super) fn current(&self, view: &BoundsView<'_>) -> Bounds {
         let merge = view.disks.as_ref().and_then(Disks::merge_bound);
-        Bounds { quota: self.quota_bound(view), ttls: self.ttl_bound(view), merge }
+        Bounds { quota: self.quota_bound(view), merge }
     }
 
     /// Returns the bound on the map's size, or `None` if the map has no quota.
@@ -52,15 +48,5 @@ impl WriteBounds {
         let quota = self.quota(view.map, view.operator_quota);
         let set_by = quota.set_by.unwrap_or(QuotaSource::Setting);
         Some(Bound { used: quota.used, limit: quota.limit?, set_by })
-    }
-
-    /// Returns the bound on the memory of TTLs, or `None` if that memory needs no limit.
-    #[inline]
-    fn ttl_bound(&self, view: &BoundsView<'_>) -> Option<Bound> {
-        if !self.outgrows_a_voter(view.map) {
-            return None;
-        }
-        let limit = ttl_memory_limit(view.map, self.voter_limits.ttl_bytes)?;
-        Some(Bound { used: view.map.ttl_bytes(), limit, set_by: QuotaSource::Ttls })
     }
 }

@@ -55,10 +55,6 @@ impl Headrooms {
         }
         self.previous_quota = bounds.quota.map(|quota| quota.limit);
 
-        if let Some(Bound { used, limit, .. }) = bounds.ttls {
-            self.per_bound.ttls.update(used, used + reserved.ttls, limit, None);
-        }
-
         // One large write or another program may take a disk far into its headroom at once.
         let reached = bounds.merge.filter(|merge| merge.used >= merge.limit);
         if let Some(merge) = reached
@@ -84,7 +80,7 @@ impl Headrooms {
     ) -> Headroom {
         let automatic = match kind {
             BoundKind::Quota => automatic,
-            BoundKind::Ttls | BoundKind::Merge => None,
+            BoundKind::Merge => None,
         };
 
         let headroom = self.per_bound.get_mut(kind);

@@ -1,26 +1,24 @@
-//! The three *bounds* on the growth of the map, and a container with one value for each.
+//! The two *bounds* on the growth of the map, and a container with one value for each.
 //!
 //! A bound compares a number of bytes that are used with a limit. The leader refuses a write that would exceed one.
 //!
 //! | bound             | used                                                  | limit                                        |
 //! |-------------------|-------------------------------------------------------|----------------------------------------------|
 //! | the *quota*       | the size of the map                                   | set by an operator, or by the weakest voter  |
-//! | the *TTL bound*   | the memory that TTLs take                             | the memory that a voter has for them         |
 //! | the *merge bound* | the disk space for the map and another copy of it     | the capacity of a disk                       |
 
 use crate::wire::quota::QuotaSource;
 
-/// Names one of the three bounds.
+/// Names one of the two bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BoundKind {
     Quota,
-    Ttls,
     Merge,
 }
 
 impl BoundKind {
     /// All kinds, in the order in which a write is checked against them.
-    pub(super) const ALL: [Self; 3] = [Self::Quota, Self::Ttls, Self::Merge];
+    pub(super) const ALL: [Self; 2] = [Self::Quota, Self::Merge];
 }
 
 /// The current state of one bound.
@@ -30,7 +28,7 @@ pub(super) struct Bound {
     pub(super) used: u64,
     /// The most bytes that may be used.
     pub(super) limit: u64,
-    /// Where the limit comes from, for the refusal. Despite its name, `QuotaSource` covers all three bounds.
+    /// Where the limit comes from, for the refusal. Despite its name, `QuotaSource` covers both bounds.
     pub(super) set_by: QuotaSource,
 }
 
@@ -47,7 +45,6 @@ impl Bound {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PerBound<T> {
     pub(super) quota: T,
-    pub(super) ttls: T,
     pub(super) merge: T,
 }
 
@@ -55,7 +52,6 @@ impl<T> PerBound<T> {
     pub(super) fn get(&self, kind: BoundKind) -> &T {
         match kind {
             BoundKind::Quota => &self.quota,
-            BoundKind::Ttls => &self.ttls,
             BoundKind::Merge => &self.merge,
         }
     }
@@ -63,7 +59,6 @@ impl<T> PerBound<T> {
     pub(super) fn get_mut(&mut self, kind: BoundKind) -> &mut T {
         match kind {
             BoundKind::Quota => &mut self.quota,
-            BoundKind::Ttls => &mut self.ttls,
             BoundKind::Merge => &mut self.merge,
         }
     }
@@ -81,7 +76,6 @@ impl Bounds {
     pub(super) fn exceeded_by(&self, reserved: PerBound<u64>, bytes: PerBound<u64>) -> Self {
         Self {
             quota: self.quota.filter(|bound| !bound.fits(reserved.quota, bytes.quota)),
-            ttls: self.ttls.filter(|bound| !bound.fits(reserved.ttls, bytes.ttls)),
             merge: self.merge.filter(|bound| !bound.fits(reserved.merge, bytes.merge.min(1))),
         }
     }
@@ -89,6 +83,6 @@ impl Bounds {
     /// Returns whether the set has no bound.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.quota.is_none() && self.ttls.is_none() && self.merge.is_none()
+        self.quota.is_none() && self.merge.is_none()
     }
 }

@@ -1,7 +1,7 @@
 //! Refuses the writes that would grow the map beyond what the voters can hold.
 //!
-//! A *bound* compares a number of bytes that are used with a limit. There are three ([`kinds`]): the quota on the size
-//! of the map, one on the memory for TTLs, and one on the disk space for another copy of the map.
+//! A *bound* compares a number of bytes that are used with a limit. There are two ([`kinds`]): the quota on the size
+//! of the map, and one on the disk space for another copy of the map.
 //!
 //! Only the leader checks the bounds, before it proposes a write. So applying an entry never fails on a bound, and
 //! works alike in every release. [`WriteBounds::check`] is given a [`BoundsView`] of the replica, and takes these steps:
@@ -160,7 +160,7 @@ impl WriteBounds {
     ) -> Result<Verdict, Refusal> {
         let amplifies = self.check_can_be_applied(view, write.operation)?;
         let bounds = self.current(view);
-        let estimate = estimate_growth(view, write.operation, &bounds);
+        let estimate = estimate_growth(write.operation, &bounds);
 
         // An earlier leader's entries have no reservations. Until they are applied, estimate their growth from the size
         // of the log.
@@ -220,13 +220,10 @@ impl WriteBounds {
 
 /// Returns the most bytes that `operation` can add to each bound, without reading the map.
 #[inline]
-fn estimate_growth(view: &BoundsView<'_>, operation: WriteOperation<'_>, bounds: &Bounds) -> PerBound<u64> {
+fn estimate_growth(operation: WriteOperation<'_>, bounds: &Bounds) -> PerBound<u64> {
     let quota = operation.footprint_growth_bound();
-    let ttls = if bounds.ttls.is_some() { view.map.ttl_bytes_growth_bound(operation) } else { 0 };
 
     // A touch sets the TTL of an existing key. Far from the merge bound, the steps are not worth a look.
-    let takes_disk = bounds.merge.is_none()
-        || operation.stores_values()
-        || (view.map.allows_ttls_in_tables() && operation.has_touch());
-    PerBound { quota, ttls, merge: if takes_disk { DiskBudget::cost_of_write(quota) } else { 0 } }
+    let takes_disk = bounds.merge.is_none() || operation.stores_values() || operation.has_touch();
+    PerBound { quota, merge: if takes_disk { DiskBudget::cost_of_write(quota) } else { 0 } }
 }

@@ -48,10 +48,8 @@ pub(super) struct NearWrite {
 impl NearWrite {
     /// Converts the write's `growth` of the map into bytes for each bound.
     fn with_growth(&self, growth: FootprintGrowth) -> MeasuredWrite {
-        // The measurement has only a net figure for TTLs, so the estimate stands in for their gross growth.
-        let gross =
-            PerBound { quota: growth.gross, ttls: self.estimate.ttls, merge: self.disk_bytes(growth.gross) };
-        let net = PerBound { quota: growth.net, ttls: growth.ttl_net, merge: self.disk_bytes(growth.net) };
+        let gross = PerBound { quota: growth.gross, merge: self.disk_bytes(growth.gross) };
+        let net = PerBound { quota: growth.net, merge: self.disk_bytes(growth.net) };
         let share = HeadroomShare::of(&self.request, &growth);
 
         MeasuredWrite { growth, gross, net, share }

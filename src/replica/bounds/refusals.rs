@@ -1,8 +1,8 @@
 //! Chooses the refusal for a write that does not fit a [bound](super) on the map's growth.
 //!
 //! A client retries after `Busy`, but reports `AtQuota` to the application. So a write gets `Busy` if only the bytes that
-//! are reserved for unapplied writes are in its way. The replica may turn other refusals into `Busy` too: one for disk
-//! space while a member can still help, and one for TTLs while the cluster's upgrade moves them to disk.
+//! are reserved for unapplied writes are in its way. The replica also turns a refusal for disk space into
+//! `Busy` while a member can still help.
 
 use super::kinds::Bound;
 use crate::wire::client::Refusal;

@@ -61,7 +61,6 @@ impl Reservations {
 
         self.bytes.push_back((index, bytes));
         self.total.quota += bytes.quota;
-        self.total.ttls += bytes.ttls;
         self.total.merge += bytes.merge;
 
         if let Some(exemption) = exemption {
@@ -76,7 +75,6 @@ impl Reservations {
 
         while let Some(bytes) = pop_through(&mut self.bytes, index) {
             self.total.quota -= bytes.quota;
-            self.total.ttls -= bytes.ttls;
             self.total.merge -= bytes.merge;
         }
 

@@ -5,7 +5,7 @@
 //! respect the limits of the voter with the least memory, too.
 //!
 //! For example, a leader with 16 GiB may still hold the map in memory while a follower with 1 GiB has moved it to
-//! tables. The leader must then refuse the TTLs for which that follower has no memory.
+//! tables. The leader must then limit the amplifying writes to what that follower can apply.
 
 use super::Resources;
 use crate::replica::tables::sizes::TableSizeLimits;
@@ -18,8 +18,6 @@ const UNLIMITED_BYTES: u64 = u64::MAX;
 pub(super) struct VoterLimits {
     /// The size of the map above which another voter moves it to tables, in bytes.
     pub(super) map_bytes: u64,
-    /// The memory that TTLs may take, in bytes.
-    pub(super) ttl_bytes: u64,
     /// The most *amplifying writes* in one entry. Those are appends to a value and clears of a range, which may take
     /// much more memory than their own size.
     pub(super) amplifying_writes: usize,
@@ -28,11 +26,7 @@ pub(super) struct VoterLimits {
 impl VoterLimits {
     /// Returns the limits of a node that need not respect any other voter.
     pub(super) fn new(own: TableSizeLimits) -> Self {
-        Self {
-            map_bytes: UNLIMITED_BYTES,
-            ttl_bytes: own.ttl_bytes,
-            amplifying_writes: own.amplifying_writes,
-        }
+        Self { map_bytes: UNLIMITED_BYTES, amplifying_writes: own.amplifying_writes }
     }
 
     /// Returns the limits that follow from the memory that the voters have reported.
@@ -47,7 +41,6 @@ impl VoterLimits {
 
         Self {
             map_bytes: other.map_bytes,
-            ttl_bytes: own.ttl_bytes.min(other.ttl_bytes),
             amplifying_writes: own.amplifying_writes.min(other.amplifying_writes),
         }
     }

@@ -44,10 +44,7 @@ impl NearlyFullWarning {
 
 /// Returns the first of `bounds` of which more than `tenths` tenths are used.
 fn first_above(bounds: &Bounds, tenths: u64) -> Option<Bound> {
-    [bounds.quota, bounds.ttls, bounds.merge]
-        .into_iter()
-        .flatten()
-        .find(|bound| bound.used > bound.limit / 10 * tenths)
+    [bounds.quota, bounds.merge].into_iter().flatten().find(|bound| bound.used > bound.limit / 10 * tenths)
 }
 
 /// Logs that a bound is nearly reached, and what the operator can do.
@@ -56,8 +53,8 @@ fn log_warning(Bound { used, limit, set_by }: Bound) {
         QuotaSource::Merge { .. } => {
             "the map and another copy of it need more than 80 % of the disk space that this node has for them"
         }
-        QuotaSource::Ttls => "TTLs take more than 80 % of their memory, at which new ones are refused",
         QuotaSource::Setting
+        | QuotaSource::Ttls
         | QuotaSource::Member { .. }
         | QuotaSource::Process { .. }
         | QuotaSource::Disk { .. } => {

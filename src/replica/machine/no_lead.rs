@@ -43,8 +43,7 @@ impl LeaderTransferSchedule {
         let after_last_target = candidates.iter().find(|id| Some(**id) > self.last_target);
         let to = *after_last_target.or(candidates.first())?;
 
-        // Double the pause if the previous transfer was recent. Either it failed, or its target gave leadership back: a
-        // voter of release 0.3.0 does not announce that it declines to lead.
+        // Double the pause if the previous transfer was recent. Either it failed, or its target gave leadership back.
         let was_recent = now < self.last_transfer_at + 2 * self.backoff;
         self.backoff =
             if was_recent { TRANSFER_BACKOFF_MAX.min(2 * self.backoff) } else { TRANSFER_BACKOFF_MIN };

@@ -15,8 +15,8 @@
 //! entry 80, and wins an election with the vote of node 3, which lags. When node 1 returns, the new leader lacks entry
 //! 90, so node 1 is fenced instead of truncating its log.
 //!
-//! This exchange works from release 0.3.0 on, but only while the leader still has the entry, and only until the node has
-//! applied the entry again. From cluster version 6 on, the Raft core also compares the ids of leaderships with every
+//! This exchange works only while the leader still has the entry, and only until the node has applied the entry
+//! again. From cluster version 6 on, the Raft core also compares the ids of leaderships with every
 //! leader (`raft::history`), and the mark tells it how much of the log is committed.
 //!
 //! # The exchange

@@ -67,7 +67,7 @@ impl Tables {
     pub(super) fn opens_slowly(&self, map: &StateMachine) -> bool {
         let Some(limits) = self.sizes().quick_open else { return false };
 
-        // A map of an older release keeps its format until its cluster version has risen for another reason.
+        // Stored data of an old cluster version keeps its format until that version has risen.
         map.footprint() > limits.map_bytes
             && map.allows_ttls_in_tables()
             && self.disk.table_capacity().is_some_and(|capacity| capacity >= limits.disk_bytes)

@@ -7,8 +7,7 @@
 //! 1. The first share is the block cache, or a private map's resident copy of its tables.
 //! 2. The second holds the *tree* (a memtable) with the latest changes, and the *frozen* tree that is being written to
 //!    a table.
-//! 3. TTLs may take half of the third, while the cluster version keeps them in memory. Old trees that clients' read
-//!    snapshots and a backup keep alive take the rest, and at worst a part of the reserve.
+//! 3. The third holds the old trees that clients' read snapshots and a backup keep alive.
 //!
 //! For example, a node with 2 GiB reserves 512 MiB, and has three shares of 512 MiB. Its map moves to tables at 576
 //! MiB. It then has a cache of 512 MiB, freezes its tree at 128 MiB, and has a *log bound*, the size that its log
@@ -25,7 +24,6 @@ use raftmap_storage::table::TABLE_BLOCK_BYTES;
 use super::QuickOpenLimits;
 use super::budget::DiskBudget;
 use super::memory::ProcessShare;
-use crate::kv::StateMachine;
 
 /// The memory that is reserved for the process itself, its queues and its log. At most half of the memory is reserved.
 const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
@@ -143,8 +141,6 @@ pub struct TableSizeLimits {
     pub trailing_indexes: u64,
     /// The size of the block cache.
     pub cache_bytes: u64,
-    /// The memory that TTLs may take while they cannot be stored in tables. See [`ttl_memory_limit`].
-    pub ttl_bytes: u64,
     /// The memory that old trees may take. A client's read snapshot keeps the tree of its moment alive, even after that
     /// tree has been written to a table.
     pub held_tree_bytes: u64,
@@ -203,7 +199,6 @@ impl TableSizeLimits {
             trailing_bytes: (TRAILING_LOG_TO_TREE_RATIO * tree_bytes).min(TRAILING_LOG_BYTES_MAX),
             trailing_indexes: share / MEMORY_PER_LOG_INDEX,
             cache_bytes: share,
-            ttl_bytes: share / 2,
             held_tree_bytes: share,
             block_bytes: TABLE_BLOCK_BYTES,
             tables_max: TABLES_MAX,
@@ -252,15 +247,8 @@ impl TableSizeLimits {
             all_maps.map_bytes
         };
 
-        // TTLs get what the TTLs of the other maps leave, but at least an equal part.
-        let ttl_bytes = all_maps
-            .ttl_bytes
-            .saturating_sub(process.others_ttl_bytes)
-            .max(all_maps.ttl_bytes / process.maps);
-
         Self {
             map_bytes,
-            ttl_bytes: self.ttl_bytes.min(ttl_bytes),
             cache_bytes,
             tree_bytes: self.tree_bytes.min(equal_part.tree_bytes),
             log_bytes: self.log_bytes.min(equal_part.log_bytes),
@@ -307,19 +295,4 @@ impl TableSizeLimits {
             ..self.without_moving_to_tables()
         }
     }
-}
-
-/// Returns the memory limit for TTLs in bytes, or `None` if TTLs are stored in tables and need no limit.
-///
-/// TTLs get what the pairs leave of a whole memory share, but at least `half_share`, half of that share. With a share
-/// of 100 MiB, pairs of 20 MiB leave 80 MiB for TTLs, and pairs of 50 MiB or more leave 50 MiB. So a map that would fit
-/// in memory can have as many TTLs as it could have there.
-pub fn ttl_memory_limit(map: &StateMachine, half_share: u64) -> Option<u64> {
-    if map.allows_ttls_in_tables() {
-        return None;
-    }
-
-    let whole_share = half_share.saturating_mul(2);
-    let pair_bytes = map.footprint().saturating_sub(map.ttl_bytes());
-    Some(half_share.max(whole_share.saturating_sub(pair_bytes)))
 }

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use super::sizes::ttl_memory_limit;
 use super::{ReplicaView, Tables, file_bytes, tree_bytes};
 use crate::kv::StateMachine;
 use crate::wire::footprint::TableStatus;
@@ -113,7 +112,7 @@ impl Tables {
             cache_bytes: table.cache().bytes(),
             cache_limit_bytes: self.cache_bytes(map),
             ttl_bytes: map.ttl_bytes(),
-            ttl_limit_bytes: ttl_memory_limit(map, self.sizes().ttl_bytes).unwrap_or(0),
+            ttl_limit_bytes: 0,
             cache_hits: lookups.data_hits,
             cache_misses: lookups.data_misses,
             index_hits: lookups.index_hits,

@@ -511,10 +511,10 @@ fn a_private_map_moves_at_its_part_of_the_memory_only_if_the_sum_exceeds_the_who
 }
 
 #[test]
-fn maps_divide_their_caches_and_descriptors_and_leave_each_other_their_ttls() {
+fn maps_divide_their_caches_and_descriptors() {
     use MemorySource::{Own, Shared};
     let sizes = sizes_among(&[(Shared, 0, true), (Shared, 10, true), (Own, 10, true)]);
-    assert_eq!((sizes.cache_bytes >> 20, sizes.ttl_bytes >> 20, sizes.tables_max), (49, 39, 21));
+    assert_eq!((sizes.cache_bytes >> 20, sizes.tables_max), (49, 21));
 }
 
 #[test]

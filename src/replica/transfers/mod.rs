@@ -15,7 +15,7 @@
 //! | in memory   | any                                                 | the snapshot file                                            |
 //! | with tables | with tables that reach the leader's horizon         | a [stream](OutgoingSnapshotStream) of the changes since then |
 //! | with tables | with older tables, or too little memory for the map | a stream of the whole map                                    |
-//! | with tables | with memory for the map, or of an earlier release   | a temporary snapshot file with all pairs                     |
+//! | with tables | with memory for the map                             | a temporary snapshot file with all pairs                     |
 //!
 //! More is written during a transfer, so the member may still be behind afterwards. Until the member has caught up, the
 //! leader keeps what the member needs next: tombstones after a stream, and log entries after a file. If that log

@@ -6,9 +6,6 @@
 //! The leader adds writes to the *open span*, and proposes it when it is full or the round ends. Each write needs its
 //! log position as soon as it is added, before the Raft core has seen it. So a write joins the span only if the core is
 //! sure to accept the result. Near any limit, each write is proposed alone, and is accepted or refused alone.
-//!
-//! Older members do not understand spans. They hold plain writes from cluster version 3 on, and transactions from
-//! version 4 on.
 
 use bytes::Bytes;
 use raftmap_storage::types::{Index, Position, SPAN_MAX};

@@ -25,8 +25,7 @@ const REMEMBERED_ADDRESS_PROBES_MAX: usize = 8 * MEMBERS_MAX;
 pub enum AddressProbeResult {
     /// A node has answered, and accepts this node's certificate.
     Node {
-        /// The node's id, and the id of its data directory. A node of release 0.2.0 or earlier gets a wildcard, which
-        /// matches any directory.
+        /// The node's id, and the id of its data directory.
         incarnation: Incarnation,
         /// The node's cluster id, if the node has one and reports it.
         cluster_id: Option<ClusterUuid>,

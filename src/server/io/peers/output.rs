@@ -75,8 +75,7 @@ fn traffic_class(message: &Message) -> TrafficClass {
     }
 }
 
-/// Returns the frame kind for a message. The greetings of the startup check are unknown to release 0.1.0, so they use a
-/// kind that this release ignores.
+/// Returns the frame kind for a message. The greetings of the startup check have a kind of their own.
 fn frame_kind(message: &Message) -> u8 {
     match message.body {
         MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => FRAME_KIND_GREETING,

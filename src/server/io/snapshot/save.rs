@@ -160,7 +160,7 @@ pub(crate) fn write_chunks<F: Fs>(
 }
 
 /// Encodes a configuration for a snapshot's header. At cluster version 1 the result is empty: the header's list of
-/// voters says it all, and release 0.1.0 can then read the snapshot.
+/// voters says it all.
 ///
 /// # Errors
 /// The configuration cannot be encoded.
