@@ -350,8 +350,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let timeout = Duration::from_secs(60);
         let servers: Vec<SocketAddr> = crate::free_addresses(2).unwrap().into_values().collect();
-        let start =
-            |name, address| crate::Node::start(crate::NodeConfig::new(1, dir.path().join(name), address));
+        let start = |name, address| {
+            let config = crate::NodeConfig::new(1, dir.path().join(name), address);
+            crate::Node::start(crate::NodeOptions::of(config).standalone())
+        };
         let (ours, theirs) =
             tokio::try_join!(start("ours", servers[0]), start("theirs", servers[1])).unwrap();
         ours.with_deadline(timeout).put("key", "ours").await.unwrap();

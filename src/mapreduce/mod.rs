@@ -293,7 +293,8 @@ mod tests {
     async fn a_worker_that_starts_after_the_job_finished_reports_the_job_as_done() {
         let dir = tempfile::tempdir().unwrap();
         let address = free_addresses(1).unwrap()[&1];
-        let node = Node::start(NodeConfig::new(1, dir.path().join("node"), address)).await.unwrap();
+        let options = crate::NodeOptions::of(NodeConfig::new(1, dir.path().join("node"), address));
+        let node = Node::start(options.standalone()).await.unwrap();
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
         let job = Job::new([dir.path().join("text")], dir.path().join("late"));
         let program = Program::commands("cat", "uniq -c");

@@ -15,9 +15,9 @@ use raftmap_storage::types::{
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
-use crate::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
+use crate::raft::membership::configuration::{Address, Configuration, Member, Role, WILDCARD_DISK_ID};
 use crate::raft::{
-    BatchNumber, Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft,
+    BatchNumber, Greeting, Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft,
     RaftConfig, ReadStamp, RoleKind, SoftState,
 };
 use crate::replica::cluster_view::ClusterView;
@@ -70,8 +70,6 @@ pub(super) struct RecordingEffects {
     jobs: Vec<BackgroundJob>,
     /// The snapshot that was written last.
     last_snapshot: Option<(SnapshotImage, Arc<Configuration>)>,
-    /// How often it has asked for new handshakes.
-    reconnects: u32,
     /// How often it has let a snapshot pause.
     pauses: u32,
     memory: Option<u64>,
@@ -143,10 +141,6 @@ impl ReplicaEffects for RecordingEffects {
 impl MembershipEffects for RecordingEffects {
     fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
         self.notes.push((to, note));
-    }
-
-    fn reconnect_peers(&mut self) {
-        self.reconnects += 1;
     }
 
     fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
@@ -358,7 +352,7 @@ fn replica_with_log(
 ) -> Replica {
     let raft = raft_with_log((last, sealed), id, membership, limits, max_raft_state);
     replica_from_setup(
-        &NodeSetup::empty(id).on_disk(0).with_max_protocol(1),
+        &NodeSetup::empty(id).on_disk(0),
         raft,
         limits,
         replica_config(membership, max_raft_state),
@@ -366,8 +360,11 @@ fn replica_with_log(
 }
 
 fn replica_from_setup(setup: &NodeSetup, mut raft: Raft, limits: Limits, config: ReplicaConfig) -> Replica {
-    let map = StateMachine::new(limits);
-    let membership = setup.new_membership(&mut raft, &map);
+    let membership = setup.new_membership(&mut raft);
+    let mut map = StateMachine::new(limits);
+    if raft.configuration().cluster_version.allows_ttls_in_tables() {
+        map.allow_ttls_in_tables();
+    }
     Replica::new(raft, map, membership, vec![], None, config)
 }
 
@@ -380,6 +377,19 @@ fn raft_with_log(
 ) -> Raft {
     Raft::new(raft_config(id, max_raft_state), recovered_log((last, sealed), membership, limits))
         .expect("valid")
+}
+
+/// Returns a configuration of the newest version, in which each voter has the data directory that `disk_of` gives it.
+fn configuration_of(membership: &StaticMembership, disk_of: fn(NodeId) -> DiskId) -> Configuration {
+    let voter = |id: &NodeId| {
+        (*id, Member { disk: disk_of(*id), role: Role::Voter, address: Some(address(*id).into()) })
+    };
+    Configuration {
+        cluster_version: Version::NEWEST,
+        origin: [1; 32],
+        members: membership.voters.iter().map(voter).collect(),
+        ..Configuration::from_bootstrap_voters(&[].into())
+    }
 }
 
 fn recovered_log(
@@ -399,7 +409,7 @@ fn recovered_log(
         hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
         membership: membership.clone(),
-        configurations: Vec::new(),
+        configurations: vec![(Index(0), Arc::new(configuration_of(membership, |_| WILDCARD_DISK_ID)))],
         leaderships: Vec::new(),
         log: log
             .iter()
@@ -415,7 +425,7 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> RaftConfig {
         id: NodeId(id),
         disk: WILDCARD_DISK_ID,
         start: NodeRunId::default(),
-        max_protocol: Version::V1,
+        max_protocol: Version::NEWEST,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),
@@ -487,9 +497,23 @@ fn value_of(response: Result<ResponseBody, Refusal>) -> String {
 }
 
 /// Node 1 of three, whose disk had a log up to 5, and a constructor of messages from node 2, the leader of term 2.
+/// The log is of cluster version 1, so the node takes entries without comparing logs first.
 fn restarted_follower() -> (Replica, RecordingEffects, impl Fn(MessageBody) -> ReplicaInput) {
     let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
-    let replica = replica_with_log((5, 0), 1, &membership, Limits::default(), None);
+    let log = recovered_log((5, 0), &membership, Limits::default());
+    let mut raft = Raft::new(raft_config(1, None), PersistedRaftState { configurations: Vec::new(), ..log })
+        .expect("valid");
+    for peer in [1, 2] {
+        let greeting =
+            Greeting { to: NodeRunId::default(), last: Position::ZERO, voters: Vec::new(), known: None };
+        raft.step(
+            member_at(peer),
+            Message { term: Term(1), body: MessageBody::Greeting(Box::new(greeting)) },
+        );
+    }
+    assert!(!raft.is_in_startup_check());
+    let config = replica_config(&membership, None);
+    let replica = replica_from_setup(&NodeSetup::empty(1).on_disk(0), raft, Limits::default(), config);
     let from_leader =
         |body| ReplicaInput::Peer { from: member_at(1), message: Message { term: Term(2), body } };
     (replica, RecordingEffects::default(), from_leader)

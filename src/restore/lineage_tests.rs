@@ -20,7 +20,6 @@ use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::{Leadership, Version};
 use crate::replica::membership::files::{self, ClusterRecord};
-use crate::replica::membership::id_entry;
 use crate::server::io::snapshot::save;
 use crate::server::io::state_files::read_cluster_id;
 use crate::server::start::open;
@@ -65,7 +64,11 @@ impl Log {
     }
 
     fn id_entry(self, id: ClusterUuid) -> Self {
-        self.command(id_entry::cluster_id_proposal(id))
+        let owner = crate::kv::SessionOwner(id.to_bytes());
+        self.command(Proposal {
+            at: LogTime(1),
+            request: Request::Close { owner, session: crate::kv::SessionId(0) },
+        })
     }
 
     /// A configuration of cluster version 2 that names one data directory.

@@ -212,22 +212,20 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
     );
 }
 
-/// Without an extension a handshake is the hello that released versions read, and an extension stands behind that.
 #[test]
 fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
-    let check = |extension: Option<HandshakeExtension>, golden: &str| {
+    let check = |extension: HandshakeExtension, golden: &str| {
         let handshake = Handshake { hello: sample_hello(), extension };
         let plain = sample_hello().encode().expect("encodes");
         let bytes = handshake.encode().expect("encodes");
         assert_eq!(hex(&bytes), hex(&plain) + golden);
         assert_eq!(Handshake::decode(&bytes), Ok(handshake));
-        for cut in (0..bytes.len()).filter(|cut| *cut != plain.len()) {
+        for cut in 0..bytes.len() {
             assert!(Handshake::decode(&bytes[..cut]).is_err(), "cut at {cut}");
         }
         assert!(Handshake::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
     };
-    check(None, "");
-    check(Some(sample_extension()), "0703613a3100000001000000000000");
+    check(sample_extension(), "0703613a3100000001000000000000");
     let id = "ab".repeat(16);
     let parent = "cd".repeat(16);
     let disk = "d3".repeat(16);
@@ -253,7 +251,7 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
             ..sample_extension()
         };
         let receiver = format!("0101{disk}0103623a32010803633a33{disk}");
-        check(Some(full), &format!("0703613a3101{id}0{code}01{parent}0100010902{receiver}01fb2c01"));
+        check(full, &format!("0703613a3101{id}0{code}01{parent}0100010902{receiver}01fb2c01"));
     }
 }
 
@@ -383,8 +381,7 @@ fn notes_between_peers_have_their_golden_bytes() {
     };
     let plain = hex(&sample_hello().encode().expect("encodes"));
     let handshake = |extension| PeerNote::Handshake(Box::new(Handshake { hello: sample_hello(), extension }));
-    check(handshake(None), &format!("00{plain}00"));
-    check(handshake(Some(sample_extension())), &format!("00{plain}010703613a3100000001000000000000"));
+    check(handshake(sample_extension()), &format!("00{plain}010703613a3100000001000000000000"));
     let mark = CommittedEntryFingerprint { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
     let report = super::table_report::MemberTableReport {
         base: 5,

@@ -244,7 +244,7 @@ mod tests {
     fn hello() -> MemberHello {
         MemberHello {
             protocol_min: Version::V1,
-            protocol_max: Version::V2,
+            protocol_max: Version::NEWEST,
             features: 0,
             cluster: ClusterId([1; 16]),
             node: NodeId(2),
@@ -265,14 +265,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_of_protocol_4_ends_its_settings_text_with_a_fixed_suffix() {
+    fn a_hello_ends_its_settings_text_with_a_fixed_suffix() {
         let log = Configuration::from_bootstrap_voters(&[].into());
-        let of = |protocol_max| {
-            MemberHello { protocol_max, ..hello().with_no_lead(true) }.with_log_state(&log, &log)
-        };
-        assert_eq!(of(Version::V4).settings_text, "nodes 1 2; keeps no leadership; reads version 4");
-        assert!(of(Version::V4).declines_leadership() && of(Version::V4).supports_version_4());
-        assert!(!of(Version::V3).supports_version_4());
+        let hello = hello().with_no_lead(true).with_log_state(&log, &log);
+        assert_eq!(hello.settings_text, "nodes 1 2; keeps no leadership; reads version 4");
+        assert!(hello.declines_leadership());
     }
 
     #[test]
@@ -287,8 +284,6 @@ mod tests {
     fn an_incompatible_hello_is_refused_with_the_values_of_both_sides() {
         assert_eq!(hello().check_compatible(&hello(), NodeId(2)), Ok(()));
         check_refused(|theirs| theirs.node = NodeId(3), &["certificate of node 2", "hello of node 3"]);
-        check_refused(|theirs| theirs.protocol_min = Version(3), &["1 to 2", "supports 3 to"]);
-        check_refused(|theirs| theirs.protocol_max = Version(0), &["1 to 2", "to 0"]);
         check_refused(|theirs| theirs.cluster = ClusterId([9; 16]), &["0101", "0909"]);
         check_refused(|theirs| theirs.group = 4, &["group 0", "of 4"]);
     }
@@ -313,32 +308,37 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_of_protocol_2_shows_whether_the_log_is_empty_and_its_origin() {
+    fn a_hello_shows_whether_the_log_is_empty_and_its_origin() {
         let none = Configuration::from_bootstrap_voters(&[].into());
         let first = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
-        let old = MemberHello { protocol_max: Version::V1, ..hello() };
-        assert!(old.has_log() && !old.remembers_peer_disk_ids());
-        let held_back = old.clone().with_log_state(&first, &first);
-        assert_eq!(held_back, MemberHello { features: 1, ..old.clone() });
-        assert!(held_back.remembers_peer_disk_ids());
         let empty = hello().with_log_state(&none, &none);
         assert_eq!((empty.features, empty.has_log(), empty.cluster_id_fingerprint()), (0, false, None));
         let begun = hello().with_receiver_disk(Some(DiskId([0xAB; 16]))).with_log_state(&first, &first);
         assert_eq!((begun.features, begun.protocol_min.0, begun.has_log()), (0xABAB_ABAB_0000_0001, 1, true));
-        let named = hello_with_origin(old, 7);
-        assert_eq!((named.features, named.protocol_min.0, named.protocol_max.0), (0x0007_0707, 2, 2));
+        let named = hello_with_origin(hello(), 7);
+        assert_eq!((named.features, named.protocol_min.0, named.protocol_max.0), (0x0007_0707, 2, 6));
         assert_eq!(hello_with_origin(hello(), 0).features, 3, "an origin of zeros is still an origin");
-        let refusal = named.check_compatible(&held_back, NodeId(2)).unwrap_err();
-        assert!(
-            refusal.contains("upgrade the older one, or raise its `NodeOptions::max_protocol`"),
-            "{refusal}"
-        );
     }
 
     #[test]
-    fn the_hello_of_a_newer_member_with_a_common_protocol_is_accepted() {
-        let theirs =
-            MemberHello { protocol_min: Version::V2, protocol_max: Version(9), features: 1 << 60, ..hello() };
-        assert_eq!(hello().check_compatible(&theirs, NodeId(2)), Ok(()));
+    fn a_hello_is_accepted_only_with_a_protocol_in_common() {
+        let check = |min, max| {
+            let theirs = MemberHello {
+                protocol_min: Version(min),
+                protocol_max: Version(max),
+                features: 1 << 60,
+                ..hello()
+            };
+            hello().check_version(&theirs)
+        };
+        assert_eq!([check(1, 6), check(6, 9)], [Ok(()), Ok(())]);
+        assert!(
+            check(1, 5)
+                .is_err_and(|why| why.contains("protocol 5 at most") && why.contains("needs protocol 6"))
+        );
+        assert!(
+            check(7, 9)
+                .is_err_and(|why| why.contains("needs protocol 7") && why.contains("protocol 6 at most"))
+        );
     }
 }

@@ -11,10 +11,10 @@ use raftmap_storage::types::{
 use super::files::{ClusterRecord, PeerStartRecord, PeerStartRecords, StateFileError};
 use super::lineage::RestoreLineage;
 use super::*;
-use crate::kv::{Limits, StateMachine};
-use crate::raft::entry::no_op_payload;
+use crate::kv::Limits;
+use crate::raft::entry::{BootstrapEntry, no_op_payload};
 use crate::raft::membership::configuration::{
-    Address, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, Member, Role,
+    Address, ClusterUuid, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, Member, Role,
 };
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::raft::{Greeting, Incarnation, Message, MessageBody, NodeRunId, PersistedRaftState, RaftConfig};
@@ -59,14 +59,14 @@ fn moved_address(id: u64) -> Address {
     address(1000 + id)
 }
 
-/// A configuration at cluster version 2 with these voters on these data directories.
+/// A configuration with these voters on these data directories.
 fn configuration_with_disks(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Configuration {
     let member = |&(id, on): &(u64, u8)| {
         (NodeId(id), Member { disk: disk(on), role: Role::Voter, address: Some(address(id)) })
     };
     let members = voters.iter().map(member).collect();
     Configuration {
-        cluster_version: Version::V2,
+        cluster_version: Version::NEWEST,
         origin: cluster.concat_with_parent_id(None),
         members,
         ..Configuration::from_bootstrap_voters(&[].into())
@@ -84,9 +84,9 @@ pub(crate) struct NodeSetup {
     address: Address,
     /// `None`: it probes nothing.
     listen: Option<SocketAddr>,
-    pub(crate) max_protocol: Version,
     peers: BTreeMap<NodeId, Address>,
     joins: bool,
+    is_standalone: bool,
     /// Stands for the hash of its bootstrap entry.
     bootstrap_hash_byte: u8,
     /// Without members the log is empty. At cluster version 1 this is the bootstrap entry, otherwise a snapshot at `snapshot`.
@@ -111,9 +111,9 @@ impl NodeSetup {
             process: id,
             address: address(id),
             listen: None,
-            max_protocol: Version::V2,
             peers: BTreeMap::new(),
             joins: false,
+            is_standalone: false,
             bootstrap_hash_byte: 0,
             committed: Configuration::from_bootstrap_voters(&[].into()),
             snapshot: Position::new(5, 1),
@@ -130,6 +130,11 @@ impl NodeSetup {
         Self { joins: true, ..Self::empty(id) }.with_peers([id])
     }
 
+    /// An empty node that was given neither an id nor members.
+    fn standalone() -> Self {
+        Self { is_standalone: true, ..Self::empty(1) }.with_peers([1])
+    }
+
     /// A node with the bootstrap entry of nodes 1 to 3 and itself.
     pub(crate) fn at_version_1(id: u64) -> Self {
         Self {
@@ -139,7 +144,7 @@ impl NodeSetup {
     }
 
     /// A node whose snapshot has this configuration.
-    fn at_version_2(id: u64, committed: Configuration) -> Self {
+    fn with_snapshot(id: u64, committed: Configuration) -> Self {
         Self { committed, ..Self::empty(id) }
     }
 
@@ -149,10 +154,6 @@ impl NodeSetup {
 
     pub(crate) fn on_disk(self, byte: u8) -> Self {
         Self { disk: disk(byte), process: byte.into(), ..self }
-    }
-
-    pub(crate) fn with_max_protocol(self, max_protocol: u32) -> Self {
-        Self { max_protocol: Version(max_protocol), ..self }
     }
 
     fn with_boot_count(self, boot: u64) -> Self {
@@ -179,11 +180,6 @@ impl NodeSetup {
         self
     }
 
-    fn with_writes(mut self) -> Self {
-        self.recovered.has_writes = true;
-        self
-    }
-
     fn bootstrap(&self, voters: BTreeSet<NodeId>) -> BootstrapEntry {
         let limits = Limits::default().encode().unwrap().into();
         BootstrapEntry { cluster: self.name, voters, limits }
@@ -191,8 +187,8 @@ impl NodeSetup {
 
     fn local_handshake(&self) -> LocalHandshake {
         let hello = MemberHello {
-            protocol_min: if self.joins { Version::V2 } else { Version::V1 },
-            protocol_max: self.max_protocol,
+            protocol_min: Version::V1,
+            protocol_max: Version::NEWEST,
             features: 0,
             cluster: self.name,
             node: NodeId(self.id),
@@ -203,24 +199,28 @@ impl NodeSetup {
             settings_text: format!("terms {}", self.bootstrap_hash_byte),
         };
         let process = NodeProcess { id: self.process, address: self.address.clone() };
-        let join = (1..=3).filter(|_| self.joins).map(address).collect();
+        let other_peers =
+            self.peers.iter().filter(|(id, _)| id.0 != self.id).map(|(_, address)| address.clone());
+        let join = (1..=3).filter(|_| self.joins).map(address).chain(other_peers).collect();
         LocalHandshake { hello, process, peers: self.peers.clone(), join }
     }
 
-    /// The membership of this node over a core and a map of the caller's.
-    pub(crate) fn new_membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
+    /// The membership of this node over a core of the caller's.
+    pub(crate) fn new_membership(&self, raft: &mut Raft) -> Membership {
         let settings = MembershipSettings {
             local: self.local_handshake(),
             listen: self.listen,
             listed: [].into(),
             dir: "/data".into(),
             wanted_role: JoinerWantedRole::Vote { replacing: None },
-            bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
-            wait_unit_ticks: ELECTION_TICKS,
+            new_cluster: NewCluster {
+                id: ClusterUuid::from_bytes([self.id as u8; 16]),
+                limits: Limits::default().encode().unwrap().into(),
+            },
+            is_standalone: self.is_standalone,
             startup_wait_ticks: 2 * ELECTION_TICKS,
-            random_cluster_id: ClusterUuid::from_bytes([self.id as u8; 16]),
         };
-        Membership::new(settings, self.recovered.clone(), raft, map)
+        Membership::new(settings, self.recovered.clone(), raft)
     }
 
     fn restored_raft_state(&self) -> PersistedRaftState {
@@ -261,7 +261,6 @@ impl NodeSetup {
             id: NodeId(self.id),
             disk: self.disk,
             start: NodeRunId::default(),
-            max_protocol: self.max_protocol,
             addresses: self.peers.clone(),
             ..crate::replica::tests::raft_config(self.id, None)
         };
@@ -269,7 +268,7 @@ impl NodeSetup {
         while raft.is_in_startup_check() && !self.is_in_startup_check {
             raft.tick();
         }
-        let membership = self.new_membership(&mut raft, &StateMachine::new(Limits::default()));
+        let membership = self.new_membership(&mut raft);
         TestNode { membership, raft, effects: RecordingEffects::default() }
     }
 
@@ -331,7 +330,6 @@ impl MembershipEffects for RecordingEffects {
     }
 
     fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
-    fn reconnect_peers(&mut self) {}
     fn send_to_leader(&mut self, _question: RequestToLeader) {}
 }
 
@@ -351,8 +349,7 @@ impl TestNode {
     /// A handshake that a peer sends from its own address.
     fn inbound_handshake(&self, handshake: Handshake) -> PeerHandshake {
         let id = handshake.hello.node;
-        let from =
-            handshake.extension.as_ref().map_or(address(id.0), |extension| extension.process.address.clone());
+        let from = handshake.extension.process.address.clone();
         self.admission().wrap_peer_handshake(id, from.socket().unwrap(), None, handshake)
     }
 
@@ -383,9 +380,8 @@ impl TestNode {
 
     /// A peer that sees this node at `seen_at` calls. Returns why the peer is refused.
     fn accept_seen_at(&mut self, seen_at: Address, peer: &TestNode) -> Option<HandshakeRefusalCause> {
-        let extension = peer
-            .admission()
-            .outbound_handshake_for(self.admission().incarnation().id, seen_at.socket().unwrap());
+        let extension =
+            peer.admission().handshake_for(self.admission().incarnation().id, seen_at.socket().unwrap());
         let contact = self.inbound_handshake(extension);
         self.check_and_report(contact).err().map(|refusal| refusal.cause)
     }

@@ -86,11 +86,10 @@ fn each_write_of_a_batch_counts_against_the_inbox_limit() {
     assert_eq!([push(&["a", "b"]), push(&["c", "d"]), push(&["e"])], [Ok(()), Err(Refusal::Busy), Ok(())]);
 }
 
-/// A cluster of this version, its leader, and the id of a session's first write.
-fn cluster_at_version(version: Version) -> (TestCluster, usize, RequestId) {
-    let mut cluster = members::cluster_with_protocols(None, [Version::V4, Version::V4, version]);
+/// A cluster, its leader, and the id of a session's first write.
+fn cluster_with_session() -> (TestCluster, usize, RequestId) {
+    let mut cluster = members::bootstrapped_cluster();
     let leader = cluster.leader();
-    assert_eq!(cluster.nodes[leader].0.raft().newest_irrevocable_configuration().cluster_version, version);
     let first = RequestId { session: cluster.open_session(leader), sequence: 1, acked_below: 1 };
     (cluster, leader, first)
 }
@@ -107,54 +106,45 @@ fn read_counter(cluster: &mut TestCluster, at: usize, name: &str) -> u64 {
 }
 
 #[test]
-fn batched_transactions_keep_their_outcomes_and_share_a_span_from_cluster_version_4_on() {
-    for (version, in_spans) in [(Version::V3, 0), (Version::V4, 8)] {
-        let (mut cluster, leader, first) = cluster_at_version(version);
-        let (add, at) =
-            (Transaction::new().add("n", 1), |position_in_batch| first.session.0 + position_in_batch);
-        let all = [
-            add.clone(),
-            add.clone().when(Condition::absent("n")),
-            add.clone().add("n", i64::MAX),
-            add.clone(),
-        ];
-        let results = [
-            Ok(Transacted::Done { version: at(1), number: 1 }),
-            Ok(Transacted::Unmet { condition: 0, current: at(1) }),
-            Err(Aborted { step: 1, why: AbortReason::Overflow }),
-            Ok(Transacted::Done { version: at(4), number: 2 }),
-        ];
-        let expected = ResponseBody::TransactedBatch(
-            (1..).map(|position_in_batch| Index(at(position_in_batch))).zip(results).collect(),
-        );
-        for _again in 0..2 {
-            let singles = |responses: Vec<_>| {
-                Vec::from_iter(
-                    responses.into_iter().flat_map(|(id, body)| Response { id, body }.into_singles()),
-                )
-            };
-            let responses = call_batch(&mut cluster, leader, transaction_batch(first, &all));
-            assert_eq!(singles(responses), singles(vec![(0, Ok(expected.clone()))]));
-        }
-        let retry = RequestBody::Transact(Transact { id: first, transaction: add });
-        assert_eq!(
-            cluster.call(leader, retry),
-            Ok(ResponseBody::Transacted { index: Index(at(1)), result: results[0] })
-        );
-        cluster.run_ticks(20);
-        for node in 0..3 {
-            assert_eq!(cluster.nodes[node].0.map().get(b"n").unwrap().expect("it was written").value, "2");
-            assert_eq!(read_counter(&mut cluster, node, "node_span_transactions"), in_spans);
-        }
-        let asked = ["node_asked_transaction", "node_asked_write"]
-            .map(|name| read_counter(&mut cluster, leader, name));
-        assert_eq!(asked, [9, 0]);
+fn batched_transactions_keep_their_outcomes_and_share_a_span() {
+    let (mut cluster, leader, first) = cluster_with_session();
+    let (add, at) = (Transaction::new().add("n", 1), |position_in_batch| first.session.0 + position_in_batch);
+    let all =
+        [add.clone(), add.clone().when(Condition::absent("n")), add.clone().add("n", i64::MAX), add.clone()];
+    let results = [
+        Ok(Transacted::Done { version: at(1), number: 1 }),
+        Ok(Transacted::Unmet { condition: 0, current: at(1) }),
+        Err(Aborted { step: 1, why: AbortReason::Overflow }),
+        Ok(Transacted::Done { version: at(4), number: 2 }),
+    ];
+    let expected = ResponseBody::TransactedBatch(
+        (1..).map(|position_in_batch| Index(at(position_in_batch))).zip(results).collect(),
+    );
+    for _again in 0..2 {
+        let singles = |responses: Vec<_>| {
+            Vec::from_iter(responses.into_iter().flat_map(|(id, body)| Response { id, body }.into_singles()))
+        };
+        let responses = call_batch(&mut cluster, leader, transaction_batch(first, &all));
+        assert_eq!(singles(responses), singles(vec![(0, Ok(expected.clone()))]));
     }
+    let retry = RequestBody::Transact(Transact { id: first, transaction: add });
+    assert_eq!(
+        cluster.call(leader, retry),
+        Ok(ResponseBody::Transacted { index: Index(at(1)), result: results[0] })
+    );
+    cluster.run_ticks(20);
+    for node in 0..3 {
+        assert_eq!(cluster.nodes[node].0.map().get(b"n").unwrap().expect("it was written").value, "2");
+        assert_eq!(read_counter(&mut cluster, node, "node_span_transactions"), 8);
+    }
+    let asked =
+        ["node_asked_transaction", "node_asked_write"].map(|name| read_counter(&mut cluster, leader, name));
+    assert_eq!(asked, [9, 0]);
 }
 
 #[test]
 fn a_transaction_over_a_limit_or_the_quota_is_refused_without_the_rest_of_its_batch() {
-    let (mut cluster, leader, first) = cluster_at_version(Version::V4);
+    let (mut cluster, leader, first) = cluster_with_session();
     cluster.nodes.iter_mut().for_each(|node| node.1.memory = Some(6_000));
     cluster.run_ticks(300);
     let add = |key| Transaction::new().add(key, 1);
@@ -174,36 +164,17 @@ fn a_transaction_over_a_limit_or_the_quota_is_refused_without_the_rest_of_its_ba
     );
 }
 
-#[test]
-fn a_batched_transaction_is_refused_at_cluster_version_1() {
-    let mut cluster = TestCluster::of_three();
-    let leader = cluster.leader();
-    let first = RequestId { session: cluster.open_session(leader), sequence: 1, acked_below: 1 };
-    let responses =
-        call_batch(&mut cluster, leader, transaction_batch(first, &[Transaction::new().add("n", 1)]));
-    assert!(matches!(responses[..], [(0, Err(Refusal::AdminRequest(_)))]), "{responses:?}");
-}
-
 /// The Raft cores of these tests take any entry, as does that of a node that began with an empty log.
 #[test]
 fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
     let limits = Limits { value_bytes: 1_000, ..Limits::default() };
     let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let replica = |id| {
-        let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
-        let (mut setup, disk) = (NodeSetup::empty(id).on_disk(id as u8), DiskId([id as u8; 16]));
-        setup.max_protocol = Version::V3;
-        let raft = RaftConfig { disk, max_protocol: Version::V3, addresses, ..raft_config(id, None) };
-        let raft = Raft::new(raft, recovered_log((1, 0), &membership, limits)).expect("valid");
+        let raft = raft_with_log((1, 0), id, &membership, limits, None);
         let config = ReplicaConfig { pending_max: 64, ..replica_config(&membership, None) };
-        (
-            replica_from_setup(&setup, raft, limits, config),
-            RecordingEffects { disk, ..RecordingEffects::default() },
-        )
+        replica_from_setup(&NodeSetup::empty(id).on_disk(0), raft, limits, config)
     };
-    let mut cluster = TestCluster::unstarted((1..=3).map(replica).collect());
-    (0..3).for_each(|at| cluster.connect_to_all(at));
-    cluster.run_ticks(7_000);
+    let mut cluster = TestCluster::from_replicas((1..=3).map(replica).collect());
     let leader = cluster.leader();
     let (session, value) = (cluster.open_session(leader), "v".repeat(1_000));
     cluster.send_request(leader, append_batch(session, &[value.as_str(); 60]));

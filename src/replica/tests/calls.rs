@@ -1,8 +1,7 @@
 //! The responses to clients, and when they are sent.
 
 use super::*;
-use crate::kv::{KEY_BYTES_MAX, Keys, Reply, Scan, Transact, Transaction};
-use crate::raft::membership::request::AdminError;
+use crate::kv::{KEY_BYTES_MAX, Keys, Reply, Scan};
 
 #[test]
 fn a_write_is_acknowledged_only_once_a_majority_has_synced_its_entry() {
@@ -51,25 +50,6 @@ fn a_different_write_with_a_used_sequence_number_is_refused() {
     let [one, other] = ids.map(|id| cluster.take_response(leader, id).expect("the request has a response"));
     assert!(matches!(one, Ok(ResponseBody::Written { .. })), "{one:?}");
     assert_eq!(other, Err(Refusal::SessionExpired));
-}
-
-/// Members of 0.1.0 could not read such an entry.
-#[test]
-fn a_transaction_is_refused_while_a_member_is_too_old_for_transactions() {
-    let mut cluster = TestCluster::of_three();
-    let leader = cluster.leader();
-    let session = cluster.open_session(leader);
-    let transaction = Transaction::new().add("k", 1);
-    let before = cluster.nodes[leader].0.raft().status().last;
-    let refused = cluster.call(
-        leader,
-        RequestBody::Transact(Transact {
-            id: RequestId { session, sequence: 1, acked_below: 1 },
-            transaction,
-        }),
-    );
-    assert!(matches!(refused, Err(Refusal::AdminRequest(AdminError::Older { .. }))), "{refused:?}");
-    assert_eq!(cluster.nodes[leader].0.raft().status().last, before, "nothing is written");
 }
 
 #[test]

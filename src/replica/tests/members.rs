@@ -1,4 +1,4 @@
-//! Nodes with empty logs: three that begin a cluster together, and one that comes back on another disk.
+//! Three members with their own disk ids, one of which comes back on another disk.
 
 use raftmap_storage::types::SnapshotId;
 
@@ -10,29 +10,25 @@ use crate::kv::{
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::replica::machine::ReceivedSnapshot;
 
-/// A node whose log is empty, and which may begin a cluster of three.
-pub(super) fn empty_node(id: u64, disk: u8) -> (Replica, RecordingEffects) {
-    empty_node_with(None, Version::V2, (id, disk), |config| config)
+fn three_voters() -> StaticMembership {
+    StaticMembership { voters: (1..=3).map(NodeId).collect() }
 }
 
-fn empty_node_with(
-    max_raft_state: Option<u64>,
-    max_protocol: Version,
+/// A node of a cluster of three whose log is empty.
+pub(super) fn empty_node(id: u64, disk: u8) -> (Replica, RecordingEffects) {
+    node_with_log((id, disk), PersistedRaftState::default(), replica_config(&three_voters(), None))
+}
+
+fn node_with_log(
     (id, disk): (u64, u8),
-    adjust: fn(ReplicaConfig) -> ReplicaConfig,
+    log: PersistedRaftState,
+    config: ReplicaConfig,
 ) -> (Replica, RecordingEffects) {
-    let (mut setup, disk) = (NodeSetup::empty(id).on_disk(disk), DiskId([disk; 16]));
-    setup.max_protocol = max_protocol;
-    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
-    let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
-    let raft = RaftConfig { disk, max_protocol, addresses, ..raft_config(id, max_raft_state) };
-    let raft = Raft::new(raft, PersistedRaftState::default()).expect("valid");
-    let replica = replica_from_setup(
-        &setup,
-        raft,
-        Limits::default(),
-        adjust(replica_config(&membership, max_raft_state)),
-    );
+    let (setup, disk) = (NodeSetup::empty(id).on_disk(disk), DiskId([disk; 16]));
+    let addresses = config.addresses.iter().map(|(id, address)| (*id, (*address).into())).collect();
+    let raft = Raft::new(RaftConfig { disk, addresses, ..raft_config(id, config.max_raft_state) }, log)
+        .expect("valid");
+    let replica = replica_from_setup(&setup, raft, Limits::default(), config);
     (replica, RecordingEffects { disk, ..RecordingEffects::default() })
 }
 
@@ -55,11 +51,6 @@ impl TestCluster {
         for job in std::mem::take(&mut self.nodes[at].1.jobs) {
             match job {
                 BackgroundJob::WriteSnapshot { image, configuration } => {
-                    assert_eq!(
-                        configuration.cluster_version,
-                        Version::V2,
-                        "only such a snapshot can start an empty log"
-                    );
                     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
                     self.nodes[at].1.last_snapshot = Some((image, configuration));
                     self.step(at, ReplicaInput::SnapshotWritten(Ok(snapshot)));
@@ -97,45 +88,59 @@ pub(super) fn bootstrapped_cluster() -> TestCluster {
 
 /// With this bound on each node's log.
 pub(super) fn cluster_with_log_bound(max_raft_state: Option<u64>) -> TestCluster {
-    cluster_with_protocols(max_raft_state, [Version::V2; 3])
-}
-
-/// With each node's newest protocol too.
-pub(super) fn cluster_with_protocols(max_raft_state: Option<u64>, protocols: [Version; 3]) -> TestCluster {
-    cluster_with_config(max_raft_state, protocols, |config| config)
+    cluster_with_config(max_raft_state, |config| config)
 }
 
 /// With other settings for each replica too.
 pub(super) fn cluster_with_config(
     max_raft_state: Option<u64>,
-    protocols: [Version; 3],
     adjust: fn(ReplicaConfig) -> ReplicaConfig,
 ) -> TestCluster {
-    let nodes = (1..=3)
-        .zip(protocols)
-        .map(|(id, protocol)| empty_node_with(max_raft_state, protocol, (id, id as u8), adjust))
-        .collect();
-    let mut cluster = TestCluster::unstarted(nodes);
-    cluster.run_ticks(100);
-    assert!(
-        cluster.nodes.iter().all(|(replica, _)| !replica.raft().is_bootstrapped()),
-        "no handshake has happened"
+    let configuration = configuration_of(&three_voters(), |id| DiskId([id.0 as u8; 16]));
+    cluster_of(
+        vec![(Index(0), Arc::new(configuration))],
+        adjust(replica_config(&three_voters(), max_raft_state)),
+        &[],
+    )
+}
+
+/// Starts three connected members whose logs have these configurations. The messages of the `absent` ones are lost.
+fn cluster_of(
+    configurations: Vec<(Index, Arc<Configuration>)>,
+    config: ReplicaConfig,
+    absent: &[usize],
+) -> TestCluster {
+    let log = || PersistedRaftState {
+        configurations: configurations.clone(),
+        ..recovered_log((1, 0), &three_voters(), Limits::default())
+    };
+    let mut cluster = TestCluster::unstarted(
+        (1..=3).map(|id| node_with_log((id, id as u8), log(), config.clone())).collect(),
     );
+    cluster.partitioned = absent.to_vec();
     (0..3).for_each(|at| cluster.connect_to_all(at));
     cluster.run_ticks(200);
     cluster
 }
 
+/// A configuration names each voter's data directory, which the leader knows only from the voter itself.
 #[test]
-fn connected_initial_members_bootstrap_and_record_their_disk_ids() {
-    let cluster = bootstrapped_cluster();
-    let incarnations: Vec<Incarnation> = (0..3).map(|at| cluster.incarnation(at)).collect();
-    for (replica, effects) in &cluster.nodes {
-        assert!(replica.raft().configuration().voters().eq(incarnations.iter().copied()));
-        assert_eq!(
-            effects.reconnects, 1,
-            "peers do not remember an empty disk, so the handshakes are repeated"
-        );
+fn a_log_of_cluster_version_1_takes_writes_only_once_all_voters_have_answered_and_it_is_raised() {
+    let mut cluster = cluster_of(Vec::new(), replica_config(&three_voters(), None), &[2]);
+    let leader = cluster.leader();
+    assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "");
+    let refusal = cluster.call(leader, RequestBody::Open);
+    assert!(format!("{refusal:?}").contains("no answer from node 3"), "{refusal:?}");
+    assert_eq!(cluster.nodes[leader].0.raft().configuration().cluster_version, Version::V1);
+
+    cluster.partitioned.clear();
+    cluster.run_ticks(100);
+    cluster.open_session(cluster.leader());
+    let incarnations = Vec::from_iter((0..3).map(|at| cluster.incarnation(at)));
+    for (replica, _) in &cluster.nodes {
+        let configuration = replica.raft().configuration();
+        assert_eq!(configuration.cluster_version, Version::NEWEST);
+        assert!(configuration.voters().eq(incarnations.iter().copied()));
     }
 }
 
@@ -160,7 +165,7 @@ fn a_node_with_an_empty_log_refuses_a_large_write_as_not_leader_instead_of_too_l
 }
 
 #[test]
-fn a_transaction_is_executed_once_on_all_members_at_cluster_version_2() {
+fn a_transaction_is_executed_once_on_all_members() {
     let mut cluster = bootstrapped_cluster();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -201,7 +206,7 @@ fn a_member_with_a_new_disk_gets_a_snapshot_and_votes_again() {
     cluster.connect_to_all(lost);
     let joiner = JoinRequest {
         incarnation: cluster.incarnation(lost),
-        max_protocol: Version::V2,
+        max_protocol: Version::NEWEST,
         address: address(member_at(lost).id).into(),
         wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,

@@ -10,19 +10,13 @@ const WALL_MS: u64 = 1 << 41;
 
 /// A sole voter that serves, and is no private map yet.
 pub(super) fn sole_voter(limits: Limits) -> TestCluster {
-    sole_voter_at(Version::V3, limits)
-}
-
-pub(super) fn sole_voter_at(max_protocol: Version, limits: Limits) -> TestCluster {
     let (disk, voters) = (DiskId([1; 16]), [NodeId(1)].into());
     let addresses = [(NodeId(1), address(NodeId(1)).into())].into();
-    let config = RaftConfig { disk, addresses, max_protocol, ..raft_config(1, None) };
+    let config = RaftConfig { disk, addresses, ..raft_config(1, None) };
     let mut raft = Raft::new(config, PersistedRaftState::default()).expect("valid");
-    let bootstrap =
-        BootstrapEntry { cluster: ClusterId([9; 16]), voters, limits: limits.encode().unwrap().into() };
-    raft.bootstrap(&bootstrap).expect("valid");
-    raft.skip_upgrade_wait(max_protocol);
-    let config = replica_config(&StaticMembership { voters: bootstrap.voters }, None);
+    let id = crate::raft::membership::configuration::ClusterUuid::from_bytes([1; 16]);
+    raft.bootstrap(ClusterId([9; 16]), limits.encode().unwrap().into(), id).expect("valid");
+    let config = replica_config(&StaticMembership { voters }, None);
     TestCluster::from_replicas(vec![replica_from_setup(&NodeSetup::empty(1), raft, limits, config)])
 }
 

@@ -2,10 +2,10 @@
 
 use raftmap_storage::table::DiskUsage;
 
-use super::members::{cluster_with_config, cluster_with_protocols};
+use super::members::{bootstrapped_cluster, cluster_with_config};
 use super::*;
 use crate::kv::{Condition, Keys, Transact, Transaction};
-use crate::raft::membership::request::{AdminError, AdminRequest};
+use crate::raft::membership::request::AdminRequest;
 use crate::replica::tables::sizes::TableSizeLimits;
 use crate::replica::tables::sizes::automatic_quota;
 use crate::wire::quota::QuotaSource;
@@ -16,10 +16,6 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The refusal of a [`QuotaFixture::with_quota`] of 1,000 bytes.
 fn quota_refusal(used: u64) -> Result<ResponseBody, Refusal> {
     Err(Refusal::AtQuota { used, quota: 1_000, set_by: QuotaSource::Member { id: 1, memory: 6_000 } })
-}
-
-fn cluster_at_version_3() -> TestCluster {
-    cluster_with_protocols(None, [Version::V3; 3])
 }
 
 /// A leader with a session, and the numbers of its writes.
@@ -49,7 +45,7 @@ impl TestCluster {
 
 impl QuotaFixture {
     fn with_memory(memory: [u64; 3]) -> Self {
-        let mut cluster = cluster_at_version_3();
+        let mut cluster = bootstrapped_cluster();
         cluster.set_memory_limits(memory);
         let leader = cluster.leader();
         let session = cluster.open_session(leader);
@@ -207,7 +203,7 @@ fn the_automatic_quota_is_doubled_for_a_map_that_already_far_exceeds_it() {
 /// Release 0.3.0 reports a `--memory` without its unit.
 #[test]
 fn an_implausibly_small_memory_limit_of_a_peer_does_not_lower_the_quota() {
-    let absurd = (cluster_at_version_3().leader() + 1) % 3;
+    let absurd = (bootstrapped_cluster().leader() + 1) % 3;
     let writer = QuotaFixture::with_memory([0, 1, 2].map(|at| if at == absurd { 4_096 } else { 300 << 20 }));
     assert_eq!(writer.quota_limit(), Some(50 << 20));
 }
@@ -291,33 +287,6 @@ fn claims_elections_and_locks_each_have_a_bounded_headroom_beyond_the_quota() {
     }
 }
 
-#[test]
-fn setting_a_quota_is_refused_while_a_member_is_limited_to_the_protocol_of_release_0_2() {
-    for limited in 0..3 {
-        let mut cluster = cluster_with_protocols(
-            None,
-            [0, 1, 2].map(|at| if at == limited { Version::V2 } else { Version::V3 }),
-        );
-        let (leader, id) = (cluster.leader(), limited as u64 + 1);
-        let refused = cluster.call(leader, RequestBody::AdminRequest(AdminRequest::Quota(Some(1 << 20))));
-        let Err(Refusal::AdminRequest(AdminError::Refused(why))) = refused else { panic!("{refused:?}") };
-        assert!(why.contains(&format!("release 0.2.0, and node {id} keeps it open")), "{why}");
-        assert_eq!(
-            cluster.call(leader, RequestBody::AdminRequest(AdminRequest::Quota(None))),
-            Ok(ResponseBody::Granted)
-        );
-
-        let Ok(ResponseBody::Metrics(metrics)) = cluster.call(leader, RequestBody::Metrics) else {
-            panic!("no metrics")
-        };
-        assert_eq!(
-            metrics.counters.get("raft_version_held_by_now"),
-            Some(&id),
-            "`member remove` warns by this"
-        );
-    }
-}
-
 const MIB: u64 = 1 << 20;
 
 fn empty_disk(size: u64) -> DiskUsage {
@@ -325,9 +294,9 @@ fn empty_disk(size: u64) -> DiskUsage {
 }
 
 /// Members with 96 MiB of memory each, which allow a map of 16 MiB, and with these disks.
-fn cluster_with_disks(protocols: [Version; 3], disks: [u64; 3]) -> QuotaFixture {
+fn cluster_with_disks(disks: [u64; 3]) -> QuotaFixture {
     let adjust = |config| ReplicaConfig { tables: TableSizeLimits::for_memory(Some(96 * MIB)), ..config };
-    let mut cluster = cluster_with_config(Some(MIB), protocols, adjust);
+    let mut cluster = cluster_with_config(Some(MIB), adjust);
     cluster
         .nodes
         .iter_mut()
@@ -349,7 +318,7 @@ fn distinct_quotas(cluster: &TestCluster) -> Vec<(Option<u64>, Option<QuotaSourc
 fn the_quota_follows_the_smallest_disk() {
     let on_disk =
         |id, space| (Some(space * MIB / 3), Some(QuotaSource::Disk { id: Some(id), space: space * MIB }));
-    let mut cluster = cluster_with_disks([Version::V4; 3], [768, 384, 1_536]).world;
+    let mut cluster = cluster_with_disks([768, 384, 1_536]).world;
     assert_eq!(distinct_quotas(&cluster), [on_disk(2, 384)]);
 
     // Another program fills that disk.
@@ -376,14 +345,14 @@ fn the_quota_follows_the_smallest_disk() {
 
 #[test]
 fn the_quota_is_a_quarter_of_the_disk_if_a_voter_could_hold_the_map_in_memory() {
-    let mut cluster = cluster_with_disks([Version::V4; 3], [768; 3]).world;
+    let mut cluster = cluster_with_disks([768; 3]).world;
     cluster.set_memory_limits([96 * MIB, 96 * MIB, 2_048 * MIB]);
     assert_eq!(distinct_quotas(&cluster)[0].0, Some(768 * MIB / 4));
 }
 
 #[test]
 fn the_disk_quota_is_not_doubled_when_the_map_outgrows_a_voters_memory() {
-    let mut writer = cluster_with_disks([Version::V4; 3], [768; 3]);
+    let mut writer = cluster_with_disks([768; 3]);
     let mut memory = [6_000; 3];
     memory[writer.leader] = 15 * MIB;
     writer.world.set_memory_limits(memory);
@@ -404,7 +373,7 @@ fn the_disk_quota_is_not_doubled_when_the_map_outgrows_a_voters_memory() {
 
 #[test]
 fn a_small_disk_and_not_the_memory_is_named_once_the_map_has_outgrown_that_memory() {
-    let mut writer = cluster_with_disks([Version::V4; 3], [768; 3]);
+    let mut writer = cluster_with_disks([768; 3]);
     let follower = (writer.leader + 1) % 3;
     let mut memory = [15 * MIB; 3];
     memory[follower] = 6_000;
@@ -417,31 +386,4 @@ fn a_small_disk_and_not_the_memory_is_named_once_the_map_has_outgrown_that_memor
     writer.world.run_ticks(1);
     let set_by = writer.world.nodes[writer.leader].0.quota().set_by;
     assert_eq!(set_by, Some(QuotaSource::Disk { id: Some(id.0), space: 2_400 }));
-}
-
-#[test]
-fn the_quota_follows_memory_while_a_member_cannot_run_cluster_version_4() {
-    let cluster = cluster_with_disks([Version::V4, Version::V3, Version::V4], [768; 3]).world;
-    assert_eq!(
-        distinct_quotas(&cluster),
-        [(Some(16 * MIB), Some(QuotaSource::Member { id: 1, memory: 96 * MIB }))]
-    );
-}
-
-#[test]
-fn a_leader_with_much_memory_keeps_the_ttls_within_the_memory_of_a_follower_with_tables() {
-    let mut writer = cluster_with_disks([Version::V4; 3], [768; 3]);
-    let mut memory = [6_000; 3];
-    memory[writer.leader] = 15 * MIB;
-    writer.world.set_memory_limits(memory);
-    writer.put("beyond the memory of the followers", 2_000).expect("their disks have room");
-    let leased = |writer: &mut QuotaFixture, number: u8| {
-        let transaction = Transaction::new().put_for(vec![number; 100], "", MINUTE);
-        writer.commit(transaction)
-    };
-    let refusal = (0..10).find_map(|number| leased(&mut writer, number).err());
-    assert!(
-        matches!(refusal, Some(Refusal::AtQuota { quota: 500, set_by: QuotaSource::Ttls, .. })),
-        "{refusal:?}"
-    );
 }

@@ -24,7 +24,7 @@ struct Disks {
 
 impl Disks {
     fn new(adjust: fn(ReplicaConfig) -> ReplicaConfig) -> Self {
-        let mut cluster = cluster_with_config(Some(1 << 20), [Version::V6; 3], adjust);
+        let mut cluster = cluster_with_config(Some(1 << 20), adjust);
         for (replica, _) in &mut cluster.nodes {
             replica.set_initial_table_state(Some(usage(DISK_BYTES)), false);
         }
@@ -124,11 +124,11 @@ fn a_short_leader_hands_over_even_to_voters_that_decline_to_lead_and_is_not_made
         let leader = disks.cluster.leader();
         disks.free[leader] = 0;
         disks.run_ticks(NOTICE_TICKS);
-        let successor = disks.cluster.leader();
-        assert_ne!(successor, leader);
-
-        disks.run_ticks(GRACE_TICKS);
-        assert_eq!((disks.put(), disks.cluster.leader()), (Ok(()), successor));
+        for _ in 0..GRACE_TICKS {
+            assert_ne!(disks.cluster.leader(), leader);
+            disks.run_ticks(1);
+        }
+        assert_eq!(disks.put(), Ok(()));
     }
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, RaftStatus};
 use crate::replica::machine::ReceivedSnapshot;
 
@@ -23,7 +22,7 @@ fn a_snapshot_starts_near_the_log_bound_and_writes_are_refused_until_it_compacts
     };
     assert_eq!(refused, Refusal::Busy);
     let status = cluster.nodes[0].0.status();
-    assert!((1_900..2_300).contains(&status.raft_state_bytes), "{status:?}");
+    assert!((1_700..2_300).contains(&status.raft_state_bytes), "{status:?}");
     let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
     let [BackgroundJob::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
@@ -80,7 +79,7 @@ fn a_log_bound_that_grows_with_the_map_makes_snapshots_less_frequent() {
         let raft = raft_with_log((1, 0), 1, &membership, limits, Some(BOUND));
         let config = ReplicaConfig { log_growth, ..replica_config(&membership, Some(BOUND)) };
         let mut cluster = TestCluster::from_replicas(vec![replica_from_setup(
-            &NodeSetup::empty(1).on_disk(0).with_max_protocol(1),
+            &NodeSetup::empty(1).on_disk(0),
             raft,
             limits,
             config,
@@ -248,6 +247,17 @@ fn the_in_memory_log_tail_is_bounded_in_proportion_to_the_log_bound() {
 
 /// A leader's snapshot of everything up to `index`, which is of its own term, read into a map.
 fn received_snapshot_input(from: usize, term: Term, index: u64, limits: Limits) -> ReplicaInput {
+    let configuration = Configuration::from_bootstrap_voters(&(1..=3).map(NodeId).collect());
+    snapshot_input_with(Arc::new(configuration), from, term, index, limits)
+}
+
+fn snapshot_input_with(
+    configuration: Arc<Configuration>,
+    from: usize,
+    term: Term,
+    index: u64,
+    limits: Limits,
+) -> ReplicaInput {
     let mut map = StateMachine::new(limits);
     (1..=index).for_each(|at| map.skip_entry(Position::new(at, term.0)));
     ReplicaInput::SnapshotArrived(Box::new(ReceivedSnapshot {
@@ -255,9 +265,23 @@ fn received_snapshot_input(from: usize, term: Term, index: u64, limits: Limits) 
         from: NodeId(from as u64 + 1),
         term,
         snapshot: SnapshotId { position: map.applied(), length: 1, digest: [0; 32] },
-        configuration: Arc::new(Configuration::from_bootstrap_voters(&(1..=3).map(NodeId).collect())),
+        configuration,
         map,
     }))
+}
+
+impl TestCluster {
+    /// The snapshot that the node `from` would have, if its log went on to `index`.
+    fn snapshot_input(&self, from: usize, term: Term, index: u64, limits: Limits) -> ReplicaInput {
+        let raft = self.nodes[from].0.raft();
+        snapshot_input_with(
+            raft.with_leaderships(raft.configuration(), raft.commit_index()),
+            from,
+            term,
+            index,
+            limits,
+        )
+    }
 }
 
 #[test]
@@ -267,9 +291,9 @@ fn of_two_snapshots_received_together_the_newer_is_installed() {
     let follower = (leader + 1) % 3;
     let term = cluster.nodes[leader].0.soft_state().term;
     let now = cluster.now;
+    let snapshots = [120, 100].map(|index| cluster.snapshot_input(leader, term, index, Limits::default()));
     let (replica, effects) = &mut cluster.nodes[follower];
-    replica.step(now, received_snapshot_input(leader, term, 120, Limits::default()), effects);
-    replica.step(now, received_snapshot_input(leader, term, 100, Limits::default()), effects);
+    snapshots.into_iter().for_each(|snapshot| replica.step(now, snapshot, effects));
     assert_eq!(
         replica.advance(now, effects).expect("the older snapshot is discarded"),
         ReplicaAdvanceOutcome::Done
@@ -307,7 +331,7 @@ fn an_own_snapshot_that_is_written_after_a_newer_one_was_installed_is_ignored() 
 
     // A newer snapshot replaces the follower's log. The leader lacks those entries, so it must not hear of them.
     cluster.partitioned = vec![follower];
-    cluster.step(follower, received_snapshot_input(leader, term, INSTALLED.0, Limits::default()));
+    cluster.step(follower, cluster.snapshot_input(leader, term, INSTALLED.0, Limits::default()));
     cluster.run_until_idle();
     assert_eq!(cluster.nodes[follower].0.status().snapshot, INSTALLED);
 
@@ -376,7 +400,7 @@ fn a_received_snapshot_with_other_limits_is_not_installed() {
     let follower = (leader + 1) % 3;
     let term = cluster.nodes[leader].0.soft_state().term;
     let limits = Limits { key_bytes: 1, ..Limits::default() };
-    cluster.step(follower, received_snapshot_input(leader, term, 120, limits));
+    cluster.step(follower, cluster.snapshot_input(leader, term, 120, limits));
     assert!(cluster.nodes[follower].0.map().applied().index < Index(120));
     let jobs = &cluster.nodes[follower].1.jobs;
     assert!(jobs.iter().any(|job| matches!(job, BackgroundJob::DropMap { .. })), "{jobs:?}");

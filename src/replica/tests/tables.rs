@@ -82,14 +82,16 @@ impl TableCluster {
 
     fn sole_node_with(adjust: impl FnOnce(ReplicaConfig) -> ReplicaConfig) -> Self {
         let (limits, membership) = (Limits::default(), StaticMembership { voters: [NodeId(1)].into() });
-        let raft = RaftConfig { max_protocol: Version::V4, ..raft_config(1, MAX_RAFT_STATE) };
-        let raft = Raft::new(raft, recovered_log((1, 0), &membership, limits)).expect("valid");
+        let configurations = vec![(Index(0), Arc::new(configuration_of(&membership, |_| DiskId([1; 16]))))];
+        let log = PersistedRaftState { configurations, ..recovered_log((1, 0), &membership, limits) };
+        let raft = Raft::new(RaftConfig { disk: DiskId([1; 16]), ..raft_config(1, MAX_RAFT_STATE) }, log)
+            .expect("valid");
         let config = adjust(ReplicaConfig {
             tables: small_table_sizes(),
             ..replica_config(&membership, MAX_RAFT_STATE)
         });
         Self::from_cluster(TestCluster::from_replicas(vec![replica_from_setup(
-            &NodeSetup::empty(1).on_disk(0).with_max_protocol(1),
+            &NodeSetup::empty(1),
             raft,
             limits,
             config,
@@ -97,12 +99,8 @@ impl TableCluster {
     }
 
     fn of_three() -> Self {
-        Self::of_three_at(Version::V4)
-    }
-
-    fn of_three_at(version: Version) -> Self {
         let adjust = |config| ReplicaConfig { tables: small_table_sizes(), pending_max: 64, ..config };
-        Self::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [version; 3], adjust))
+        Self::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, adjust))
     }
 
     fn from_cluster(mut cluster: TestCluster) -> Self {
@@ -235,7 +233,7 @@ impl TableCluster {
                 });
             }
             BackgroundJob::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
-            BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream: None, configuration } => {
+            BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream: None, .. } => {
                 let own = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap();
                 let sent = snapshot_with_all_pairs(&fs, dir, own, tables, || false).unwrap().unwrap();
                 let (from, map) = (member_at(at).id, load::read_map_from_snapshot(&sent).unwrap());
@@ -243,7 +241,7 @@ impl TableCluster {
                     from,
                     term,
                     snapshot: *sent.id(),
-                    configuration,
+                    configuration: Arc::new(load::read_snapshot_configuration(&sent).unwrap()),
                     map,
                     streamed_bytes: None,
                 };

@@ -1,6 +1,6 @@
 //! Turns at the leader: their order, the writes that they hold back, and their end.
 
-use super::members::cluster_with_protocols;
+use super::members::bootstrapped_cluster;
 use super::*;
 use crate::kv::{Condition, Keys, SelectResult, SelectedKey, Transact, Transacted, Transaction, WriteBatch};
 use crate::raft::membership::request::AdminRequest;
@@ -17,7 +17,7 @@ struct LeaderFixture {
 
 impl LeaderFixture {
     fn new() -> Self {
-        let mut cluster = cluster_with_protocols(None, [Version::V3; 3]);
+        let mut cluster = bootstrapped_cluster();
         let leader_index = cluster.leader();
         let session = cluster.open_session(leader_index);
         Self { world: cluster, leader_index, session, sequence: 0 }
@@ -319,9 +319,9 @@ fn a_commit_that_retries_a_pending_write_ends_its_turn() {
 #[test]
 fn a_commit_that_is_refused_for_good_ends_its_turn() {
     let too_large = Transaction::new().put(vec![b'n'; 100_000], "");
-    let too_wide_for_the_cluster =
-        (0..2_000).fold(Transaction::new(), |transaction, _| transaction.add("n", 1));
-    for transaction in [too_large, too_wide_for_the_cluster] {
+    let too_wide =
+        (0..=crate::kv::STEPS_MAX).fold(Transaction::new(), |transaction, _| transaction.add("n", 1));
+    for transaction in [too_large, too_wide] {
         let mut leader = LeaderFixture::new();
         let [_, next] = [1, 2].map(|ticket| leader.request_turn(ticket, &["n"], &[]));
 

@@ -89,6 +89,12 @@ mod tests {
     fn the_directory_format_is_raised_before_a_new_cluster_version_is_logged_and_at_the_next_open() {
         let fs = ModelFs::new(1);
         let mut wal = open(&fs).wal;
+        let limits = Limits::default().encode().unwrap().into();
+        let first =
+            crate::raft::entry::BootstrapEntry { cluster: CLUSTER, voters: [NodeId(1)].into(), limits };
+        let hard_state = Some(raftmap_storage::types::HardState { term: Term(1), vote: None });
+        wal.push(1, Batch { hard_state, entries: vec![first.entry().unwrap()], ..Batch::default() }).unwrap();
+
         let mut before = Vec::new();
         for version in [Version::V2, Version::V3, Version::V4, Version::V5, Version::V6] {
             before = fs.peek(Path::new(NODE)).unwrap();

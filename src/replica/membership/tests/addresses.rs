@@ -13,7 +13,7 @@ fn voter_advertising(id: u64, advertised: Address) -> NodeSetup {
     NodeSetup {
         address: advertised,
         listen: address(id).socket(),
-        ..NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
+        ..NodeSetup::with_snapshot(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
     }
 }
 
@@ -174,7 +174,7 @@ fn a_joiner_with_an_empty_log_is_refused_until_it_answers_at_its_advertised_addr
     let (mut node, at) = (voter(1).start(), parse_address("four:1"));
     let joiner = JoinRequest {
         incarnation: incarnation(4),
-        max_protocol: Version::V2,
+        max_protocol: Version::NEWEST,
         address: at.clone(),
         wanted_role: JoinerWantedRole::Copy,
         origin: None,

@@ -3,7 +3,7 @@
 use super::*;
 
 fn voter(id: u64) -> NodeSetup {
-    NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
+    NodeSetup::with_snapshot(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
 }
 
 #[test]
@@ -14,7 +14,7 @@ fn nodes_with_different_cluster_ids_refuse_each_others_handshakes() {
     };
     let refused = Some(HandshakeRefusalCause::OtherCluster);
     check(voter(1), voter(2), None);
-    check(voter(1), NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, THREE_VOTERS)), refused);
+    check(voter(1), NodeSetup::with_snapshot(2, configuration_with_disks(CLUSTER_B, THREE_VOTERS)), refused);
     check(
         NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A),
         NodeSetup::at_version_1(2).with_cluster_id(CLUSTER_B),
@@ -24,10 +24,10 @@ fn nodes_with_different_cluster_ids_refuse_each_others_handshakes() {
     check(NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_B), voter(2), refused);
     // The bits of the id that the hello carries are equal.
     let near = ClusterUuid::from_bytes(std::array::from_fn(|at| if at < 15 { 0xAA } else { 0 }));
-    check(voter(1), NodeSetup::at_version_2(2, configuration_with_disks(near, THREE_VOTERS)), refused);
+    check(voter(1), NodeSetup::with_snapshot(2, configuration_with_disks(near, THREE_VOTERS)), refused);
     // A leader of version 0.2.0 has drawn another id: it holds for the data directories that its configuration names.
     let replaced = || {
-        NodeSetup::at_version_2(
+        NodeSetup::with_snapshot(
             2,
             Configuration {
                 origin: CLUSTER_B.concat_with_parent_id(Some(CLUSTER_B)),
@@ -53,26 +53,10 @@ fn a_peer_is_disconnected_when_its_updated_handshake_shows_another_cluster_id() 
     );
 }
 
-#[test]
-fn a_node_limited_to_protocol_1_sends_and_reads_no_handshake_extension() {
-    let node = NodeSetup::at_version_1(1).with_max_protocol(1).start();
-    assert_eq!(node.admission().handshake_for(NodeId(2), address(2).socket().unwrap()).extension, None);
-    assert_eq!(node.inbound_handshake(NodeSetup::at_version_1(2).handshake()).extension(), None);
-}
-
 /// Whether the newer process takes the standing one's place at `ours`; `None`: it is refused.
-fn replaces_connection(
-    ours: &NodeSetup,
-    existing: &NodeSetup,
-    newer: &NodeSetup,
-    is_extended: bool,
-) -> Option<bool> {
+fn replaces_connection(ours: &NodeSetup, existing: &NodeSetup, newer: &NodeSetup) -> Option<bool> {
     let node = ours.start();
-    let contact = |setup: &NodeSetup| {
-        let mut contact = node.inbound_handshake(setup.handshake());
-        Arc::make_mut(&mut contact.handshake).extension.take_if(|_| !is_extended);
-        contact
-    };
+    let contact = |setup: &NodeSetup| node.inbound_handshake(setup.handshake());
     node.admission().replaces_connection(&contact(existing), &contact(newer)).ok()
 }
 
@@ -80,36 +64,28 @@ fn replaces_connection(
 fn a_connected_peer_is_replaced_by_its_restart_but_not_by_a_copy_at_another_address() {
     let (ours, first) = (voter(1), voter(2));
     let restarted = NodeSetup { process: 99, ..voter(2).with_boot_count(2) };
-    for is_extended in [true, false] {
-        let check = |newer: &NodeSetup| replaces_connection(&ours, &first, newer, is_extended);
-        assert_eq!(check(&first), Some(false));
-        assert_eq!(check(&restarted), Some(true), "from the same socket address");
-        assert_eq!(check(&restarted.clone().copied_elsewhere()), None);
-    }
+    let check = |newer: &NodeSetup| replaces_connection(&ours, &first, newer);
+    assert_eq!(check(&first), Some(false));
+    assert_eq!(check(&restarted), Some(true), "from the same socket address");
+    assert_eq!(check(&restarted.copied_elsewhere()), None);
+    assert_eq!(check(&voter(2).copied_elsewhere()), None, "with the same boot counter");
     assert_eq!(
-        replaces_connection(&ours, &first, &voter(2).copied_elsewhere(), true),
-        None,
-        "with the same boot counter"
+        check(&NodeSetup { address: moved_address(2), ..voter(2) }),
+        Some(false),
+        "one process behind a NAT"
     );
-    let rebound = NodeSetup { address: moved_address(2), ..voter(2) };
-    assert_eq!(replaces_connection(&ours, &first, &rebound, true), Some(false), "one process behind a NAT");
 }
 
 #[test]
 fn a_connected_peer_is_replaced_only_by_the_data_directory_that_the_configuration_names() {
     let both_ways = |ours: NodeSetup| {
         let (three, four) = (NodeSetup::at_version_1(2).on_disk(3), NodeSetup::at_version_1(2).on_disk(4));
-        [replaces_connection(&ours, &three, &four, true), replaces_connection(&ours, &four, &three, true)]
+        [replaces_connection(&ours, &three, &four), replaces_connection(&ours, &four, &three)]
     };
     assert_eq!(both_ways(NodeSetup::at_version_1(1)), [None, None]);
     assert_eq!(
-        both_ways(NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[(1, 1), (2, 4)]))),
+        both_ways(NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, &[(1, 1), (2, 4)]))),
         [Some(true), None]
-    );
-    assert_eq!(
-        both_ways(NodeSetup::at_version_1(1).with_max_protocol(1)),
-        [Some(true); 2],
-        "protocol 1 goes by ids"
     );
 }
 
@@ -175,7 +151,7 @@ fn a_member_that_restarts_at_its_address_is_no_copy_to_a_socket_of_both_families
     let node = node_connected_to(voter(2), &voter(1));
     let reports_other_process = |socket: &str| {
         let handshake = node.admission().handshake_for(NodeId(1), socket.parse().unwrap());
-        handshake.extension.unwrap().receiver.connected.is_some()
+        handshake.extension.receiver.connected.is_some()
     };
     assert!(!reports_other_process("[::ffff:127.0.0.1]:7001"));
     assert!(reports_other_process("[::ffff:127.0.0.2]:7001"));
@@ -260,10 +236,10 @@ fn an_outgoing_voter_is_dialled_until_joint_consensus_ends() {
         ..configuration_with_disks(CLUSTER_A, &[(1, 1), (3, 3)])
     };
     assert_eq!(
-        dial_order_for_node_2(NodeSetup::at_version_2(1, joint.clone()).with_peers([1])),
+        dial_order_for_node_2(NodeSetup::with_snapshot(1, joint.clone()).with_peers([1])),
         Some(vec![address(2)])
     );
-    assert_eq!(dial_order_for_node_2(NodeSetup::at_version_2(1, joint.without_outgoing_voters())), None);
+    assert_eq!(dial_order_for_node_2(NodeSetup::with_snapshot(1, joint.without_outgoing_voters())), None);
 }
 
 #[test]
@@ -286,15 +262,14 @@ fn a_peers_no_lead_flag_follows_its_latest_hello() {
 }
 
 #[test]
-fn a_peer_of_protocol_2_is_disconnected_once_cluster_version_3_is_known_to_be_committed() {
-    let raised =
-        Configuration { cluster_version: Version::V3, ..configuration_with_disks(CLUSTER_A, THREE_VOTERS) };
-    let mut node = NodeSetup { uncommitted: Some(raised), ..voter(1).with_max_protocol(3) }.start();
-    assert_eq!(node.accept(&voter(2).with_max_protocol(2).start()), None);
-    node.receive_greeting(3);
-    let status = node.raft.status();
-    let body = MessageBody::Heartbeat { commit: status.last.index, round: 1 };
-    node.raft.step(incarnation(3), Message { term: status.term, body });
-    node.membership.refresh_from_raft(&node.raft, &mut node.effects);
-    assert_eq!(node.effects.disconnected, [NodeId(2)]);
+fn a_peer_below_the_oldest_running_protocol_is_refused_with_both_versions() {
+    for ours in [voter(1), NodeSetup::at_version_1(1), NodeSetup::empty(1)] {
+        let mut node = ours.start();
+        let mut handshake = NodeSetup::at_version_1(2).handshake();
+        handshake.hello.protocol_max = Version::V5;
+        let refusal = node.check_and_report(node.inbound_handshake(handshake)).unwrap_err();
+        assert_eq!(refusal.cause, HandshakeRefusalCause::OtherVersion);
+        assert!(["protocol 5 at most", "needs protocol 6"].iter().all(|text| refusal.message.contains(text)));
+        assert!(node.membership.stop_reason().is_none());
+    }
 }

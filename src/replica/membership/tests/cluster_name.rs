@@ -6,7 +6,8 @@ const OTHER_NAME: ClusterId = ClusterId([1; 16]);
 
 /// A node of a cluster with this name and id.
 fn member_of(id: u64, name: ClusterId, cluster: ClusterUuid) -> TestNode {
-    NodeSetup { name, ..NodeSetup::at_version_2(id, configuration_with_disks(cluster, THREE_VOTERS)) }.start()
+    NodeSetup { name, ..NodeSetup::with_snapshot(id, configuration_with_disks(cluster, THREE_VOTERS)) }
+        .start()
 }
 
 #[test]
@@ -22,16 +23,6 @@ fn an_empty_node_takes_the_name_of_the_cluster_at_its_addresses_and_is_then_admi
         assert_eq!(node.dial(&first), None);
         assert_eq!(first.accept(&node), None);
     }
-}
-
-#[test]
-fn a_late_initial_member_has_the_bootstrap_entry_of_the_name_that_it_takes() {
-    let mut node = NodeSetup::empty(2).start();
-    let first = NodeSetup { name: OTHER_NAME, ..NodeSetup::at_version_1(1) };
-    node.dial(&first.start());
-    let theirs = first.bootstrap([1, 2, 3].map(NodeId).into());
-    assert_eq!(node.membership.bootstrap, theirs);
-    assert_eq!(node.admission().hello_for(NodeId(1)).bootstrap, theirs.hash().unwrap());
 }
 
 #[test]

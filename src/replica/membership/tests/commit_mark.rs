@@ -16,7 +16,7 @@ fn voter(id: u64) -> NodeSetup {
     NodeSetup {
         snapshot: Position::new(5, 2),
         no_ops: 2,
-        ..NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
+        ..NodeSetup::with_snapshot(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
     }
 }
 
@@ -106,19 +106,19 @@ fn an_append_is_held_until_the_leader_confirms_the_commit_mark_and_a_vote_is_not
     assert!(passes(MessageBody::Vote { last: Position::new(7, 2), transfer: false }));
     let (prev, entries) = (Position::new(7, 2), vec![entry(8, 3)]);
     assert!(!passes(MessageBody::Append(Append { number: 1, prev, commit: Index(7), entries })));
+    assert_eq!(node.raft.soft_state().leader, None);
     node.receive_note(PeerNote::MarkCompared {
         mark: mark(7, 2),
         is_absent: false,
         leader_term: Some(Term(3)),
     });
-    assert_eq!(node.raft.status().last, Position::new(8, 3));
+    assert_eq!(node.raft.soft_state().leader, Some(NodeId(2)), "Raft has the append");
     assert_eq!(node.accept(&voter(2).with_boot_count(2).start()), None);
     assert!(!node.accepts_heartbeat(), "a new connection may be of a rolled back directory");
 }
 
 #[test]
-fn a_peer_need_not_confirm_the_commit_mark_if_it_runs_an_old_release_or_the_entry_is_applied() {
-    assert!(restarted_with_mark(Handshake { extension: None, ..voter(2).handshake() }).accepts_heartbeat());
+fn a_peer_need_not_confirm_the_commit_mark_once_the_entry_is_applied() {
     let mut node = restarted_with_mark(voter(2).handshake());
     node.membership.advance_commit_mark(&entry(6, 2), Term(3));
     assert!(!node.accepts_heartbeat());
@@ -141,5 +141,4 @@ fn the_commit_mark_records_a_durable_entry_of_the_current_term_and_is_synced_at_
     check(voter(1), entry(7, 2), 2, true);
     check(voter(1), entry(7, 2), 3, false);
     check(voter(1), entry(8, 2), 2, false);
-    check(NodeSetup { no_ops: 1, ..NodeSetup::at_version_1(1).with_max_protocol(1) }, entry(2, 1), 1, false);
 }

@@ -17,75 +17,42 @@ fn check_dial(ours: &NodeSetup, theirs: &NodeSetup, expected: Option<HandshakeRe
 }
 
 #[test]
-fn a_node_is_fenced_if_a_missing_initial_member_has_the_writes_of_another_cluster() {
-    let ours = NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A).with_known_peer(2, 2);
-    let unused = NodeSetup::at_version_2(3, configuration_with_disks(CLUSTER_B, &[(1, 7), (2, 8), (3, 3)]))
-        .with_peers([3]);
-    let sound = unused.clone().with_writes();
-    check_dial(&ours, &sound, FENCED);
-    check_dial(&ours, &unused, REFUSED);
-    check_dial(&ours.clone().with_known_peer(3, 9), &sound, REFUSED);
-    let with = |third: &[(u64, u8)]| {
-        NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[&[(1, 1), (2, 2)], third].concat()))
-    };
-    check_dial(&with(&[(3, LOST_MEMBER_PLACEHOLDER_DISK_ID.0[0])]), &sound, FENCED);
-    check_dial(&with(&[(3, 9)]), &sound, REFUSED);
-    check_dial(&with(&[]), &sound, REFUSED);
-}
-
-#[test]
-fn a_foreign_node_with_a_missing_members_id_fences_only_nodes_that_it_lists_as_peers() {
-    let ours = NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A);
-    let stray = |id| {
-        NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_B, &[(id, id as u8)])).with_writes()
-    };
-    check_dial(&ours, &stray(3).with_peers([3]), REFUSED);
-    check_dial(&ours, &stray(3).with_peers(1..=3), FENCED);
-    check_dial(&ours, &stray(4).with_peers(1..=4), REFUSED);
-}
-
-#[test]
 fn a_node_that_has_just_bootstrapped_alone_is_fenced_by_a_cluster_that_has_its_id() {
-    let restarted = |voters| NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, voters));
-    let new = |voters| NodeSetup {
-        recovered: RecoveredMembership { bootstrapped_alone: true, ..RecoveredMembership::default() },
-        ..restarted(voters)
-    };
-    let member = NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, &[(1, 7), (2, 2)]));
-    check_dial(&new(&[(1, 1)]), &member, FENCED);
-    check_dial(&restarted(&[(1, 1)]), &member, REFUSED);
-    check_dial(&new(&[(1, 1), (3, 3)]), &member, REFUSED);
-    check_dial(
-        &new(&[(1, 1)]),
-        &NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, &[(2, 2)])),
-        REFUSED,
-    );
-    check_dial(
-        &new(&[(1, 1)]),
-        &NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_A, &[(1, 7), (2, 2)])),
-        ADMITTED,
-    );
+    let member = |cluster, voters| NodeSetup::with_snapshot(2, configuration_with_disks(cluster, voters));
+    let with_our_id = member(CLUSTER_B, &[(1, 7), (2, 2)]);
+    check_dial(&NodeSetup::standalone(), &with_our_id, FENCED);
+    check_dial(&NodeSetup::standalone(), &member(CLUSTER_B, &[(2, 2)]), REFUSED);
+
+    let restarted = NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, &[(1, 1)]));
+    check_dial(&restarted, &with_our_id, REFUSED);
+
+    // The node itself has removed that member.
+    let mut last = restarted.start();
+    last.membership.bootstrapped_alone = true;
+    last.membership.refresh_from_raft(&last.raft, &mut last.effects);
+    assert_eq!(last.dial(&member(CLUSTER_A, &[(1, 7), (2, 2)]).start()), ADMITTED);
+    assert_eq!(last.dial(&with_our_id.start()), FENCED);
 }
 
 #[test]
 fn a_sole_voter_is_fenced_by_a_later_configuration_that_lists_it_at_its_own_address() {
     let at = |index, term, setup| NodeSetup { snapshot: Position::new(index, term), ..setup };
     let (alone, grown) = (
-        at(5, 2, NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[(1, 1)]))),
-        NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)),
+        at(5, 2, NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, &[(1, 1)]))),
+        NodeSetup::with_snapshot(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)),
     );
     check_dial(&alone, &at(6, 2, grown.clone()), FENCED);
     check_dial(&alone, &at(4, 3, grown.clone()), FENCED);
     check_dial(&alone, &at(4, 2, grown.clone()), ADMITTED); // it was removed since
     check_dial(&alone, &at(9, 1, grown.clone()), ADMITTED);
     check_dial(
-        &NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[(1, 1), (3, 3)])),
+        &NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, &[(1, 1), (3, 3)])),
         &at(6, 2, grown.clone()),
         ADMITTED,
     );
     check_dial(
         &alone,
-        &at(6, 2, NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, THREE_VOTERS))),
+        &at(6, 2, NodeSetup::with_snapshot(2, configuration_with_disks(CLUSTER_B, THREE_VOTERS))),
         REFUSED,
     );
     let mut of_a_copy = at(6, 2, grown);
@@ -95,7 +62,7 @@ fn a_sole_voter_is_fenced_by_a_later_configuration_that_lists_it_at_its_own_addr
 
 /// Node 2 of a cluster that was restored from `parent`.
 fn restored_from(parent: ClusterUuid) -> NodeSetup {
-    NodeSetup::at_version_2(
+    NodeSetup::with_snapshot(
         2,
         Configuration {
             era: 1,
@@ -108,7 +75,7 @@ fn restored_from(parent: ClusterUuid) -> NodeSetup {
 
 #[test]
 fn a_leaderless_member_is_fenced_by_a_restored_copy_of_its_cluster_at_a_voters_address() {
-    let ours = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS));
+    let ours = NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS));
     check_dial(&ours, &restored_from(CLUSTER_A), Some(HandshakeRefusalCause::Successor));
     check_dial(&ours, &restored_from(ClusterUuid::from_bytes([0xCC; 16])), REFUSED);
     let trial = restored_from(CLUSTER_A).copied_elsewhere();
@@ -127,7 +94,7 @@ fn a_leaderless_member_is_fenced_by_a_restored_copy_of_its_cluster_at_a_voters_a
 
 #[test]
 fn a_restored_copy_of_the_cluster_fences_a_member_only_while_the_member_has_no_leader() {
-    let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
+    let mut node = NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
     node.follow_leader(3);
     assert_eq!(node.dial(&restored_from(CLUSTER_A).start()), Some(HandshakeRefusalCause::Successor));
     assert!(!node.is_fenced() && node.last_error_about(2).is_some());
@@ -140,24 +107,23 @@ fn a_restored_copy_of_the_cluster_fences_a_member_only_while_the_member_has_no_l
 #[test]
 fn an_inbound_connection_from_another_cluster_neither_fences_nor_stops_a_member() {
     let initial_member =
-        NodeSetup::at_version_2(3, configuration_with_disks(CLUSTER_B, &[(1, 7), (2, 8), (3, 3)]))
-            .with_writes();
+        NodeSetup::with_snapshot(3, configuration_with_disks(CLUSTER_B, &[(1, 7), (2, 8), (3, 3)]));
     for (ours, theirs) in [
         (
-            NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)),
+            NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)),
             restored_from(CLUSTER_A),
         ),
         (NodeSetup::at_version_1(1).with_cluster_id(CLUSTER_A), initial_member),
     ] {
         let mut node = ours.start();
-        // With the full handshake that an inbound peer of release 0.3.0 sends.
         assert!(
             node.check_and_report(node.inbound_handshake(theirs.handshake())).is_err() && !node.is_fenced()
         );
     }
-    let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[(1, 1), (2, 2)])).start();
+    let mut node =
+        NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, &[(1, 1), (2, 2)])).start();
     let stranger =
-        NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, &[(2, 8)])).on_disk(8).start();
+        NodeSetup::with_snapshot(2, configuration_with_disks(CLUSTER_B, &[(2, 8)])).on_disk(8).start();
     for dials in [false, true] {
         assert!(node.membership.stop_reason().is_none());
         for _ in 0..10 {
@@ -170,7 +136,7 @@ fn an_inbound_connection_from_another_cluster_neither_fences_nor_stops_a_member(
 
 #[test]
 fn a_fenced_node_stops_even_if_the_fenced_file_cannot_be_written() {
-    let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
+    let mut node = NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
     node.effects.store_error = Some(StateFileError::NoSpace);
     node.membership.fence("why", &mut node.effects);
     let fault = node.membership.stop_reason().unwrap().to_string();

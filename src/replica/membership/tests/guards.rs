@@ -18,7 +18,6 @@ fn view_of(setup: &NodeSetup) -> SharedAdmission {
         newest: configuration.clone(),
         committed: configuration,
         configuration_positions: [setup.snapshot; 2],
-        has_writes: false,
         awaits_leader: false,
         bootstrapped_alone: false,
         is_in_startup_check: false,
@@ -28,7 +27,7 @@ fn view_of(setup: &NodeSetup) -> SharedAdmission {
 }
 
 fn member(id: u64) -> NodeSetup {
-    NodeSetup::at_version_2(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
+    NodeSetup::with_snapshot(id, configuration_with_disks(CLUSTER_A, THREE_VOTERS))
 }
 
 /// Returns the handshake with which `peer` dials node 1.
@@ -49,7 +48,7 @@ fn answer_from(peer: &NodeSetup) -> PeerHandshake {
 
 /// Returns the view of member 1 while `peers` are connected.
 fn connected_to(peers: &[NodeSetup]) -> SharedAdmission {
-    let mut view = view_of(&member(1).with_max_protocol(3));
+    let mut view = view_of(&member(1));
     for setup in peers {
         let peer = view.peer_mut(NodeId(setup.id));
         peer.contact = Some(call_from(setup));
@@ -100,13 +99,13 @@ fn a_connected_members_address_is_wrong_after_two_unanswered_probes() {
 }
 
 #[test]
-fn a_new_caller_extends_the_wait_for_answers_and_is_later_forgotten() {
+fn a_new_caller_delays_changes_of_members_and_is_later_forgotten() {
     let view = view_of(&restored_node(1, 5));
     let mut siblings = Siblings::new(&view, STARTUP_WAIT_TICKS);
     siblings.on_handshake(&call_from(&restored_node(2, 5)), &view, 50);
-    assert_eq!(siblings.update_wait(&view, 249), SiblingWait::Answers);
+    (1..=3).for_each(|id| siblings.on_seed_answered(&address(id)));
+    assert_eq!(siblings.update_wait(&view, 249), SiblingWait::Nothing);
     assert!(siblings.delays_change(&view, 249));
-    assert_eq!(siblings.update_wait(&view, 250), SiblingWait::Nothing);
     assert!(!siblings.delays_change(&view, 250));
 
     siblings.expire(&view, 549);
@@ -125,6 +124,7 @@ fn a_seed_with_the_own_id_is_probed_once_and_only_a_twin_outlasts_the_startup_wa
         assert!(siblings.begin_same_id_probe(&address(2)));
         assert!(!siblings.begin_same_id_probe(&address(2)));
 
+        siblings.on_seed_answered(&address(3));
         let found = AddressProbeResult::Node { incarnation: incarnation(1), cluster_id: Some(cluster) };
         siblings.on_same_id_probe(&address(2), &found, &view);
         assert_eq!(siblings.update_wait(&view, STARTUP_WAIT_TICKS), wait);
@@ -160,16 +160,15 @@ fn an_outranked_node_stops_once_it_is_dialled_and_gives_way_only_if_nothing_is_l
 
 #[test]
 fn commit_marks_advance_although_the_disk_always_lags() {
-    let view = view_of(&member(1));
     let mut marks = CommitMarkTracker::new(None);
     for (applied, durable, due) in
         [(100, 95, None), (110, 99, None), (120, 115, Some(100)), (120, 120, Some(120)), (120, 120, None)]
     {
         marks.on_applied(&Entry::new(Position::new(applied, 1), no_op_payload()), Term(1));
-        assert_eq!(marks.take_due(false, Index(durable), &view).map(|mark| mark.position.index.0), due);
+        assert_eq!(marks.take_due(false, Index(durable)).map(|mark| mark.position.index.0), due);
     }
     assert!(marks.is_latest_mark_stored());
-    assert!(marks.take_due(true, Index(120), &view).is_some());
+    assert!(marks.take_due(true, Index(120)).is_some());
 }
 
 #[test]
@@ -180,13 +179,5 @@ fn a_commit_mark_binds_only_leaders_from_its_term_on() {
     for (term, is_bound) in [(Term(2), false), (Term(3), true)] {
         assert_eq!(marks.must_hold(NodeId(2), &heartbeat(term), &view), is_bound);
         assert_eq!(marks.reason_to_fence(NodeId(2), term, mark, &view).is_some(), is_bound);
-    }
-}
-
-#[test]
-fn a_member_holds_the_version_only_if_no_other_does() {
-    for (protocol, holder) in [(3, Some(NodeId(2))), (2, None)] {
-        let view = connected_to(&[member(2), member(3).with_max_protocol(protocol)]);
-        assert_eq!(view.version_holder(&view.log.newest), holder);
     }
 }

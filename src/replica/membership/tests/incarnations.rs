@@ -9,7 +9,7 @@ const THREE: NodeId = NodeId(3);
 /// Node `id`, whose configuration is from log index `index`, and has node 3 on the data directory `third_disk`.
 fn member(id: u64, third_disk: u8, index: u64) -> NodeSetup {
     let configuration = configuration_with_disks(CLUSTER_A, &[(1, 1), (2, 2), (3, third_disk)]);
-    NodeSetup { snapshot: Position::new(index, 1), ..NodeSetup::at_version_2(id, configuration) }
+    NodeSetup { snapshot: Position::new(index, 1), ..NodeSetup::with_snapshot(id, configuration) }
 }
 
 /// Node 3 on the data directory `on`, which was added at log index `index`.
@@ -94,7 +94,7 @@ fn an_empty_node_prefers_the_data_directory_that_has_added_it() {
         let learner =
             Member { disk: disk(7), role: Role::Joining { replacing: None }, address: Some(address(1)) };
         configuration.members.insert(NodeId(1), learner);
-        let leader = NodeSetup::at_version_2(3, configuration).on_disk(4);
+        let leader = NodeSetup::with_snapshot(3, configuration).on_disk(4);
         check_prefers(&node, &leader, &third(3, 5));
         check_prefers(&node, &leader, &NodeSetup::joiner(3).on_disk(9));
     }

@@ -96,23 +96,37 @@ fn a_restored_sole_voter_waits_for_answers_before_its_first_tick() {
     assert_eq!(node.admission().sibling_wait(), SiblingWait::Answers);
 }
 
+/// The same backup may have been restored at a silent address, and have taken writes there.
 #[test]
-fn a_restored_node_serves_once_all_its_addresses_have_answered_or_its_wait_is_over() {
+fn a_restored_node_without_writes_serves_only_once_all_other_addresses_have_answered() {
+    let with_peers = NodeSetup { joins: false, ..restored_node(1, 5) }.with_peers(1..=3);
+    for setup in [restored_node(1, 5), with_peers] {
+        let mut node = start_as_leader(&setup);
+        node.deliver_event(PeerEvent::SeedAnswered(address(2)));
+        node.tick(100_000);
+        assert_eq!(outcome(&node), Waits);
+        let reason = node.membership.reason_not_in_cluster(&node.raft).unwrap();
+        assert!(reason.contains("until a node answers at 127.0.0.1:7003,"), "{reason}");
+
+        node.deliver_event(PeerEvent::SeedAnswered(address(3)));
+        assert_eq!(outcome(&node), Serves);
+    }
+    assert_eq!(outcome(&start_as_leader(&NodeSetup { joins: false, ..restored_node(1, 5) })), Serves);
+}
+
+#[test]
+fn a_restored_node_with_writes_serves_once_all_its_addresses_have_answered_or_its_wait_is_over() {
     let mut node = start_as_leader(&with_own_writes(restored_node(1, 5)));
     (1..=2).for_each(|id| node.deliver_event(PeerEvent::SeedAnswered(address(id))));
     assert_eq!(outcome(&node), Waits);
-    assert!(
-        node.membership.reason_not_in_cluster(&node.raft).unwrap().contains("an answer from 127.0.0.1:7003,")
-    );
     node.deliver_event(PeerEvent::SeedAnswered(address(3)));
     assert_eq!(outcome(&node), Serves);
 
-    let mut node = start_as_leader(&NodeSetup { joins: false, ..restored_node(1, 5) }.with_peers(1..=3));
+    let mut node = start_as_leader(&with_own_writes(restored_node(1, 5)));
     node.tick(u64::from(2 * ELECTION_TICKS) - 2);
     assert_eq!(outcome(&node), Waits);
     node.tick(1);
     assert_eq!(outcome(&node), Serves);
-    assert_eq!(outcome(&start_as_leader(&NodeSetup { joins: false, ..restored_node(1, 5) })), Serves);
 }
 
 #[test]
@@ -188,23 +202,7 @@ fn a_restored_node_yields_to_another_restore_only_if_no_data_is_lost() {
 }
 
 #[test]
-fn a_restored_node_keeps_waiting_for_an_offline_restored_node_of_release_0_3() {
-    let mut node = start_as_leader(&restored_node(1, 5));
-    let mut handshake = start_as_leader(&restored_node(2, 5))
-        .admission()
-        .handshake_for(NodeId(1), address(1).socket().unwrap());
-    handshake.hello.bootstrap = [0; 32];
-    node.tick(200);
-    for dialled_address in [None, Some(address(2))] {
-        node.check_and_report(PeerHandshake { dialled_address, ..node.inbound_handshake(handshake.clone()) })
-            .unwrap_err();
-    }
-    node.tick(1_000);
-    assert_eq!(outcome(&node), Waits);
-}
-
-#[test]
-fn a_restored_node_keeps_waiting_for_an_offline_restored_node_that_has_served_clients() {
+fn a_restored_node_keeps_waiting_for_a_sibling_that_has_fallen_silent() {
     let served = |setup| with_lineage(setup, |lineage| lineage.has_served = true);
     let (serving, newer) =
         (served(with_own_writes(restored_node(1, 5))), served(with_own_writes(restored_node(2, 6))));
@@ -213,14 +211,18 @@ fn a_restored_node_keeps_waiting_for_an_offline_restored_node_that_has_served_cl
         [(&restored_node(2, 5), false, Waits), (&newer, false, Waits), (&newer, true, Serves)]
     {
         let (mut node, other) = (start_as_leader(ours), start_as_leader(&serving));
+        (1..=3).for_each(|id| node.deliver_event(PeerEvent::SeedAnswered(address(id))));
         assert!(node.dial(&other).is_some() && (!calls || node.accept(&other).is_some()));
         node.tick(1_000);
         assert_eq!(outcome(&node), expected);
     }
     let mut node = start_as_leader(&restored_node(2, 5));
+    (1..=3).for_each(|id| node.deliver_event(PeerEvent::SeedAnswered(address(id))));
     assert!(node.dial(&start_as_leader(&restored_node(1, 5))).is_some());
     node.tick(1_000);
-    assert_eq!(outcome(&node), Serves, "one that has never served is forgotten");
+    assert_eq!(outcome(&node), Waits, "one that has never served may begin to serve");
+    node.deliver_event(PeerEvent::SeedAnswered(address(1)));
+    assert_eq!(outcome(&node), Serves, "an empty node has taken its place");
 }
 
 #[test]
@@ -234,7 +236,7 @@ fn a_restored_node_with_writes_keeps_serving_beside_an_unrelated_restored_cluste
     check_outcomes(&restored_node(2, 5), &of(Some(CLUSTER_B), 1), [Serves, Serves, Waits]);
     check_outcomes(&with_own_writes(restored_node(2, 5)), &of(Some(CLUSTER_B), 1), [Serves, Serves, Serves]);
     // What is left of the cluster that this one was restored from.
-    let parent = NodeSetup::at_version_2(
+    let parent = NodeSetup::with_snapshot(
         1,
         Configuration {
             era: 1,
@@ -267,31 +269,23 @@ fn a_restored_node_yields_to_a_larger_restored_cluster_only_once_that_has_a_lead
 }
 
 #[test]
-fn a_restored_sole_voter_sends_its_parent_cluster_id_only_on_inbound_connections() {
-    let (admission, socket) = (restored_node(2, 5).admission(), address(1).socket().unwrap());
-    let handshake =
-        [admission.handshake_for(NodeId(1), socket), admission.outbound_handshake_for(NodeId(1), socket)];
-    assert_eq!(handshake.map(|handshake| handshake.extension.unwrap().parent_id), [Some(CLUSTER_A), None]);
-}
-
-#[test]
 fn an_empty_node_prefers_the_cluster_that_it_dialled_to_any_inbound_peer() {
     let (trial, stranger) = (
         restored_node(1, 5).copied_elsewhere().start(),
-        NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_B, &[(1, 7), (3, 7)])).on_disk(7),
+        NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_B, &[(1, 7), (3, 7)])).on_disk(7),
     );
     let mut node = NodeSetup::joiner(3).on_disk(9).start();
     assert_eq!(node.accept(&trial), Some(HandshakeRefusalCause::Uninvited));
     assert!(node.effects.files.is_empty());
     assert_eq!(node.accept(&stranger.start()), None);
     assert_eq!(
-        node.dial(&NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
+        node.dial(&NodeSetup::with_snapshot(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
         None
     );
     assert_eq!(node.effects.disconnected, [NodeId(1)]);
     assert_eq!(node.accept(&stranger.start()), Some(HandshakeRefusalCause::OtherCluster));
     assert_eq!(
-        node.accept(&NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
+        node.accept(&NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
         None
     );
 }

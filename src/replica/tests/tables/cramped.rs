@@ -7,8 +7,16 @@ use crate::replica::tables::intake::RefusedSnapshot;
 /// The tombstone of a key takes a tenth of a tree.
 const KEY_BYTES: usize = TREE_BYTES / 10 - 64;
 
+/// Returns text that a table cannot compress.
+fn noise(seed: usize, length: usize) -> String {
+    let word = |at: usize| {
+        format!("{:08x}", crc32fast::hash(format!("{seed} {at}").as_bytes()).wrapping_mul(0x9E37_79B9))
+    };
+    (0..).flat_map(|at| word(at).into_bytes()).take(length).map(char::from).collect()
+}
+
 fn long_key(number: usize) -> String {
-    format!("doc/{number:03}{}", "x".repeat(KEY_BYTES - 7))
+    format!("doc/{number:03}{}", noise(number, KEY_BYTES - 7))
 }
 
 impl TableCluster {
@@ -16,7 +24,7 @@ impl TableCluster {
     fn crowd(mut self, count: usize, ttl: Option<Duration>, free: u64) -> Self {
         self.transact(Transaction::new().clear(Keys::prefix("z"))).unwrap();
         for number in 0..count {
-            let value = "v".repeat(1_000);
+            let value = noise(count + number, 1_000);
             let put = match ttl {
                 Some(ttl) => {
                     Transaction::new().put_for(long_key(number), value, ttl + ttl * number as u32 / 100)
@@ -25,7 +33,7 @@ impl TableCluster {
             };
             self.transact(put).unwrap();
         }
-        self.transact(Transaction::new().put("doc/last", "x".repeat(TREE_BYTES))).unwrap();
+        self.transact(Transaction::new().put("doc/last", noise(2 * count, TREE_BYTES))).unwrap();
 
         for (at, (disk, dir)) in self.disks.iter().enumerate() {
             // No log runs here to delete the replaced snapshots, whose space a sweep would add to `free`.

@@ -76,8 +76,7 @@ fn two_damaged_members_go_on_acknowledging_and_keep_the_entries_after_their_snap
 fn a_snapshot_below_the_applied_index_does_not_repair_a_damaged_member() {
     let adjust =
         |config| ReplicaConfig { tables: small_table_sizes(), scrub_period: Some(Duration::MAX), ..config };
-    let mut cluster =
-        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let mut cluster = TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, adjust));
     let [follower, _] = cluster.followers();
     cluster.damage_table(follower);
     cluster.run_ticks_with_reports(20);
@@ -103,8 +102,7 @@ fn a_snapshot_below_the_applied_index_does_not_repair_a_damaged_member() {
 #[test]
 fn a_member_that_cannot_be_repaired_stops_when_a_read_needs_a_damaged_block() {
     let adjust = |config| ReplicaConfig { tables: small_table_sizes(), repair_enabled: false, ..config };
-    let mut cluster =
-        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let mut cluster = TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, adjust));
     let [follower, _] = cluster.followers();
     cluster.flip_value_bit(follower, UNCACHED_KEY);
     cluster.cluster.send_request(follower, RequestBody::Stale(Query::Get { key: UNCACHED_KEY.into() }));
@@ -214,8 +212,7 @@ fn a_merge_that_finds_a_damaged_table_starts_a_repair() {
         tables: TableSizeLimits { slack_bytes: 0, ..small_table_sizes() },
         ..config
     };
-    let mut cluster =
-        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let mut cluster = TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, adjust));
     let [follower, _] = cluster.followers();
     cluster.flip_value_bit(follower, "k07");
     for _ in 0..4 {

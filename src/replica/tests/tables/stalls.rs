@@ -104,7 +104,7 @@ fn a_sole_node_without_space_for_a_table_applies_its_whole_log_and_refuses_write
 
 #[test]
 fn followers_without_space_for_a_table_say_so_and_stop_the_writes_once_the_rest_are_no_quorum() {
-    let mut cluster = TableCluster::of_three_at(Version::V6);
+    let mut cluster = TableCluster::of_three();
     let [first, second] = cluster.followers();
 
     cluster.refuse_flush(first);
@@ -125,7 +125,7 @@ fn followers_without_space_for_a_table_say_so_and_stop_the_writes_once_the_rest_
 
 #[test]
 fn a_leader_without_space_to_apply_its_log_hands_over_to_a_member_that_can_serve() {
-    let mut cluster = TableCluster::of_three_at(Version::V6);
+    let mut cluster = TableCluster::of_three();
     let [full, _] = cluster.followers();
     cluster.refuse_flush(full);
     cluster.fill_trees_with_reports(10);
@@ -147,7 +147,7 @@ fn a_leader_without_space_to_apply_its_log_hands_over_to_a_member_that_can_serve
 
 #[test]
 fn a_follower_that_applies_nothing_counts_as_failed_until_it_goes_on() {
-    let mut cluster = TableCluster::of_three_at(Version::V6);
+    let mut cluster = TableCluster::of_three();
     let [follower, _] = cluster.followers();
     cluster.write(put(UNCACHED_KEY, "new"));
     cluster.cluster.run_ticks(10);

@@ -12,8 +12,7 @@ fn a_follower_that_lags_by_a_few_tables_is_sent_the_log() {
         tables: TableSizeLimits { trailing_bytes: 1 << 20, ..small_table_sizes() },
         ..config
     };
-    let mut cluster =
-        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let mut cluster = TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, adjust));
     let (leader, follower) = (cluster.leader, (cluster.leader + 1) % 3);
     cluster.cluster.partitioned = vec![follower];
     cluster.fill_tree();
@@ -179,8 +178,7 @@ fn a_leader_keeps_all_tombstones_while_it_streams_a_snapshot() {
         tables: TableSizeLimits { slack_bytes: 0, ..small_table_sizes() },
         ..config
     };
-    let mut cluster =
-        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let mut cluster = TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, adjust));
     cluster.make_follower_lag();
     cluster.cluster.partitioned.clear();
     cluster.run_ticks_with_reports(200);

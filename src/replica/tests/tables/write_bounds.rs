@@ -52,29 +52,3 @@ fn with_tables_a_log_entry_holds_at_most_16_range_deletes() {
     );
     assert_eq!(sent_spans(&cluster), [16, 4]);
 }
-
-#[test]
-fn a_map_with_tables_that_would_fit_in_memory_may_have_ttls_on_most_keys() {
-    let adjust = |config| ReplicaConfig {
-        tables: TableSizeLimits { ttl_bytes: 20_000, ..small_table_sizes() },
-        ..config
-    };
-    let mut cluster =
-        TableCluster::from_cluster(members::cluster_with_config(MAX_RAFT_STATE, [Version::V4; 3], adjust));
-    let is_taken = |number: &u64| {
-        let transaction = Transaction::new().put_for(format!("zz{number:03}"), "", Duration::from_secs(60));
-        cluster.sequence += 1;
-        let id =
-            RequestId { session: cluster.session, sequence: cluster.sequence, acked_below: cluster.sequence };
-        let request =
-            cluster.cluster.send_request(cluster.leader, RequestBody::Transact(Transact { id, transaction }));
-        cluster.run_ticks_and_jobs(2);
-        match cluster.take_response(request).expect("the request has a response") {
-            Err(Refusal::AtQuota { .. }) => false,
-            response => response.map(|_| true).unwrap(),
-        }
-    };
-    assert!((0..1_000).take_while(is_taken).count() < 1_000);
-    let map = cluster.replica(cluster.leader).map();
-    assert!(map.ttl_bytes() > 20_000 && map.footprint() < 40_500, "{} {}", map.ttl_bytes(), map.footprint());
-}

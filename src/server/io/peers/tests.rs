@@ -116,25 +116,22 @@ async fn a_stopping_node_does_not_call_a_note_malformed() {
     assert_eq!(input.event(frame), Ok(()));
 }
 
-/// The node would be sent the same snapshot repeatedly until the upgrade is over.
-#[tokio::test]
-async fn an_empty_node_refuses_a_snapshot_from_a_member_of_protocol_1() {
-    let (offer, _) = offered_snapshot();
+/// Members of releases up to 0.2.0 send a hello alone.
+#[test]
+fn a_hello_of_an_old_protocol_without_an_extension_is_refused_with_both_versions() {
     let input = peer_input(&ModelFs::new(9));
-    input.shared.set_admission(&NodeSetup::empty(1).admission());
-    for (protocol_max, taken) in [(1, false), (2, true)] {
-        let hello =
-            NodeSetup::at_version_1(2).with_max_protocol(protocol_max).admission().hello_for(NodeId(1));
-        input.connected(2, ([127, 0, 0, 1], 7002).into(), hello.encode().unwrap());
-        assert_eq!(input.snapshot(offer.clone()).is_ok(), taken, "protocol {protocol_max}");
-    }
+    let mut hello = NodeSetup::at_version_1(2).admission().hello_for(NodeId(1));
+    hello.protocol_max = crate::raft::Version::V2;
+    let refusal = input.check_hello(2, &hello.encode().unwrap()).unwrap_err();
+    assert!(refusal.contains("protocol 2 at most") && refusal.contains("needs protocol 6"), "{refusal}");
 }
 
 /// Only the replica can fence the node, and no connection follows that would tell it.
 #[test]
 fn a_refused_handshake_is_reported_to_the_replica() {
     let input = peer_input(&ModelFs::new(10));
-    let hello = NodeSetup::at_version_1(2).admission().hello_for(NodeId(1)).encode().unwrap();
+    let socket = ([127, 0, 0, 1], 7001).into();
+    let hello = NodeSetup::at_version_1(2).admission().handshake_for(NodeId(1), socket).encode().unwrap();
     assert_eq!(input.check_hello(2, &hello), Ok(()));
     assert!(input.check_hello(2, &hello[1..]).is_err());
     assert!(input.check_hello(3, &hello).is_err());
