@@ -375,11 +375,10 @@ impl Replica {
         self.recovered_last_index <= self.map.applied_index()
     }
 
-    /// Returns the refusal that redirects a client to the leader. A restored node that waits, and so is the only voter,
-    /// says what for.
+    /// Returns the refusal that redirects a client to the leader. A node that waits for an operator says what for.
     fn not_leader_refusal(&self) -> Refusal {
-        match self.membership.describe_wait_after_restore() {
-            Some(why) => Refusal::NotServing { leader: None, why: why.into() },
+        match self.membership.describe_wait_for_operator(&self.raft) {
+            Some(why) => Refusal::NotServing { leader: None, why },
             None => Refusal::NotLeader { leader: self.other_leader() },
         }
     }

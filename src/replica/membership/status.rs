@@ -13,7 +13,7 @@ use raftmap_storage::types::NodeId;
 use super::{HandshakeRefusalCause, Membership};
 use crate::raft::Raft;
 use crate::raft::membership::request::JoinerWantedRole;
-use crate::wire::cluster::ClusterInfo;
+use crate::wire::cluster::{BootstrapState, ClusterInfo};
 use crate::wire::roster::RosterReport;
 
 /// Why a leader serves no client yet.
@@ -40,9 +40,17 @@ impl Membership {
         awaits_id.then_some(NotServing::NoClusterId)
     }
 
-    /// Describes what a restored node waits for before it serves. Returns `None` for any other node.
-    pub fn describe_wait_after_restore(&self) -> Option<&str> {
-        self.siblings.wait_message()
+    /// Describes the operator's step without which no leader will serve this node's clients: `init` for a new node, or
+    /// the start of the other members for a restored one. Returns `None` for any other node.
+    pub fn describe_wait_for_operator(&self, raft: &Raft) -> Option<String> {
+        if self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
+            return Some(format!(
+                "node {} has no log, and has found no cluster: if the cluster is new, run `admin::init` once; otherwise start \
+                 its members, with their own data directories",
+                self.node_id()
+            ));
+        }
+        self.siblings.wait_message().map(String::from)
     }
 
     /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.

@@ -146,7 +146,7 @@ fn a_log_of_cluster_version_1_takes_writes_only_once_all_voters_have_answered_an
 
 /// Its cluster may allow more than the defaults that it has until then.
 #[test]
-fn a_node_with_an_empty_log_refuses_a_large_write_as_not_leader_instead_of_too_large() {
+fn a_node_with_an_empty_log_asks_for_init_instead_of_calling_a_write_too_large() {
     let mut cluster = TestCluster::unstarted(vec![empty_node(1, 1)]);
     let (session, key, value) = (SessionId(1), Bytes::from(vec![b'k'; 5_000]), Bytes::new());
     let transaction = Transaction::new().put(key.clone(), "");
@@ -160,7 +160,11 @@ fn a_node_with_an_empty_log_refuses_a_large_write_as_not_leader_instead_of_too_l
             transaction,
         }),
     ] {
-        assert_eq!(cluster.call(0, request), Err(Refusal::NotLeader { leader: None }));
+        let refusal = cluster.call(0, request);
+        assert!(
+            matches!(&refusal, Err(Refusal::NotServing { why, .. }) if why.contains("`admin::init`")),
+            "{refusal:?}"
+        );
     }
 }
 
@@ -216,7 +220,10 @@ fn a_member_with_a_new_disk_gets_a_snapshot_and_votes_again() {
     assert!(matches!(refusal, Err(Refusal::AdminRequest(AdminError::Taken { .. }))), "{refusal:?}");
     cluster.run_ticks(1_000);
     let refusal = cluster.call(lost, RequestBody::Stale(get_query()));
-    assert!(matches!(refusal, Err(Refusal::NotLeader { .. })), "its log is still empty: {refusal:?}");
+    assert!(
+        matches!(refusal, Err(Refusal::NotLeader { .. } | Refusal::NotServing { .. })),
+        "its log is still empty: {refusal:?}"
+    );
     let mut rounds = 0;
     while !cluster.nodes[leader].0.raft().configuration().has_vote(cluster.incarnation(lost)) {
         let _under_way = cluster.call(leader, join.clone());
