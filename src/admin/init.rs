@@ -330,8 +330,7 @@ impl ClusterInitRun<'_> {
         self.detours.get(listed).unwrap_or(listed)
     }
 
-    /// Asks all listed nodes at once which cluster they belong to, and returns the answers by node id. Fails if a node is
-    /// too old to take part in `init`.
+    /// Asks all listed nodes at once which cluster they belong to, and returns the answers by node id.
     async fn request_cluster_infos(
         &mut self,
         members: &[(u64, Address)],

@@ -115,7 +115,7 @@ pub enum Error {
     /// The server rejected the request as invalid: a bug, or a server of another version.
     #[error("refused: {0}")]
     Protocol(String),
-    /// Some members are too old for the request. Upgrade them, or wait until the upgrade is final.
+    /// Some members are too old for the request. Upgrade them.
     #[error("this cluster cannot do that yet: {0}")]
     Unsupported(String),
     /// The transaction was aborted: its conditions were met, but a step failed. Nothing has changed.
@@ -533,9 +533,6 @@ impl From<Refusal> for Error {
             Refusal::AdminRequest(AdminError::NotLeader { .. }) => Self::NoLeader,
             Refusal::AdminRequest(AdminError::UnderWay { waits_for }) => {
                 Self::Unsupported(format!("waiting for {waits_for}"))
-            }
-            Refusal::AdminRequest(AdminError::Older { ids }) if ids.is_empty() => {
-                Self::Unsupported("a member is too old, upgrade all members".into())
             }
             Refusal::AdminRequest(AdminError::Older { ids }) => {
                 let ids = ids.iter().map(|id| id.0).collect::<Vec<_>>();

@@ -61,7 +61,7 @@ pub enum MemberError {
     LastVoter,
     /// Some members run a version that does not support the request. Upgrade them.
     #[error(
-        "nothing was changed: membership changes need a newer version: upgrade node {} first, or remove `NodeOptions::max_protocol` 1",
+        "nothing was changed: the cluster needs a newer version: upgrade node {} first",
         ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
     )]
     Older {

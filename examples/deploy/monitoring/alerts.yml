@@ -153,7 +153,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is the only voter, and has other nodes' addresses"
-          description: "Every write is on one disk only. `raftmap status` shows why the others do not vote."
+          description: "The map is on one disk only. `raftmap status` shows why the others do not vote."
 
       - alert: RaftmapMemberDown
         expr: up{job="raftmap"} == 0

@@ -19,7 +19,7 @@ impl Membership {
         if before.is_some_and(|before| version > before) {
             tracing::info!(
                 target: "raftmap::node::core::membership::downgrade",
-                "the cluster version has risen to {version}, which cannot be undone: no member can go back to a release that lacks it"
+                "the cluster version has risen to {version}, which cannot be undone"
             );
         }
     }
