@@ -6,14 +6,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::kv::StateMachine;
 use raftmap::raft::Version;
-use raftmap::raft::entry::BootstrapEntry;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::raft::{PersistedRaftState, Raft};
 use raftmap::replica::membership::{
-    LocalHandshake, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
+    LocalHandshake, Membership, MembershipSettings, NewCluster, PeerAdmission, RecoveredMembership,
 };
 use raftmap::settings::{Limits, Timing};
 use raftmap::wire::handshake::{Handshake, NodeProcess};
@@ -172,7 +170,7 @@ fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 fn hellos(mut input: Input<'_>) {
     let ours = MemberHello {
         protocol_min: Version(input.below(4) as u32),
-        protocol_max: Version(input.below(4) as u32),
+        protocol_max: Version(Version::OLDEST_RUNNING.0 + input.below(4) as u32),
         features: input.number(),
         cluster: ClusterId([input.byte(); 16]),
         node: NodeId(input.number()),
@@ -205,23 +203,23 @@ fn hellos(mut input: Input<'_>) {
     assert_eq!(MemberHello::decode(&bytes).as_ref(), Ok(&theirs));
     let admission = admission(&ours, authenticated);
     let ours = admission.hello_for(authenticated);
-    let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min > Version::V1;
-    let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
+    let speak = theirs.protocol_min <= ours.protocol_max
+        && ours.protocol_min.max(Version::OLDEST_RUNNING) <= theirs.protocol_max;
     // If both hellos carry the origin of their log, the origins must match. If neither does, the bootstrap entries must match,
-    // unless one of the nodes can only join.
+    // unless one of the logs is empty.
     let same_log = match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
         (Some(ours), Some(theirs)) => ours == theirs,
-        (None, None) => differs & 2 == 0 || only_joins(&ours) || only_joins(&theirs),
+        (None, None) => differs & 2 == 0 || !ours.has_log() || !theirs.has_log(),
         _ => true,
     };
     let welcome = theirs.node == authenticated && differs & 5 == 0 && same_log && speak;
-    let handshake = Handshake { hello: theirs.clone(), extension: None };
-    let refused = admission.check_new_connection(&admission.wrap_peer_handshake(
-        authenticated,
-        ([127, 0, 0, 1], 1).into(),
-        None,
-        handshake,
-    ));
+
+    // Without a cluster id in the extension, the hello decides.
+    let socket = SocketAddr::from(([127, 0, 0, 1], 1));
+    let mut handshake = Handshake { hello: theirs.clone(), ..admission.handshake_for(authenticated, socket) };
+    handshake.extension.cluster_id = None;
+    let contact = admission.wrap_peer_handshake(authenticated, socket, Some(socket.into()), handshake);
+    let refused = admission.check_new_connection(&contact);
     assert_eq!(refused.is_ok(), welcome, "{refused:?}: {ours:?} meets {theirs:?}");
 }
 
@@ -251,21 +249,9 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
         listed: [].into(),
         dir: String::new(),
         wanted_role: JoinerWantedRole::Copy,
-        bootstrap: BootstrapEntry {
-            cluster: hello.cluster,
-            voters: [hello.node].into(),
-            limits: Default::default(),
-        },
-        wait_unit_ticks: 1,
+        new_cluster: NewCluster { id: ClusterUuid::from_bytes([1; 16]), limits: Default::default() },
+        is_standalone: false,
         startup_wait_ticks: 100,
-        random_cluster_id: ClusterUuid::from_bytes([1; 16]),
     };
-    Membership::new(
-        settings,
-        RecoveredMembership::default(),
-        &mut raft,
-        &StateMachine::new(Limits::default()),
-    )
-    .admission()
-    .clone()
+    Membership::new(settings, RecoveredMembership::default(), &mut raft).admission().clone()
 }

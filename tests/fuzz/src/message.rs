@@ -66,9 +66,8 @@ fn read(kind: u8, bytes: &[u8]) {
             check(bytes, 2, MemberHello::decode, MemberHello::encode, |hello| {
                 assert!(hello.settings_text.len() < bytes.len())
             });
-            check(bytes, 2, Handshake::decode, Handshake::encode, |handshake| {
-                // `MemberHello::decode`, which released versions use, accepts exactly the handshakes without an extension.
-                assert_eq!(MemberHello::decode(bytes).is_ok(), handshake.extension.is_none());
+            check(bytes, 2, Handshake::decode, Handshake::encode, |_| {
+                assert!(MemberHello::decode(bytes).is_err(), "a handshake has an extension");
             });
         }
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
