@@ -121,16 +121,9 @@ fn an_idle_link_stays_open_and_costs_few_datagrams() {
 }
 
 #[test]
-fn a_new_hello_and_a_shutdown_take_effect_at_once() {
+fn a_shutdown_takes_effect_at_once() {
     let runtime = runtime();
     let (one, two) = pair_with_default_limits(&runtime);
-    for node in [&one, &two] {
-        assert_duration_between((0, 500), || {
-            node.peers.reconnect_all_peers();
-            assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
-            assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
-        });
-    }
     assert_duration_between((0, 1_100), || {
         assert_duration_between((0, 900), || runtime.block_on(two.peers.shutdown()));
         one.expect_disconnected();

@@ -7,15 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
+use quinn::{Connection, ConnectionError, Endpoint, RecvStream, TransportErrorCode};
 use raftmap_net::{frame, identity};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use support::{eventually, within_deadline};
 
-/// The protocol of members of versions 0.1.0 and 0.2.0.
-pub(crate) const PEER_ALPN: &[u8] = b"raftmap-peer/1";
-pub(crate) const EXTENDED_PEER: &[u8] = b"raftmap-peer/2";
+pub(crate) const PEER_ALPN: &[u8] = b"raftmap-peer/2";
 pub(crate) const CLIENT_ALPN: &[u8] = b"raftmap-client/1";
 pub(crate) const HELLO: u8 = 1;
 pub(crate) const REQUEST: u8 = 2;
@@ -147,4 +145,14 @@ pub(crate) fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = frame::header(kind, &[Bytes::copy_from_slice(payload)]).unwrap().to_vec();
     bytes.extend_from_slice(payload);
     bytes
+}
+
+/// The next frame's kind and payload; `None` where the stream has ended.
+pub(crate) async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
+    let mut header = [0; 16];
+    recv.read_exact(&mut header).await.ok()?;
+    let length = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
+    let mut payload = vec![0; length as usize];
+    recv.read_exact(&mut payload).await.ok()?;
+    Some((header[5], payload))
 }

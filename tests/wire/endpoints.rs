@@ -34,7 +34,6 @@ pub(crate) type SnapshotAcceptor = Box<dyn Fn(SnapshotOffer) -> Result<SnapshotA
 /// A peer handler that passes events on, and whose answers a test may choose.
 pub(crate) struct TestHandler {
     hello: Bytes,
-    extended_hello: Option<Bytes>,
     /// Every hello that it was asked to check.
     pub(crate) checked_hellos: Mutex<Vec<(u64, Bytes, Option<String>)>>,
     pub(crate) seeks_peers: AtomicBool,
@@ -47,12 +46,8 @@ pub(crate) struct TestHandler {
 }
 
 impl PeerHandler for TestHandler {
-    fn hello(&self, _: u64) -> Bytes {
+    fn hello(&self, _: u64, _: SocketAddr) -> Bytes {
         self.hello.clone()
-    }
-
-    fn extended_hello(&self, peer: u64, _: SocketAddr) -> Bytes {
-        self.extended_hello.clone().unwrap_or_else(|| self.hello(peer))
     }
 
     fn seeks_peers(&self) -> bool {
@@ -162,7 +157,7 @@ pub(crate) struct TransportPlan {
     pub(crate) listen: SocketAddr,
     pub(crate) peers: BTreeMap<u64, SocketAddr>,
     pub(crate) limits: TransportLimits,
-    pub(crate) extended_hello: Option<Bytes>,
+    pub(crate) hello: Bytes,
     pub(crate) refuse_hello: Option<String>,
     pub(crate) refuse_rivals: Option<String>,
     pub(crate) snapshot: SnapshotAcceptor,
@@ -171,11 +166,11 @@ pub(crate) struct TransportPlan {
 impl TransportPlan {
     pub(crate) fn new(identity: Identity, listen: SocketAddr, peers: &[(u64, SocketAddr)]) -> Self {
         TransportPlan {
+            hello: format!("hello from {}", identity.role()).into(),
             identity,
             listen,
             peers: peers.iter().copied().collect(),
             limits: limits_without_timeouts(),
-            extended_hello: None,
             refuse_hello: None,
             refuse_rivals: None,
             snapshot: Box::new(|_| Err("no snapshots here".into())),
@@ -187,8 +182,7 @@ impl TransportPlan {
         let (dead_in, dead) = channel();
         let (rivals_in, rivals) = channel();
         let node = Arc::new(TestHandler {
-            hello: format!("hello from {}", self.identity.role()).into(),
-            extended_hello: self.extended_hello,
+            hello: self.hello,
             checked_hellos: Mutex::default(),
             seeks_peers: AtomicBool::new(false),
             doubts_connections: AtomicBool::new(false),

@@ -115,7 +115,7 @@ fn the_other_addresses_of_a_connected_peer_are_dialled_only_while_the_handler_do
         let (runtime, authority) = (runtime(), Authority::new().unwrap());
         let [first, second] = ["first", "second"].map(|hello| {
             let mut plan = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]);
-            plan.extended_hello = Some(hello.into());
+            plan.hello = hello.into();
             plan.start(&runtime)
         });
         let one = TransportPlan::new(node_identity(&authority, 1), free_address(), &[(2, first.addr)])
@@ -154,7 +154,7 @@ fn both_sides_see_the_others_hello_before_either_refuses() {
     for (called, refusing) in [(2, 1), (2, 2), (3, 0)] {
         let start = |id, peers: &[(u64, SocketAddr)]| {
             let mut plan = TransportPlan::new(node_identity(&authority, id), free_address(), peers);
-            plan.extended_hello = Some(format!("more from {id}").into());
+            plan.hello = format!("more from {id}").into();
             plan.refuse_hello = (id == refusing).then(|| "another cluster".into());
             plan.start(&runtime)
         };

@@ -17,6 +17,7 @@ mod identity;
 mod initials;
 mod links;
 mod nodes;
+mod obsolete;
 mod peers;
 mod ports;
 mod protocols;

@@ -63,17 +63,6 @@ fn a_silent_peer_is_disconnected_after_the_idle_timeout() {
 }
 
 #[test]
-fn a_changed_hello_reconnects_the_peers_immediately() {
-    let runtime = runtime();
-    let (one, two) = connected_pair(&runtime, |_, _| {});
-    for node in [&one, &two] {
-        node.peers.reconnect_all_peers();
-        assert_eq!((one.expect_disconnected(), two.expect_disconnected()), (2, 1));
-        assert_eq!((one.expect_connected().0, two.expect_connected().0), (2, 1));
-    }
-}
-
-#[test]
 fn a_newer_connection_replaces_the_older_one_at_once() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]).start(&runtime);

@@ -18,7 +18,11 @@ pub(crate) struct ServerFixture {
 
 impl ServerFixture {
     pub(crate) fn new(change: impl FnOnce(&mut TransportPlan)) -> Self {
-        let (runtime, dir) = (runtime(), tempfile::tempdir().unwrap());
+        Self::on_runtime(runtime(), change)
+    }
+
+    pub(crate) fn on_runtime(runtime: Runtime, change: impl FnOnce(&mut TransportPlan)) -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
         new_cluster(&ca).unwrap();
         issue_client(&ca, "eve", &dir.path().join("eve")).unwrap();

@@ -9,10 +9,11 @@ use quinn::{Connection, Endpoint};
 use raftmap::net::{issue_client, issue_node, new_cluster};
 use raftmap::settings::Timing;
 use raftmap::storage::model::ModelFs;
-use raftmap::{Clerk, Node, NodeOptions};
-use support::{DEADLINE, Member, Nodes, WAIT_UNIT, pause};
+use raftmap::wire::handshake::Handshake;
+use raftmap::{Clerk, Node};
+use support::{DEADLINE, Member, Nodes, THREE_IDS, pause};
 
-use crate::bare::{self, load_credentials};
+use crate::bare::{self, HELLO, PEER_ALPN, frame, load_credentials, read_frame};
 
 /// Small segments: they are part of the heap here.
 const MAX_RAFT_STATE: u64 = 4 * 1024 * 1024;
@@ -23,6 +24,8 @@ pub(crate) struct Arena {
     pub(crate) nodes: Nodes,
     /// The attacks are what may hold these nodes up, not the machine's disk.
     pub(crate) disks: BTreeMap<u64, ModelFs>,
+    /// What each member that does not run has said of itself before it stopped.
+    pub(crate) last_handshakes: BTreeMap<u64, Handshake>,
     /// The attackers' port.
     pub(crate) endpoint: Endpoint,
 }
@@ -30,26 +33,47 @@ pub(crate) struct Arena {
 impl Arena {
     /// Three members, of which these run.
     pub(crate) async fn start(running: &[u64], timing: Timing) -> Self {
-        let disks = running.iter().map(|id| (*id, ModelFs::new(*id))).collect();
-        let mut arena = Self { nodes: Nodes::prepare(3), disks, endpoint: bare::endpoint() };
+        let disks = THREE_IDS.map(|id| (id, ModelFs::new(id))).into();
+        let mut arena = Self {
+            nodes: Nodes::prepare(3),
+            disks,
+            last_handshakes: BTreeMap::new(),
+            endpoint: bare::endpoint(),
+        };
         let ca = arena.path("ca");
         new_cluster(&ca).unwrap();
         issue_client(&ca, "eve", &arena.path("eve")).unwrap();
         for id in 1..=3 {
             issue_node(&ca, id, &arena.path(&format!("n{id}"))).unwrap();
         }
-        for id in running {
-            let mut config = arena.nodes.configs[id].clone();
+        for id in THREE_IDS {
+            let mut config = arena.nodes.configs[&id].clone();
             (config.dir, config.identity) = ("/model".into(), Some(arena.path(&format!("n{id}"))));
             (config.timing, config.max_raft_state) = (timing, Some(MAX_RAFT_STATE));
-            let options = NodeOptions::of(config);
-            // A majority bootstraps only after a wait for the others.
-            let options = if running.len() < 3 { options.wait_unit(WAIT_UNIT) } else { options };
-            let node = Node::start_on(arena.disks[id].clone(), options).await.unwrap();
-            arena.nodes.running.insert(*id, Member::from(node));
+            let node = Node::start_on(arena.disks[&id].clone(), config).await.unwrap();
+            arena.nodes.running.insert(id, Member::from(node));
+        }
+        arena.nodes.init().await;
+        arena.nodes.wait_all_applied().await;
+
+        for id in THREE_IDS.into_iter().filter(|id| !running.contains(id)) {
+            let handshake = arena.read_handshake(id, running[0]).await;
+            arena.last_handshakes.insert(id, handshake);
+            arena.nodes.shutdown(id).await;
         }
         arena.nodes.wait_all_applied().await;
         arena
+    }
+
+    /// The handshake that node `of` sends to node `to`. It does so even if it refuses the caller's hello.
+    async fn read_handshake(&self, of: u64, to: u64) -> Handshake {
+        let read = async |connection: &Connection| {
+            let (mut send, mut recv) = connection.open_bi().await.ok()?;
+            send.write_all(&frame(HELLO, b"")).await.ok()?;
+            read_frame(&mut recv).await
+        };
+        let (_, bytes) = self.exchange("a handshake", (&format!("n{to}"), PEER_ALPN, of), read).await;
+        Handshake::decode(&bytes).unwrap()
     }
 
     /// The directory of the authority `ca`, of the client `eve`, or of a node such as `n1`.

@@ -7,18 +7,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use raftmap::raft::Version;
-use raftmap::raft::{Append, AppendOutcome, Message, MessageBody};
+use raftmap::raft::{Append, AppendOutcome, Greeting, Message, MessageBody};
 use raftmap::wire::cluster::CommittedEntryFingerprint;
-use raftmap::wire::handshake::{Handshake, PeerNote};
+use raftmap::wire::handshake::{Handshake, HandshakeExtension, PeerNote};
 use raftmap::wire::hello::MemberHello;
-use raftmap::wire::{FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
+use raftmap::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 use support::{eventually, pause};
 
 use super::arena::Arena;
 use super::run_under_attack;
-use crate::bare::{EXTENDED_PEER, HELLO, PEER_ALPN, expect_close_reason, frame};
+use crate::bare::{HELLO, PEER_ALPN, expect_close_reason, frame, read_frame};
 
 const SNAPSHOT_OFFER: u8 = 4;
 const SNAPSHOT_ACCEPT: u8 = 5;
@@ -35,34 +35,12 @@ struct HostilePeer {
     log: Option<RecvStream>,
 }
 
-/// The next frame's kind and payload; `None` where the stream has ended.
-async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
-    let mut header = [0; 16];
-    recv.read_exact(&mut header).await.ok()?;
-    let length = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
-    let mut payload = vec![0; length as usize];
-    recv.read_exact(&mut payload).await.ok()?;
-    Some((header[5], payload))
-}
-
-/// The hello of node 1: that of the others, with its own id.
-fn valid_hello(arena: &Arena) -> MemberHello {
-    let cluster = raftmap::net::Identity::load(&arena.path("n1")).unwrap().cluster();
-    let members = (1..=3).map(NodeId).collect();
-    let limits = Bytes::from(raftmap::settings::Limits::default().encode().unwrap());
-    let bootstrap =
-        raftmap::raft::entry::BootstrapEntry { cluster: ClusterId(cluster.0), voters: members, limits };
-    MemberHello {
-        protocol_min: Version::V1,
-        protocol_max: Version::V1,
-        features: 0,
-        cluster: ClusterId(cluster.0),
-        node: NodeId(1),
-        disk: Default::default(),
-        boot: 1,
-        group: 0,
-        bootstrap: *blake3::hash(&bootstrap.encode().unwrap()).as_bytes(),
-        settings_text: "members 1, 2, 3".into(),
+/// The handshake of node 1 as it last ran, without what it knew of the receiver.
+fn valid_handshake(arena: &Arena) -> Handshake {
+    let Handshake { hello, extension } = arena.last_handshakes[&1].clone();
+    Handshake {
+        hello: hello.with_receiver_disk(None),
+        extension: HandshakeExtension { receiver: Default::default(), ..extension },
     }
 }
 
@@ -73,15 +51,33 @@ async fn exchange_as_member<T>(
     description: &str,
     mut steps: impl AsyncFnMut(HostilePeer) -> Option<T>,
 ) -> T {
-    let hello = frame(HELLO, &valid_hello(arena).encode().unwrap());
+    let hello = frame(HELLO, &valid_handshake(arena).encode().unwrap());
     let greeted = async |connection: &Connection| {
         let (mut send, mut recv) = connection.open_bi().await.ok()?;
         send.write_all(&hello).await.ok()?;
         read_frame(&mut recv).await?;
+        let (_, verdict) = read_frame(&mut recv).await?;
+        assert_eq!(String::from_utf8_lossy(&verdict), "", "{description}");
         send.write_all(&frame(HELLO, b"")).await.ok()?;
+        answer_greeting_request(&mut send, &mut recv).await?;
         steps(HostilePeer { connection: connection.clone(), send, _recv: recv, log: None }).await
     };
     arena.exchange(description, ("n1", PEER_ALPN, to), greeted).await
+}
+
+/// Answers the node's request for a greeting. Until then, the node ignores the sender's other messages.
+async fn answer_greeting_request(send: &mut SendStream, recv: &mut RecvStream) -> Option<()> {
+    loop {
+        let (kind, payload) = read_frame(recv).await?;
+        if kind == FRAME_KIND_GREETING
+            && let MessageBody::GreetingRequest { start } = peer::decode(&payload.into()).unwrap().body
+        {
+            let greeting = Greeting { to: start, last: Position::ZERO, voters: vec![], known: None };
+            let message = Message { term: Term(0), body: MessageBody::Greeting(Box::new(greeting)) };
+            let bytes = peer::encode(&message).unwrap().unwrap();
+            return send.write_all(&frame(FRAME_KIND_GREETING, &bytes)).await.ok();
+        }
+    }
 }
 
 impl HostilePeer {
@@ -132,22 +128,35 @@ impl HostilePeer {
 #[test]
 fn an_incompatible_hello_is_refused_with_a_reason() {
     run_under_attack(&[2, 3], async |arena| {
-        let sound = valid_hello(arena);
+        let Handshake { hello: sound, extension } = valid_handshake(arena);
+        let with = |hello| Handshake { hello, extension: extension.clone() }.encode().unwrap();
+        let too_old = MemberHello { protocol_min: Version::V1, protocol_max: Version::V5, ..sound.clone() };
+        let too_new =
+            MemberHello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() };
+        let another_id = "000102030405060708090a0b0c0d0e0f".parse().unwrap();
+        let cluster_id = extension.cluster_id.map(|(_, location)| (another_id, location));
+        let of_another_cluster = Handshake {
+            hello: sound.clone(),
+            extension: HandshakeExtension { cluster_id, ..extension.clone() },
+        };
         let cases = [
-            ("certificate of node 1, hello of node 2", MemberHello { node: NodeId(2), ..sound.clone() }),
-            ("node 1 is of 0909", MemberHello { cluster: ClusterId([9; 16]), ..sound.clone() }),
-            ("different bootstrap settings", MemberHello { bootstrap: [9; 32], ..sound.clone() }),
             (
-                "upgrade the older one",
-                MemberHello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() },
+                "certificate of node 1, hello of node 2",
+                with(MemberHello { node: NodeId(2), ..sound.clone() }),
             ),
-            ("we are group 0", MemberHello { group: u64::MAX, ..sound }),
+            ("node 1 is of 0909", with(MemberHello { cluster: ClusterId([9; 16]), ..sound.clone() })),
+            ("000102030405060708090a0b0c0d0e0f", of_another_cluster.encode().unwrap()),
+            ("node 1 supports protocol 5 at most", too_old.encode().unwrap()),
+            ("needs protocol 6: restart node 1", with(too_old)),
+            ("upgrade node 2", with(too_new)),
+            ("we are group 0", with(MemberHello { group: u64::MAX, ..sound })),
         ];
         for (message, hello) in cases {
             let before = arena.stats(2).refused;
             let greet = async |connection: &Connection| {
+                // The second frame confirms, as if the hello had been admitted.
                 let (mut send, _recv) = connection.open_bi().await.ok()?;
-                send.write_all(&frame(HELLO, &hello.encode().unwrap())).await.ok()?;
+                send.write_all(&[frame(HELLO, &hello), frame(HELLO, b"")].concat()).await.ok()?;
                 expect_close_reason(connection, message).await
             };
             arena.exchange(message, ("n1", PEER_ALPN, 2), greet).await;
@@ -161,18 +170,18 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
 #[test]
 fn malformed_handshakes_and_notes_close_their_connection() {
     run_under_attack(&[2, 3], async |arena| {
-        let sound = valid_hello(arena).encode().unwrap();
+        let sound = valid_handshake(arena).hello.encode().unwrap();
         // Process 7, at an address of 2^63 bytes.
         let endless = [&sound[..], &[7, 253], &(1_u64 << 63).to_le_bytes()].concat();
         let too_long = vec![0; 64 * 1024 + 1];
-        let handshakes = [vec![], vec![0xFF; 300], [&sound[..], &[0]].concat(), endless];
+        let handshakes = [vec![], vec![0xFF; 300], sound.to_vec(), [&sound[..], &[0]].concat(), endless];
         let mark = CommittedEntryFingerprint { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
         let absurd = [
             PeerNote::CompareMark(mark),
             PeerNote::CompareMark(CommittedEntryFingerprint { position: Position::ZERO, ..mark }),
             PeerNote::MarkCompared { mark, is_absent: true, leader_term: Some(Term(u64::MAX)) },
             PeerNote::MarkCompared { mark, is_absent: false, leader_term: None },
-            PeerNote::Handshake(Box::new(Handshake { hello: valid_hello(arena), extension: None })),
+            PeerNote::Handshake(Box::new(valid_handshake(arena))),
         ];
         let compare = absurd[0].encode().unwrap();
         let in_a_note = [&[0], &sound[..], &[1, 7, 253], &(1_u64 << 63).to_le_bytes()].concat();
@@ -182,6 +191,8 @@ fn malformed_handshakes_and_notes_close_their_connection() {
             compare[..3].to_vec(),
             [&compare[..], &[0]].concat(),
             in_a_note,
+            // A handshake without its extension.
+            [&[0], &sound[..], &[0]].concat(),
             too_long.clone(),
         ];
         for (number, bytes) in handshakes.iter().enumerate() {
@@ -189,14 +200,14 @@ fn malformed_handshakes_and_notes_close_their_connection() {
                 let (mut send, mut recv) = connection.open_bi().await.ok()?;
                 send.write_all(&frame(HELLO, bytes)).await.ok()?;
                 let (_, theirs) = read_frame(&mut recv).await?;
-                assert!(Handshake::decode(&theirs).unwrap().extension.is_some());
+                Handshake::decode(&theirs).unwrap();
                 let (_, verdict) = read_frame(&mut recv).await?;
                 assert!(verdict.starts_with(b"malformed hello"), "handshake {number}: {verdict:?}");
                 // As if it had been admitted.
                 send.write_all(&frame(HELLO, b"")).await.ok()?;
                 expect_close_reason(connection, "malformed hello").await
             };
-            arena.exchange(&format!("handshake {number}"), ("n1", EXTENDED_PEER, 2), greet).await;
+            arena.exchange(&format!("handshake {number}"), ("n1", PEER_ALPN, 2), greet).await;
         }
         let greet = async |connection: &Connection| {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
@@ -204,7 +215,7 @@ fn malformed_handshakes_and_notes_close_their_connection() {
             assert_eq!(read_frame(&mut recv).await, None, "it is not read, so not answered");
             expect_close_reason(connection, "65537 bytes").await
         };
-        arena.exchange("a handshake that is too long", ("n1", EXTENDED_PEER, 2), greet).await;
+        arena.exchange("a handshake that is too long", ("n1", PEER_ALPN, 2), greet).await;
         for (number, bytes) in notes.iter().enumerate() {
             let note = async |mad: HostilePeer| {
                 mad.is_closed_for(&frame(FRAME_KIND_PEER_NOTE, bytes), &["malformed note"]).await
@@ -389,6 +400,7 @@ fn snapshots_with_invalid_metadata_are_not_installed() {
         (0, 0, 0, "no snapshot is that short"),
     ];
     run_under_attack(&[2, 3], async |arena| {
+        let received_before = arena.stats(2).snapshots_received;
         for (length, announced, sent, expected) in cases {
             let position = Position::new(u64::MAX, u64::MAX);
             let snapshot = SnapshotId { position, length: announced, digest: [7; 32] };
@@ -418,7 +430,7 @@ fn snapshots_with_invalid_metadata_are_not_installed() {
             Some(stray_snapshot_files(arena, 2)).filter(|files| !files.is_empty()).map_or(Ok(()), Err)
         };
         eventually("no file of a transfer", is_clean).await;
-        assert_eq!(arena.stats(2).snapshots_received, 0);
+        assert_eq!(arena.stats(2).snapshots_received, received_before);
     });
 }
 
