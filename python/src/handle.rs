@@ -28,7 +28,7 @@ use crate::{member, transaction, watch};
 
 /// The most keys that one read can name.
 const KEYS_PER_READ: usize = 1_024;
-/// The most steps of a transaction that every cluster version takes, and more than the bytes that each adds to its key.
+/// The most steps in one transaction of a bulk write, and more than the bytes that each adds to its key.
 const STEPS_PER_TRANSACTION: usize = 1_024;
 const STEP_OVERHEAD_BYTES: usize = 32;
 

@@ -1,13 +1,14 @@
-//! The loads of `benches/reads.py`. The source also builds against release 0.4.0.
+//! The loads of `benches/reads.py`. The source also builds against release 0.5.0.
 //!
 //! `reads-load private DIR`, or `reads-load member DIR ID ADDRESSES [IDENTITY]`, opens a map and then takes commands, one a line:
 //! `role`, `fill PAIRS`, `compact`, and `get` or `put` with `PAIRS TASKS CALLS`. Each prints one JSON line.
 
 mod pairs;
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use raftmap::{Clerk, Node, NodeConfig, OpenOptions};
+use raftmap::{Address, Clerk, ConnectOptions, Node, NodeConfig, NodeOptions, OpenOptions, admin};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::pairs::{Random, Result, key, pair};
@@ -56,12 +57,17 @@ async fn open(arguments: &[String]) -> Result<Node> {
         }
         [kind, dir, id, addresses, identity @ ..] if kind == "member" => {
             let addresses =
-                addresses.split(',').map(str::parse).collect::<std::result::Result<Vec<_>, _>>()?;
+                addresses.split(',').map(str::parse).collect::<std::result::Result<Vec<SocketAddr>, _>>()?;
             let id: u64 = id.parse()?;
             let mut config = NodeConfig::new(id, dir, addresses[id as usize - 1]);
-            config.peers = (1..).zip(addresses).collect();
-            config.identity = identity.first().map(Into::into);
-            Ok(Node::start(config).await?)
+            let connect = ConnectOptions { identity: identity.first().map(Into::into) };
+            config.identity = connect.identity.clone();
+            let addresses = Vec::from_iter(addresses.into_iter().map(Address::from));
+            let node = Node::start(NodeOptions::of(config).join(addresses.clone())).await?;
+            if id == 1 {
+                admin::init(&Vec::from_iter((1..).zip(addresses)), &connect, Duration::from_secs(60)).await?;
+            }
+            Ok(node)
         }
         _ => Err("usage: reads-load private DIR | member DIR ID ADDRESSES [IDENTITY]".into()),
     }
