@@ -59,6 +59,7 @@ async fn one_fdatasync_makes_a_batch_durable() {
     for (id, config) in &nodes.configs {
         nodes.running.insert(*id, Member::from(Node::start_on(disk.clone(), config.clone()).await.unwrap()));
     }
+    nodes.init().await;
     nodes.wait_all_applied().await;
     let before = summed_counters(&nodes).await;
     disk.keep_trace();

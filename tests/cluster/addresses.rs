@@ -13,18 +13,17 @@ fn assign_new_address(nodes: &mut Nodes, id: u64) {
 }
 
 /// Starts a node with the current addresses of all nodes, as host names.
-async fn spawn(nodes: &mut Nodes, id: u64, protocol: u32) {
+async fn spawn(nodes: &mut Nodes, id: u64) {
     let name = |id| format!("localhost:{}", nodes.address(id).port()).parse().unwrap();
     let named: BTreeMap<u64, Address> = THREE_IDS.map(|id| (id, name(id))).into();
-    nodes.spawn_with(id, |options| options.peers(named).max_protocol(protocol)).await;
+    nodes.spawn_with(id, |options| options.peers(named)).await;
 }
 
-async fn spawn_all_at_new_addresses(nodes: &mut Nodes, protocol: u32) {
+async fn spawn_all_at_new_addresses(nodes: &mut Nodes) {
     THREE_IDS.into_iter().for_each(|id| assign_new_address(nodes, id));
     for id in THREE_IDS {
-        spawn(nodes, id, protocol).await;
+        spawn(nodes, id).await;
     }
-    nodes.wait_all_applied().await;
 }
 
 async fn assert_all_read(nodes: &Nodes, key: &str, value: &str) {
@@ -37,17 +36,17 @@ async fn assert_all_read(nodes: &Nodes, key: &str, value: &str) {
 /// A cluster that was packed up and unpacked elsewhere, or whose machines all got new addresses from the network.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_all_restart_at_new_addresses_find_each_other() {
-    for protocol in [1, 2] {
-        let mut nodes = Nodes::prepare(3);
-        for time in 0..3 {
-            spawn_all_at_new_addresses(&mut nodes, protocol).await;
-            if time > 0 {
-                assert_all_read(&nodes, "times", &time.to_string()).await;
-            }
-            nodes[1].put("times", (time + 1).to_string()).await.unwrap();
-            for id in THREE_IDS {
-                nodes.shutdown(id).await;
-            }
+    let mut nodes = Nodes::prepare(3);
+    for time in 0..3 {
+        spawn_all_at_new_addresses(&mut nodes).await;
+        if time == 0 {
+            nodes.init().await;
+        } else {
+            assert_all_read(&nodes, "times", &time.to_string()).await;
+        }
+        nodes[1].put("times", (time + 1).to_string()).await.unwrap();
+        for id in THREE_IDS {
+            nodes.shutdown(id).await;
         }
     }
 }
@@ -55,14 +54,16 @@ async fn members_that_all_restart_at_new_addresses_find_each_other() {
 /// The member that has moved knows where the others are, and they know it by its certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_has_moved_finds_the_others() {
-    // The smaller id dials, and by protocol 2 the larger one, too, if it must.
-    for (protocol, moves, dies) in [(1, 1, 2), (2, 3, 1)] {
+    // The smaller id dials, and the larger one too if it must.
+    for (moves, dies) in [(1, 2), (3, 1)] {
         let mut nodes = Nodes::prepare(3);
-        spawn_all_at_new_addresses(&mut nodes, protocol).await;
+        spawn_all_at_new_addresses(&mut nodes).await;
+        nodes.init().await;
+        nodes.wait_all_applied().await;
         nodes.shutdown(moves).await;
         nodes[2].put("moved", "yes").await.unwrap();
         assign_new_address(&mut nodes, moves);
-        spawn(&mut nodes, moves, protocol).await;
+        spawn(&mut nodes, moves).await;
         nodes[moves].wait_ready().await;
         // From here on the cluster depends on it.
         nodes.crash(dies);
@@ -78,7 +79,7 @@ async fn moved_members_that_know_one_current_address_find_each_other() {
         THREE_IDS.into_iter().for_each(|id| assign_new_address(&mut nodes, id));
         for id in THREE_IDS {
             let known = (id > 1).then(|| nodes.address(1).into());
-            nodes.spawn_with(id, |options| options.max_protocol(2).join(known)).await;
+            nodes.spawn_with(id, |options| options.join(known)).await;
         }
         eventually("three voters at their new addresses", async || {
             let members = nodes[1].members().await.unwrap();

@@ -24,6 +24,7 @@ async fn start_nodes_with_tables() -> Nodes {
     for id in 1..=3 {
         nodes.spawn_with(id, with_small_memory).await;
     }
+    nodes.init().await;
     eventually("a quota", async || nodes[1].set_quota(Some(1 << 30)).await).await;
     nodes[1].put_many((0..PAIRS).map(|number| (format!("key/{number}"), value(number)))).await.unwrap();
     nodes.wait_all_applied().await;

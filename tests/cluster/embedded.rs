@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::errors::StartError;
 use raftmap::results::{Command, Compared, Scan};
 use raftmap::{Clerk, ConnectOptions, Node, NodeConfig};
-use support::{Member, Nodes, WAIT_UNIT, eventually, free_address, within_deadline};
+use support::{Member, Nodes, eventually, free_address, within_deadline};
 
 /// A node that listens on port 0 advertises the port that it was given.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,10 +97,8 @@ fn check_calls_after_runtime_ended(first: tokio::runtime::Runtime) -> Result<(),
 /// Fault N18: the other nodes work, and the address is redialled with backoff until a node listens there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_redials_an_unreachable_address_until_a_node_listens_there() -> Result<(), Box<dyn Error>> {
-    let mut nodes = Nodes::prepare(3);
-    for id in [1, 2] {
-        nodes.spawn_with(id, |options| options.wait_unit(WAIT_UNIT)).await;
-    }
+    let mut nodes = Nodes::start(3).await;
+    nodes.shutdown(3).await;
     nodes[1].put("before", "v").await?;
     // The third is the only one that the second dials.
     let dials = || nodes[2].node.net_stats().expect("it runs").dials_failed;

@@ -14,7 +14,7 @@ async fn start_single_node(fs: &ModelFs) -> Result<Member, Box<dyn Error>> {
 
 async fn start_node_with_log_bound(bytes: u64, fs: &ModelFs) -> Result<Member, Box<dyn Error>> {
     let config = NodeConfig { max_raft_state: Some(bytes), ..node_config(1, "/model/1", free_address()) };
-    Ok(Node::start_on(fs.clone(), config).await?.into())
+    Ok(Node::start_on(fs.clone(), raftmap::NodeOptions::of(config).standalone()).await?.into())
 }
 
 /// Waits until the background job of a new node has written the spare segment, and given it its name.
@@ -120,10 +120,8 @@ async fn a_failed_log_write_stops_the_node() -> TestResult {
 async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -> TestResult {
     let fs = ModelFs::new(12);
     let node = start_single_node(&fs).await?;
-    // If the spare or a new cluster version met the full disk first, the node would refuse the put that is meant to wait.
+    // If the spare met the full disk first, the node would refuse the put that is meant to wait.
     wait_for_spare_segment(&fs).await;
-    let cluster_version = async || node.node.metrics().await.unwrap().counters["raft_cluster_version"];
-    eventually("the newest cluster version", async || cluster_version().await == 6).await;
     node.put("kept", "1").await?;
     fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::WriteAt),

@@ -52,8 +52,7 @@ async fn init_needs_every_node_under_its_id_and_is_safe_to_race_and_repeat() {
     );
     assert_eq!(one.members().await.map(|members| (members.voters(), members.level)).unwrap(), (3, 2));
     three.put("color", "green").await.unwrap();
-    // An upgraded cluster would wait for longer than the deadline, to allow a rollback.
-    eventually("the newest cluster version", async || cluster_version(&one).await == 6).await;
+    assert_eq!(cluster_version(&one).await, 6);
     let again = init(&members, DEADLINE).await.unwrap();
     assert_eq!((again.cluster_id, again.created), (first.cluster_id, false));
     assert_eq!(one.get("color").await.unwrap().unwrap().value, "green");
@@ -118,15 +117,4 @@ async fn init_refuses_an_inconsistent_member_list_immediately() {
     check(&[(0, at.clone())], "node ids begin at 1").await;
     check(&[(1, at.clone()), (1, at.clone())], "listed twice").await;
     check(&[(1, at.clone()), (2, at)], "the same address").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_uses_the_lowest_protocol_version_of_its_members() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
-    let config = node_config(2, dir.path().join("2"), members[1].1.socket().unwrap());
-    let limited =
-        NodeOptions::of(config).max_protocol(2).join(members.iter().map(|(_, address)| address.clone()));
-    let (one, _two) = (start(dir.path(), 1, &members).await, Member::start(limited).await);
-    init(&members, DEADLINE).await.unwrap();
-    assert_eq!((one.members().await.unwrap().voters(), cluster_version(&one).await), (2, 2));
 }

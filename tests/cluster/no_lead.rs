@@ -10,6 +10,7 @@ async fn a_leadership_transfer_without_a_target_skips_a_no_lead_voter() {
     nodes.spawn_with(1, |options| options.no_lead()).await;
     nodes.spawn(2).await;
     nodes.spawn(3).await;
+    nodes.init().await;
     nodes.wait_all_applied().await;
     let clerk = nodes.clerk();
     for _ in 0..4 {

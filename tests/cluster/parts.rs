@@ -193,6 +193,7 @@ async fn check_member(memory: u64, has_tables: bool) {
     for id in 1..=3 {
         nodes.spawn_with(id, adjust).await;
     }
+    nodes.init().await;
     eventually("a quota", async || nodes[1].set_quota(Some(1 << 30)).await).await;
     let mut moments: Vec<Moment> = Vec::new();
     for count in WRITES_BETWEEN_MOMENTS {

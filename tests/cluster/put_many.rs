@@ -35,17 +35,11 @@ async fn a_refused_pair_ends_put_many_and_every_outcome_is_reported() -> Result<
 ///
 /// A client sends its writes again if the node stalls, and the log then has them twice. Returns `None` if that has spoiled
 /// the measurement.
-async fn check_log_bytes_per_write(protocol: u32, expected: &Range<u64>) -> Option<(Nodes, Vec<u64>)> {
+async fn check_log_bytes_per_write(expected: &Range<u64>) -> Option<(Nodes, Vec<u64>)> {
     const WRITES: u64 = 4_000;
-    let mut nodes = Nodes::prepare(1);
-    nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
+    let nodes = Nodes::start(1).await;
     let node = &nodes[1];
-    node.add("needs cluster version 2", 1).await.unwrap();
-    assert_eq!(node.members().await.unwrap().level, 2, "released programs wait for exactly that");
-    eventually("the cluster version", async || {
-        node.node.metrics().await.unwrap().counters["raft_cluster_version"] == u64::from(protocol)
-    })
-    .await;
+    node.put("opens", "the session").await.unwrap();
 
     let last_before = node.node.node_status().await.unwrap().last.0;
     let pairs = (0..WRITES).map(|number| (format!("key/{number:04}"), [7; 100]));
@@ -56,52 +50,41 @@ async fn check_log_bytes_per_write(protocol: u32, expected: &Range<u64>) -> Opti
         return None;
     }
 
-    assert!(expected.contains(&written), "{written} bytes a write with protocol {protocol}");
+    assert!(expected.contains(&written), "{written} bytes a write");
     Some((nodes, versions))
 }
 
-/// Without spans, each write has a frame header of 40 bytes, and the 16 of its session's owner.
+/// Without spans, each write would have a frame header of 40 bytes, and the 16 of its session's owner.
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_writes_share_entries_unless_a_member_is_limited_to_protocol_2()
--> Result<(), Box<dyn Error>> {
-    for (protocol, bytes_per_write) in [(2, 164..250), (3, 110..140)] {
-        let measure = async || check_log_bytes_per_write(protocol, &bytes_per_write).await;
-        let (mut nodes, versions) = eventually("a run whose writes are not sent again", measure).await;
-        nodes.crash(1);
-        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
-        let node = &nodes[1];
-        for number in [0, 1, 2_345, 3_999] {
-            assert_eq!(
-                node.get(format!("key/{number:04}")).await?.ok_or("absent")?.version,
-                versions[number]
-            );
-        }
+async fn concurrent_writes_share_entries() -> Result<(), Box<dyn Error>> {
+    let measure = async || check_log_bytes_per_write(&(110..140)).await;
+    let (mut nodes, versions) = eventually("a run whose writes are not sent again", measure).await;
+    nodes.crash(1);
+    nodes.spawn(1).await;
+    for number in [0, 1, 2_345, 3_999] {
+        assert_eq!(
+            nodes[1].get(format!("key/{number:04}")).await?.ok_or("absent")?.version,
+            versions[number]
+        );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_transactions_share_entries_unless_a_member_is_limited_to_protocol_3() {
-    for protocol in [3, 4] {
-        let mut nodes = Nodes::prepare(1);
-        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
-        let counter = async |nodes: &Nodes, name: &str| nodes[1].node.metrics().await.unwrap().counters[name];
-        let is_raised = async || counter(&nodes, "raft_cluster_version").await == u64::from(protocol);
-        eventually("the cluster version", is_raised).await;
-        let (clerk, mut sums) = (nodes[1].with_deadline(support::DEADLINE), Vec::new());
-        eventually("a batch of transactions", async || {
-            let add = |clerk: raftmap::Clerk| async move { clerk.add("count", 1).await.unwrap() };
-            let adds: tokio::task::JoinSet<_> = std::iter::repeat_n(clerk.clone(), 200).map(add).collect();
-            sums.extend(adds.join_all().await);
-            counter(&nodes, "node_write_batches").await > 0
-                && (protocol == 3 || counter(&nodes, "node_span_transactions").await > 0)
-        })
-        .await;
-        sums.sort_unstable();
-        assert_eq!(sums, Vec::from_iter(1..=sums.len() as i64));
-        assert!(protocol == 4 || counter(&nodes, "node_span_transactions").await == 0);
-        nodes.crash(1);
-        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
-        assert_eq!(nodes[1].add("count", 0).await.unwrap(), sums.len() as i64);
-    }
+async fn concurrent_transactions_share_entries() {
+    let mut nodes = Nodes::start(1).await;
+    let counter = async |name: &str| nodes[1].node.metrics().await.unwrap().counters[name];
+    let (clerk, mut sums) = (nodes[1].with_deadline(support::DEADLINE), Vec::new());
+    eventually("a batch of transactions", async || {
+        let add = |clerk: raftmap::Clerk| async move { clerk.add("count", 1).await.unwrap() };
+        let adds: tokio::task::JoinSet<_> = std::iter::repeat_n(clerk.clone(), 200).map(add).collect();
+        sums.extend(adds.join_all().await);
+        counter("node_write_batches").await > 0 && counter("node_span_transactions").await > 0
+    })
+    .await;
+    sums.sort_unstable();
+    assert_eq!(sums, Vec::from_iter(1..=sums.len() as i64));
+    nodes.crash(1);
+    nodes.spawn(1).await;
+    assert_eq!(nodes[1].add("count", 0).await.unwrap(), sums.len() as i64);
 }

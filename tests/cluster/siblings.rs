@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::cluster::{MemberRole, StopReason};
 use raftmap::restore::{self, AcceptLostWrites};
-use raftmap::{Error, NodeOptions};
+use raftmap::{Clerk, ConnectOptions, Error, NodeOptions};
 use support::{Member, eventually, free_addresses, node_config, within_deadline};
 use tempfile::TempDir;
 
@@ -53,7 +53,10 @@ async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
     std::fs::remove_file(machines.path(2).join("LINEAGE")).unwrap();
     let first = Member::start(machines.options_with_join(1)).await;
     let refused = first.with_deadline(Duration::from_millis(100)).put("early", "1").await;
-    assert!(matches!(refused, Err(Error::NoLeader | Error::NoAnswer { .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(Error::NotReady { .. } | Error::NoLeader | Error::NoAnswer { .. })),
+        "{refused:?}"
+    );
     let why = first.node.monitor().report().await.unwrap().node_info.unwrap().waits_for.unwrap();
     assert!(why.contains("was restored") && why.contains(&machines.addresses[&2].to_string()), "{why}");
 
@@ -75,6 +78,29 @@ async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
     second.put("after", "1").await.unwrap();
     assert!(first.get("before").await.unwrap().is_some() && first.get("after").await.unwrap().is_some());
     eventually("the copy to be deleted", async || !machines.path(2).join("damaged").exists()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_node_tells_a_client_which_address_it_waits_for_and_serves_once_that_is_not_listed() {
+    let machines = Machines::restore_both().await;
+    let (own, silent) = (machines.addresses[&1], machines.addresses[&2]);
+    let options = machines.options_without_peers(1).wait_unit(Duration::from_millis(1));
+    let waiting = Member::start(options.join([silent.into()])).await;
+    let client = Clerk::connect(&[own], &ConnectOptions::default()).unwrap();
+    let client = client.with_deadline(Duration::from_millis(300));
+
+    let reason = |error| if let Error::NotReady { why, .. } = error { Ok(why) } else { Err(error) };
+    let of_read =
+        eventually("a read's reason", async || reason(client.get("before").await.unwrap_err())).await;
+    let of_write =
+        eventually("a write's reason", async || reason(client.put("early", "1").await.unwrap_err())).await;
+    for why in [of_read, of_write] {
+        assert!(why.contains(&format!("until a node answers at {silent},")), "{why}");
+    }
+
+    waiting.node.shutdown().await.unwrap();
+    let serving = Member::start(machines.options_without_peers(1)).await;
+    assert_eq!(serving.get("before").await.unwrap().unwrap().value, "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

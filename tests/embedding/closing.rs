@@ -114,6 +114,7 @@ fn the_handle_of_a_closed_member_does_not_fail_over_to_other_members() {
     let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
     let config = |id: u64| node_config(id, dir.path().join(id.to_string()), addresses[&id]);
     let first = Map::start(config(1)).unwrap().with_deadline(DEADLINE);
+    first.init_cluster(DEADLINE).unwrap();
     let second =
         Map::start(NodeOptions::of(config(2)).join([addresses[&1].into()])).unwrap().with_deadline(DEADLINE);
     eventually_blocking("two voters", || first.members().unwrap().voters() == 2);

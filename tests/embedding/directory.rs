@@ -64,7 +64,11 @@ fn a_relative_path_does_not_follow_the_current_directory() {
             set_current_dir(&home).unwrap();
             let mut config = NodeConfig::new(1, "data", free_address());
             config.max_raft_state = Some(1 << 20);
-            let map = if there == "member" { Map::start(config).unwrap() } else { with_short_log("data") };
+            let map = if there == "member" {
+                Map::start(NodeOptions::of(config).standalone()).unwrap()
+            } else {
+                with_short_log("data")
+            };
             set_current_dir("elsewhere").unwrap();
             fill_and_close(map.with_deadline(DEADLINE));
             assert_filled(&home.join("data"));

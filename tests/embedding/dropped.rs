@@ -133,7 +133,7 @@ async fn cancelling_an_open_start_or_shutdown_at_any_await_frees_the_directory_a
     cancel_at_each_await(async || Node::open(&private).await.unwrap().shutdown().await.unwrap(), reopen)
         .await;
 
-    let config = || node_config(1, &member, address);
+    let config = || raftmap::NodeOptions::of(node_config(1, &member, address)).standalone();
     let restart = async || {
         let node =
             eventually("the directory and the port to be free", async || Node::start(config()).await).await;

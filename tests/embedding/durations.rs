@@ -165,7 +165,7 @@ async fn extreme_durations_in_node_options_cause_no_panic() {
             (timed("all", Timing { heartbeat: time, election_min: time, election_max: time }), true),
         ] {
             let what = format!("{options:?}");
-            match Node::start(options).await {
+            match Node::start(options.standalone()).await {
                 Ok(node) => {
                     node.with_deadline(DEADLINE).put("key", "").await.expect(&what);
                     // Some ticks.

@@ -25,7 +25,8 @@ impl MapKind {
     /// A map of this kind, and for a client its server.
     pub(crate) fn open_map(self, dir: &Path) -> (Map, Option<Map>) {
         let (dir, address) = (dir.join(format!("{self:?}")), free_address());
-        let start = || Map::start(node_config(1, &dir, address)).unwrap().with_deadline(DEADLINE);
+        let options = raftmap::NodeOptions::of(node_config(1, &dir, address)).standalone();
+        let start = || Map::start(options).unwrap().with_deadline(DEADLINE);
         let connect = || Map::connect(&[address.into()], &ConnectOptions::default()).unwrap();
         match self {
             Self::Open => (Map::open(&dir).unwrap(), None),

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::cluster::QuotaSource;
-use raftmap::{Condition, Error, Keys, Node, NodeOptions, OpenOptions, Transaction, restore};
+use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction, restore};
 use raftmap_storage::model::ModelFs;
-use support::{eventually, eventually_blocking, free_address, node_config, noise, within_deadline};
+use support::{eventually, eventually_blocking, noise, within_deadline};
 
 /// A map moves to tables at 384 KiB under this limit.
 const MEMORY: u64 = 2 << 20;
@@ -150,43 +150,6 @@ fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
     settles_below(live * 7 / 4);
     map.delete_all(Keys::range("key/00100"..)).unwrap();
     settles_below(live / 5);
-}
-
-#[test]
-fn at_cluster_version_4_ttls_are_refused_beyond_their_memory_limit_and_locks_and_elections_still_work() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = NodeOptions::of(node_config(1, dir.path(), free_address()));
-    let map = Map::start(options.memory(16 << 20).max_protocol(4)).unwrap().with_deadline(support::DEADLINE);
-    fill(&map, 0);
-    fill(&map, 1);
-    let hour = Duration::from_secs(3_600);
-    let hundred = |from: u32| {
-        (from..from + 100).fold(Transaction::new(), |all, it| all.put_for(format!("t{it}"), "", hour))
-    };
-    let refused = (0..500).find_map(|batch| map.commit(hundred(batch * 100)).err());
-    assert!(
-        matches!(refused, Some(Error::QuotaExceeded { set_by: Some(QuotaSource::Ttls), .. })),
-        "{refused:?}"
-    );
-    map.put_for("t0", "renewed", hour).unwrap();
-    map.put("plain", "value").unwrap();
-    let _full = (0..).find_map(|key| map.put_for(format!("u{key}"), "", hour).err());
-    assert!(
-        matches!(map.add("new counter", 1), Err(Error::QuotaExceeded { .. })),
-        "its TTL could not follow"
-    );
-    map.apply(Transaction::new().delete("t1").put_for("t-", "", hour)).unwrap();
-    assert_leases_work(&map);
-}
-
-/// A lock, an election, a claim and a registration.
-fn assert_leases_work(map: &Map) {
-    let hour = Duration::from_secs(3_600);
-    let lease = map.lease(hour).unwrap();
-    lease.lock("lock").unwrap().release().unwrap();
-    drop(lease.campaign("election", "me").unwrap());
-    drop(lease.claim("claim", "me").unwrap());
-    drop(map.register("registration", "me", hour).unwrap());
 }
 
 #[test]

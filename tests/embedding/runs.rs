@@ -17,11 +17,6 @@ async fn open(dir: &Path, options: OpenOptions) -> Member {
     Node::open_with(dir, options).await.unwrap().into()
 }
 
-async fn cluster_version(node: &Node) -> u16 {
-    node.wait_ready(DEADLINE).await.unwrap();
-    node.with_deadline(DEADLINE).members().await.unwrap().level
-}
-
 #[tokio::test]
 async fn a_single_node_supports_transactions_after_a_kill_at_any_disk_call_of_its_first_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -30,42 +25,20 @@ async fn a_single_node_supports_transactions_after_a_kill_at_any_disk_call_of_it
             max_raft_state: Some(64 << 10),
             ..node_config(1, dir.path(), free_address())
         };
-        Node::start_on(disk.clone(), config).await.unwrap()
+        Node::start_on(disk.clone(), NodeOptions::of(config).standalone()).await.unwrap()
     };
     let disk = ModelFs::new(1);
     disk.record_states();
     let first = start(&disk).await;
-    assert_eq!(cluster_version(&first).await, 2);
+    first.wait_ready(DEADLINE).await.unwrap();
     first.crash();
     // The log's entries are the last to be written.
     for (call, photo) in disk.take_recorded_states().into_iter().rev().take(20) {
         let node = start(&photo.fork_after_process_kill()).await;
-        // Less than the minute after which any upgrade is final.
-        let added = node.with_deadline(DEADLINE / 2).add("runs", 1).await;
+        let added = node.with_deadline(DEADLINE).add("runs", 1).await;
         assert!(matches!(added, Ok(1)), "after a kill at call {call}: {added:?}");
         node.crash();
     }
-}
-
-#[tokio::test]
-async fn an_upgraded_single_node_stays_downgradable_but_a_private_open_raises_the_cluster_version() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = || NodeOptions::of(node_config(1, dir.path(), free_address()));
-    let old = Member::start(options().max_protocol(1)).await;
-    old.put("key", "value").await.unwrap();
-    assert_eq!(cluster_version(&old.node).await, 1);
-    old.node.shutdown().await.unwrap();
-
-    let upgraded = Member::start(options()).await;
-    for _ in 0..3 {
-        upgraded.put("key", "value").await.unwrap();
-        support::pause(Duration::from_millis(20)).await;
-    }
-    assert_eq!(cluster_version(&upgraded.node).await, 1);
-    upgraded.node.shutdown().await.unwrap();
-
-    let private = Member::open(dir.path()).await;
-    assert_eq!((cluster_version(&private.node).await, private.add("runs", 1).await.unwrap()), (2, 1));
 }
 
 #[test]
@@ -244,20 +217,4 @@ async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_reports_th
         nodes.shutdown(1).await;
         assert!(nodes[2].get("key").await.unwrap().is_some());
     }
-}
-
-#[tokio::test]
-async fn a_joiner_ignores_the_cluster_name_that_a_stopped_node_has_left_at_one_of_its_addresses() {
-    let mut nodes = Nodes::prepare(2);
-    let unused = free_address();
-    let former = tempfile::tempdir().unwrap();
-    Member::open(former.path()).await.node.shutdown().await.unwrap();
-    Member::start(node_config(1, former.path(), unused)).await.node.shutdown().await.unwrap();
-
-    nodes.configs.values_mut().for_each(|config| config.peers.clear());
-    nodes.spawn(1).await;
-    nodes[1].put("key", "value").await.unwrap();
-    let join = [unused.into(), nodes.address(1).into()];
-    nodes.spawn_with(2, |options| options.join(join)).await;
-    nodes[2].wait_ready().await;
 }

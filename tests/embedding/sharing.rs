@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::errors::{Limit, StartError};
-use raftmap::{Error, Node, NodeOptions, OpenOptions, Transaction};
+use raftmap::{Error, Node, OpenOptions, Transaction};
 use raftmap_storage::model::ModelFs;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use support::{eventually_blocking, free_address, node_config, noise};
+use support::{eventually_blocking, noise};
 
 use crate::child::run_in_own_process;
 
@@ -158,16 +158,11 @@ async fn an_open_with_neither_the_memory_for_the_map_nor_the_room_for_a_table_na
     );
 }
 
-/// Version 4 has all TTLs in memory, and they must fit once more for the version to rise.
 #[test]
-fn an_open_whose_ttls_do_not_fit_is_refused_at_cluster_version_4_only_and_loses_nothing() {
-    for (version, is_compacted) in [(4, false), (4, true), (5, false), (5, true)] {
+fn an_open_whose_ttls_do_not_fit_in_memory_loses_nothing() {
+    for is_compacted in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let options = NodeOptions::of(node_config(1, dir.path(), free_address()));
-        let map = match version {
-            4 => Map::start(options.max_protocol(4)).unwrap(),
-            _ => Map::open(dir.path()).unwrap(),
-        };
+        let map = Map::open(dir.path()).unwrap();
         for batch in 0..80 {
             let put = |all: Transaction, key| {
                 all.put_for(format!("{batch}/{key}"), [7; 100], Duration::from_secs(3_600))
@@ -178,11 +173,7 @@ fn an_open_whose_ttls_do_not_fit_is_refused_at_cluster_version_4_only_and_loses_
             map.compact().unwrap();
         }
         map.close().unwrap();
-        if version == 4 {
-            assert_lacks_memory(dir.path(), OpenOptions::new(), "TTLs");
-        }
-        let options = if version == 4 { OpenOptions::new() } else { OpenOptions::new().memory(2 << 20) };
-        let map = Map::open_with(dir.path(), options).unwrap();
+        let map = Map::open_with(dir.path(), OpenOptions::new().memory(2 << 20)).unwrap();
         assert_eq!(map.len().unwrap(), 40_000);
         assert!(map.get_with_ttl(["7/7"]).unwrap().remove(0).unwrap().left.is_some());
     }

@@ -67,6 +67,7 @@ async fn runs_that_never_close_the_map_keep_the_directory_small() {
 async fn a_directory_with_full_size_segments_shrinks_on_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into())).await.unwrap();
+    node.init_cluster(DEADLINE).await.unwrap();
     node.with_deadline(DEADLINE).put("key", "value").await.unwrap();
     node.shutdown().await.unwrap();
     assert!(directory_bytes(dir.path()) >= 16 << 20);
@@ -188,6 +189,7 @@ async fn a_log_without_a_bound_is_compacted_on_request() {
     let mut config = NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into());
     config.max_raft_state = None;
     let node = Node::start(config).await.unwrap();
+    node.init_cluster(DEADLINE).await.unwrap();
     node.with_deadline(DEADLINE).put_many(rows(5)).await.unwrap();
     node.compact().await.unwrap();
     assert!(node.node_status().await.unwrap().raft_state_bytes < 10_000);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use raftmap::blocking::Map;
 use raftmap::storage::model::ModelFs;
 use raftmap::{Clerk, Error, Keys, Node, NodeConfig};
-use support::{Member, Nodes, WAIT_UNIT, assert_stays_pending, eventually, pause, pause_blocking};
+use support::{Member, Nodes, assert_stays_pending, eventually, pause, pause_blocking};
 use tokio::task::JoinSet;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,11 +74,9 @@ async fn contended_transactions_give_up_before_their_deadline() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dials_of_a_silent_address_back_off() {
     const DIALS: u32 = 8;
-    let mut nodes = Nodes::prepare(3);
-    let _silent = UdpSocket::bind(nodes.address(3)).unwrap();
-    for id in [1, 2] {
-        nodes.spawn_with(id, |options| options.wait_unit(WAIT_UNIT)).await;
-    }
+    let mut nodes = Nodes::start(3).await;
+    nodes.shutdown(3).await;
+    let _silent = eventually("the port to be free", async || UdpSocket::bind(nodes.address(3))).await;
     // The third is the only one that the second dials.
     let dials = || nodes[2].node.net_stats().unwrap().dials_failed;
     let (before, begun) = (dials(), Instant::now());
@@ -129,6 +127,7 @@ async fn writes_resume_soon_after_a_full_disk_has_room() {
     let config = support::node_config(1, "/model/1", support::free_address());
     let config = NodeConfig { max_raft_state: Some(1 << 20), ..config };
     let member = Member::from(Node::start_on(fs.clone(), config).await.unwrap());
+    member.node.init_cluster(support::DEADLINE).await.unwrap();
     let mut keys = (0..).map(|number: u32| number.to_string());
     let mut put = async || member.put(keys.next().unwrap(), vec![7; 100_000]).await;
     put().await.unwrap();

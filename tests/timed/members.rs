@@ -22,27 +22,14 @@ async fn a_second_machine_under_one_id_causes_no_election() {
     assert_eq!(nodes[1].node.node_status().await.unwrap().term, term);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_node_on_a_reachable_address_serves_as_soon_as_it_has_started() {
-    let mut nodes = Nodes::prepare(1);
-    let (authority, identity) = (nodes.dir.path().join("authority"), nodes.dir.path().join("identity"));
-    raftmap::net::new_cluster(&authority).unwrap();
-    raftmap::net::issue_node(&authority, 1, &identity).unwrap();
-    nodes.configs.get_mut(&1).unwrap().identity = Some(identity);
-    let name = format!("localhost:{}", nodes.address(1).port()).parse().unwrap();
-    let began = Instant::now();
-    nodes.spawn_with(1, |options| options.advertise(name)).await;
-    assert!(began.elapsed() > Duration::from_secs(2), "its first call would have to wait");
-    nodes[1].wait_ready().await;
-}
-
-/// Its command line names no other node, so the others have three seconds to reach it before it bootstraps.
+/// Its command line names no other node, so the others must dial it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_founding_node_is_rebuilt_by_the_members_that_joined_it() {
     let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.initial_members = vec![1];
     let line = ["--advertise", &format!("localhost:{}", cluster.addresses[&1].port())];
     cluster.spawn_with(1, &line);
+    cluster.bootstrap();
     cluster.spawn_each(&[2, 3]);
     cluster.put(&[1], "before");
     cluster.wait_all_voting(3).await;

@@ -1,6 +1,6 @@
 //! The first and last pairs of a range in an attempt, scans of keys, and transactions that older members do not know.
 
-use raftmap::{Clerk, Error, Keys, Node, Pair, Transaction};
+use raftmap::{Clerk, Error, Keys, Node, Pair};
 use support::Nodes;
 
 use super::HOUR;
@@ -123,18 +123,4 @@ async fn a_typed_map_loads_with_ttls_counts_touches_and_reads_its_ends() {
         Ok::<_, Error>([squares.first(.., 1).await?, squares.last(..3, 1).await?])
     });
     assert_eq!(ends.await.unwrap(), [[(-5, 25)], [(2, 4)]]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_with_an_older_member_refuses_a_wide_transaction_and_takes_a_narrow_one() {
-    let mut nodes = Nodes::prepare(3);
-    for (id, protocol) in [(1, 4), (2, 5), (3, 5)] {
-        nodes.spawn_with(id, |options| options.max_protocol(protocol)).await;
-    }
-    let map = nodes.clerk();
-    let steps = |count| (0..count).fold(Transaction::new(), |all, key: u16| all.put(key.to_be_bytes(), ""));
-    map.apply(steps(1_024)).await.unwrap();
-    let refused = map.apply(steps(1_025)).await.unwrap_err();
-    assert!(refused.to_string().contains("upgrade all members"), "{refused}");
-    assert_eq!(map.len().await.unwrap(), 1_024);
 }
