@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use raftmap::cluster::{MemberRole, Members, TableStatus};
+use raftmap::cluster::{MemberRole, Members, Metrics, TableStatus};
 use raftmap::net::Fingerprint;
 use raftmap::results::Scan;
 use raftmap::storage::os::OsFs;
@@ -13,6 +13,27 @@ use raftmap::{Clerk, Keys};
 use support::{Cluster, CommandOutput, DEADLINE, Program, TIMEOUT, eventually};
 
 use super::fixtures::contents::{Contents, Value, escape_bytes};
+
+/// Log time that a test may use up, in milliseconds.
+pub(crate) const TTL_SLACK_MS: u64 = 600_000;
+/// The cluster version at which this build runs.
+pub(crate) const NEWEST_VERSION: u64 = 6;
+const VERSION_COUNTER: &str = "raft_cluster_version";
+
+/// Starts all nodes with `program` on empty directories, and founds their cluster.
+pub(crate) fn found(cluster: &mut Cluster, program: &Program, more: &[&str]) {
+    cluster.initial_members.clear();
+    for id in cluster.ids() {
+        cluster.spawn_as(id, program, more);
+    }
+    init(cluster, program);
+}
+
+/// Runs the `init` of `program` for all nodes.
+pub(crate) fn init(cluster: &Cluster, program: &Program) {
+    let peers = Vec::from_iter(cluster.addresses.iter().map(|(id, address)| format!("{id}={address}")));
+    call(cluster, program, &["init", "--peers", &peers.join(",")]);
+}
 
 /// Starts all nodes with `program`, and waits until they serve.
 pub(crate) async fn start_all(cluster: &mut Cluster, program: &Program, more: &[&str]) {
@@ -116,6 +137,14 @@ pub(crate) async fn read_all_pairs(clerk: &Clerk) -> BTreeMap<String, Value> {
     pairs
 }
 
+/// The map has these pairs, versions and TTLs.
+pub(crate) async fn assert_has_pairs(clerk: &Clerk, wanted: &Contents) {
+    assert_eq!(read_all_pairs(clerk).await, wanted.pairs);
+    let found = read_ttls(clerk).await;
+    let is_near = |(key, left): (&String, &u64)| left.abs_diff(wanted.ttls[key]) < TTL_SLACK_MS;
+    assert!(found.keys().eq(wanted.ttls.keys()) && found.iter().all(is_near), "{found:?}, {:?}", wanted.ttls);
+}
+
 /// The milliseconds that each key with a TTL has left.
 pub(crate) async fn read_ttls(clerk: &Clerk) -> BTreeMap<String, u64> {
     let mut ttls = BTreeMap::new();
@@ -138,4 +167,16 @@ pub(crate) async fn read_table_status(cluster: &Cluster, id: u64) -> Option<Tabl
     let options = cluster.options();
     let ask = async || raftmap::admin::metrics(address, &options, DEADLINE).await;
     eventually(&format!("the metrics of node {id}"), ask).await.tables()
+}
+
+/// Waits until these nodes are at the newest cluster version.
+pub(crate) async fn wait_for_newest_version(cluster: &Cluster, ids: &[u64]) {
+    for id in ids {
+        let has_risen = async || cluster.counters(*id).await[VERSION_COUNTER] == NEWEST_VERSION;
+        eventually(&format!("node {id} to rise"), has_risen).await;
+    }
+}
+
+pub(crate) fn version_in(metrics: &Metrics) -> u64 {
+    metrics.counters[VERSION_COUNTER]
 }

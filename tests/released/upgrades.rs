@@ -1,4 +1,4 @@
-//! Rolling upgrades from each release to this build, with the releases' own binaries. These tests fail without them:
+//! Rolling upgrades from the last release to this build, with that release's own binaries. These tests fail without them:
 //!
 //! ```text
 //! tests/released/build && cargo test --test upgrades -- --test-threads 3
@@ -13,7 +13,7 @@
 //! | `fixtures` | the data directories that the clusters start on  |
 //! | `operate`  | steps on a cluster of any build                  |
 //! | `python`   | runs Python programs with any build's package    |
-//! | `release`  | finds the releases' programs                     |
+//! | `release`  | finds the release's programs                     |
 
 #![allow(
     clippy::unwrap_used,
@@ -38,9 +38,41 @@ mod stored {
     mod raw_client;
     mod steps;
     mod writes;
-    mod v0_7 {
+    mod v0_8 {
         mod make;
     }
 
     use super::{fixtures, operate, release};
+}
+
+/// The openings of the clusters whose members' logs differ, beyond the one in the suite `released`.
+#[path = "stored/diverged"]
+mod diverged {
+    mod opening;
+
+    use self::opening::{Majority, open_each};
+
+    #[test]
+    fn all_members_serve_everything_and_rise() {
+        for version in 1..=6 {
+            open_each(version..=version, Majority::All);
+        }
+    }
+
+    #[test]
+    fn the_follower_and_the_lagging_member_serve_everything_and_rise() {
+        for version in 1..=6 {
+            open_each(version..=version, Majority::FollowerAndLagging);
+        }
+    }
+}
+
+/// The part of the release's programs that is too slow for the suite `released`.
+mod face {
+    mod json;
+    mod v0_8 {
+        mod torture;
+
+        use super::json;
+    }
 }

@@ -1,4 +1,4 @@
-//! Steers the [workers](crate::client::worker_v0_7) that share a private map or a member, whichever build they run.
+//! Steers the [workers](crate::client::worker) that share a private map or a member, whichever build they run.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -6,35 +6,32 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use support::Program;
 
-use crate::client::worker_v0_7::Worker;
-use crate::release::Release;
+use crate::client::worker::Worker;
+use crate::release;
 
 /// The library that a worker runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Build {
-    /// Release 0.5.0 or a later one.
-    Released(Release),
+    /// The last release.
+    Released,
     Current,
 }
 
 impl Build {
-    /// The release and this build.
-    pub(crate) fn both(release: Release) -> [Self; 2] {
-        [Self::Released(release), Self::Current]
-    }
+    pub(crate) const BOTH: [Self; 2] = [Self::Released, Self::Current];
 
-    /// The other one of [`both`](Self::both).
-    pub(crate) fn other(self, release: Release) -> Self {
+    /// The other one of [`BOTH`](Self::BOTH).
+    pub(crate) fn other(self) -> Self {
         match self {
-            Self::Released(_) => Self::Current,
-            Self::Current => Self::Released(release),
+            Self::Released => Self::Current,
+            Self::Current => Self::Released,
         }
     }
 
     /// The command `raftmap` of this build.
     pub(crate) fn command(self) -> Program {
         match self {
-            Self::Released(release) => release.server(),
+            Self::Released => release::server(),
             Self::Current => Program::current(),
         }
     }
@@ -63,23 +60,23 @@ impl RunningWorker {
     #[track_caller]
     pub(crate) fn start(build: Build, args: &[&str]) -> Self {
         match build {
-            Build::Released(release) => {
-                Self::Process(WorkerProcess::start(release.worker().command().args(args)))
+            Build::Released => {
+                Self::Process(WorkerProcess::start(release::program("worker").command().args(args)))
             }
             Build::Current => Self::Current(Box::new(Worker::open(args).unwrap())),
         }
     }
 
-    /// Starts `python/member_v0_7.py` with the package of `build`, and waits until it has started the member.
+    /// Starts `python/member.py` with the package of `build`, and waits until it has started the member.
     #[track_caller]
     pub(crate) fn start_member_in_python(build: Build, args: &[&str]) -> Self {
-        Self::Process(WorkerProcess::start(crate::python::command(build, "member_v0_7.py").args(args)))
+        Self::Process(WorkerProcess::start(crate::python::command(build, "member.py").args(args)))
     }
 
-    /// Starts `python/worker_v0_6.py` with the package of `build`, and waits until it has opened the map.
+    /// Starts `python/worker.py` with the package of `build`, and waits until it has opened the map.
     #[track_caller]
     pub(crate) fn open_in_python(build: Build, dir: &Path) -> Self {
-        Self::Process(WorkerProcess::start(crate::python::command(build, "worker_v0_6.py").arg(dir)))
+        Self::Process(WorkerProcess::start(crate::python::command(build, "worker.py").arg(dir)))
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -105,7 +102,7 @@ impl RunningWorker {
     pub(crate) fn kill(self) {
         match self {
             Self::Process(process) => drop(process),
-            Self::Current(worker) => worker.inner.map.clone().crash(),
+            Self::Current(worker) => worker.map.clone().crash(),
         }
     }
 }

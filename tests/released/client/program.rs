@@ -1,5 +1,4 @@
-//! A release's client as a program. `tests/released/build` compiles it against that release's library, with the release's
-//! file of this folder as `workload`.
+//! The last release's client as a program. `tests/released/build` compiles it against that release's library.
 //!
 //! ```text
 //! client IDENTITY KEY SERVER…        runs until standard input ends, then prints how many numbers it appended

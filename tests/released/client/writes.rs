@@ -1,4 +1,4 @@
-//! Writes that count exactly once, whatever happens to the nodes. This file must compile against every release.
+//! Writes that count exactly once, whatever happens to the nodes. This file must compile against the last release too.
 
 use std::time::Duration;
 

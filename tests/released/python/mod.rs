@@ -1,4 +1,4 @@
-//! Runs the Python programs of this folder with the package of a release or of this build. They need `python3`.
+//! Runs the Python programs of this folder with the package of the last release or of this build. They need `python3`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ static CURRENT_PACKAGE: LazyLock<PathBuf> = LazyLock::new(build_current_package)
 /// Returns the command that runs `script` with the package of `build`.
 pub(crate) fn command(build: Build, script: &str) -> Command {
     let package = match build {
-        Build::Released(release) => release.program("python").path().to_owned(),
+        Build::Released => crate::release::program("python").path().to_owned(),
         Build::Current => CURRENT_PACKAGE.clone(),
     };
 

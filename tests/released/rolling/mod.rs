@@ -1,7 +1,9 @@
-//! Rolling upgrades from each release.
+//! Members and clients of the last release and of this build in one cluster.
 
+mod founding;
+mod held;
+mod members;
 mod tables;
 mod upgrade;
-mod v0_7;
 
 use super::{client, fixtures, operate, release};

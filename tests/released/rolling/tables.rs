@@ -1,4 +1,4 @@
-//! The steps that the rolling upgrades of members with tables have in common, since 0.4.0.
+//! The rolling upgrades of members with tables.
 //!
 //! A test knows which build sends a snapshot because both other voters run that build.
 
@@ -6,11 +6,12 @@ use raftmap::{Clerk, Keys};
 use support::{BulkPairs, Cluster, PAIRS_PER_MIB, Program};
 
 use super::fixtures::contents::{Contents, Value, escape_bytes};
-use super::operate::{call, read_table_status, stop};
+use super::operate::{NEWEST_VERSION, call, read_table_status, stop};
+use super::release;
 use super::upgrade::Upgrade;
 
 /// Three times what a member keeps in memory.
-pub(super) const PAIRS: u64 = 10 * PAIRS_PER_MIB;
+const PAIRS: u64 = 10 * PAIRS_PER_MIB;
 /// More than a leader keeps of its log for a member that lags.
 const MISSED_PAIRS: u64 = 8 * PAIRS_PER_MIB;
 
@@ -45,9 +46,9 @@ pub(super) async fn switch_members_that_need_the_changes(
     }
 
     assert_has_pairs_of_fixture(&clerk, written).await;
-    for caller in [&upgrade.release.server(), &Program::current()] {
+    for caller in [&release::server(), &Program::current()] {
         let status = call(&upgrade.cluster, caller, &["status", "--json"]).json();
-        assert_eq!(status["cluster_version"], upgrade.release.protocol, "{status}");
+        assert_eq!(status["cluster_version"], NEWEST_VERSION, "{status}");
         assert_eq!(status["cluster_id"].as_str(), written.cluster_id.as_deref());
     }
     upgrade.stop_and_check().await;
@@ -56,13 +57,11 @@ pub(super) async fn switch_members_that_need_the_changes(
 /// Replaces one member by an empty one of this build, and another by an empty one of the release, and ends the upgrade. Each of
 /// the two is sent the whole map by the other build.
 pub(super) async fn replace_members_with_the_other_build(mut upgrade: Upgrade) {
-    let old = upgrade.release.server();
+    let old = release::server();
     let new = Program::current();
     let mut bulk = BulkPairs::default();
     bulk.put(&upgrade.cluster.clerk(), 0..PAIRS).await;
 
-    // While node 3 is replaced, no member runs the release. Without this limit the cluster version could rise, and bar that node.
-    upgrade.limited = Some(2);
     for (switched, replaced, program) in [(None, 2, &new), (Some(1), 3, &old)] {
         if let Some(id) = switched {
             upgrade.switch_program(id, &new).await;
@@ -77,7 +76,7 @@ pub(super) async fn replace_members_with_the_other_build(mut upgrade: Upgrade) {
 }
 
 /// Under prefixes that the upgrade does not write, the fixture's pairs are unchanged, and no removed pair or TTL is back.
-pub(super) async fn assert_has_pairs_of_fixture(clerk: &Clerk, written: &Contents) {
+async fn assert_has_pairs_of_fixture(clerk: &Clerk, written: &Contents) {
     for prefix in ["ballast/", "overwritten", "removed/", "span/", "ttl/"] {
         let pairs = clerk.pairs(Keys::prefix(prefix)).into_vec().await.unwrap();
         let found = pairs.iter().map(|pair| (escape_bytes(&pair.key), Value::new(pair.version, &pair.value)));
@@ -91,7 +90,7 @@ pub(super) async fn assert_has_pairs_of_fixture(clerk: &Clerk, written: &Content
     }
 }
 
-pub(super) async fn assert_all_have_tables(cluster: &Cluster) {
+async fn assert_all_have_tables(cluster: &Cluster) {
     for id in cluster.ids() {
         assert!(read_table_status(cluster, id).await.is_some(), "node {id} has no tables");
     }

@@ -4,26 +4,20 @@
 use std::io::Read;
 use std::process::{Child, Stdio};
 
+use raftmap::Clerk;
 use raftmap::results::Scan;
-use raftmap::{Clerk, Error};
-use support::{
-    Cluster, CommandOutput, Program, SHORT_WAITS, TIMEOUT, TIMING, eventually, pause, within_deadline,
-};
+use support::{Cluster, CommandOutput, Program, SHORT_WAITS, TIMEOUT, eventually, within_deadline};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
+use super::client::workload;
+use super::fixtures::v0_4::FILLER_BYTES;
 use super::operate::{start_all, stop, stop_all, wait_for_membership, wait_until_applied, wipe};
-use super::release::Release;
+use super::release;
 
 pub(super) struct Upgrade {
     pub(super) cluster: Cluster,
-    pub(super) release: Release,
     old: Program,
-    /// The member that runs this build with the release's `--max-protocol`. Without one, a downgrade is possible only within a
-    /// minute after the last member was upgraded.
-    pub(super) limited: Option<u64>,
-    /// Of `serve`, for the members that run this build.
-    pub(super) flags: &'static [&'static str],
     old_clients: Vec<Child>,
     new_clients: Vec<(oneshot::Sender<()>, AppendTask)>,
 }
@@ -35,16 +29,12 @@ type AppendTask = JoinHandle<u64>;
 const CLIENTS: usize = 2;
 
 impl Upgrade {
-    /// Starts all members with `release`, its clients, and as many clients of this build with `workload`.
-    pub(super) async fn begin<F: Future<Output = Result<u64, Error>> + Send + 'static>(
-        mut cluster: Cluster,
-        release: Release,
-        workload: fn(Clerk, String, oneshot::Receiver<()>) -> F,
-    ) -> Self {
-        let old = release.server();
-        start_all(&mut cluster, &old, &[]).await;
+    /// Starts all members with the release, its clients, and as many clients of this build.
+    pub(super) async fn begin(mut cluster: Cluster) -> Self {
+        let old = release::server();
+        start_all(&mut cluster, &old, &SHORT_WAITS).await;
         let old_clients = (0..CLIENTS).map(|number| {
-            let mut command = release.program("client").command();
+            let mut command = release::program("client").command();
             command.arg(cluster.options().identity.unwrap()).arg(format!("old-{number}"));
             command.args(cluster.addresses.values().map(ToString::to_string));
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()
@@ -52,25 +42,18 @@ impl Upgrade {
         let old_clients = old_clients.collect();
         let new_clients = (0..CLIENTS).map(|number| {
             let (end, ended) = oneshot::channel();
-            let client = workload(cluster.clerk(), format!("new-{number}"), ended);
+            let client = workload::run(cluster.clerk(), format!("new-{number}"), ended);
             // The panic prints the error at once. The test itself would only notice that the appends have stopped.
             let task = async move { client.await.unwrap_or_else(|error| panic!("new-{number}: {error:?}")) };
             (end, tokio::spawn(task))
         });
         let new_clients = new_clients.collect();
-        Self { cluster, release, old, limited: None, flags: &[], old_clients, new_clients }
+        Self { cluster, old, old_clients, new_clients }
     }
 
     /// Starts a member with `program`.
     pub(super) fn start(&mut self, id: u64, program: &Program) {
-        let (mut flags, protocol) = (Vec::new(), self.release.protocol.to_string());
-        if *program != self.old {
-            flags.extend(SHORT_WAITS.iter().chain(self.flags));
-            if self.limited == Some(id) {
-                flags.extend(["--max-protocol", &protocol]);
-            }
-        }
-        self.cluster.spawn_as(id, program, &flags);
+        self.cluster.spawn_as(id, program, &SHORT_WAITS);
     }
 
     /// Lets a member run `program` from now on, and a voter lead. The member is away for so long that it needs a snapshot.
@@ -83,7 +66,7 @@ impl Upgrade {
         }
         let clerk = self.cluster.clerk();
         for round in 0..30 {
-            clerk.put(format!("large/{}", round % 5), vec![0; 3 << 10]).await.unwrap();
+            clerk.put(format!("large/{}", round % 5), vec![0; FILLER_BYTES]).await.unwrap();
         }
         self.bring_back(id, program).await;
     }
@@ -99,7 +82,7 @@ impl Upgrade {
     }
 
     /// Kills the leader at a moment when only `id` can succeed it, because the third voter lacks a committed entry. That needs
-    /// no leadership transfer, which 0.1.0 lacks, and no race of election timeouts.
+    /// no race of election timeouts.
     async fn force_election_of(&mut self, id: u64) {
         let leader = self.cluster.leader().await;
         if leader == id {
@@ -120,10 +103,6 @@ impl Upgrade {
     pub(super) async fn replace(&mut self, id: u64, program: &Program) {
         wipe(&mut self.cluster, id);
         self.start(id, program);
-        if self.cluster.programs[&self.cluster.leader().await] == self.old {
-            // A release has no setting that shortens its wait for the old data directory.
-            pause(20 * TIMING.election_max).await;
-        }
         wait_for_membership(&self.cluster).await;
         self.wait_for_all_clients_to_progress().await;
     }
@@ -142,33 +121,26 @@ impl Upgrade {
                 let reach = self.cluster.connection_args();
                 program.run(&[args, &reach.each_ref().map(String::as_str), &["--timeout", TIMEOUT]].concat())
             };
-            for args in [["put", "color", "red"].as_slice(), &["get", "color"], &["scan", "lar"]] {
+            for args in [["put", "color", "red"].as_slice(), &["get", "color"], &["scan", "col"], &["status"]]
+            {
                 run(args).expect_code(0);
-            }
-            if *program == self.old && self.release.protocol < 3 {
-                // A defect of 0.1.0 and 0.2.0: their `status` gives up when a busy server aborts a slow handshake.
-                eventually("the release's status", async || run(&["status"]).code == Some(0)).await;
-            } else {
-                run(&["status"]).expect_code(0);
             }
         }
     }
 
-    /// A leader of this build gets such writes as write batches, and one before 0.3.0 must get them singly. One of
-    /// 0.3.0 must get the transactions singly.
+    /// Such writes travel in batches.
     async fn check_concurrent_writes_apply_once(&self, clerk: &Clerk) {
         clerk.delete("concurrent").await.unwrap();
         let append = |clerk: Clerk| async move { clerk.append("concurrent", "x").await.unwrap() };
         std::iter::repeat_n(clerk.clone(), 50).map(append).collect::<JoinSet<_>>().join_all().await;
         assert_eq!(clerk.get("concurrent").await.unwrap().unwrap().value.len(), 50);
-        if self.release.protocol >= 2 {
-            clerk.delete("concurrent").await.unwrap();
-            let add = |clerk: Clerk| async move { clerk.add("concurrent", 1).await.unwrap() };
-            let mut sums =
-                std::iter::repeat_n(clerk.clone(), 50).map(add).collect::<JoinSet<_>>().join_all().await;
-            sums.sort_unstable();
-            assert_eq!(sums, Vec::from_iter(1..=50));
-        }
+
+        clerk.delete("concurrent").await.unwrap();
+        let add = |clerk: Clerk| async move { clerk.add("concurrent", 1).await.unwrap() };
+        let mut sums =
+            std::iter::repeat_n(clerk.clone(), 50).map(add).collect::<JoinSet<_>>().join_all().await;
+        sums.sort_unstable();
+        assert_eq!(sums, Vec::from_iter(1..=50));
     }
 
     pub(super) async fn stop_and_check(mut self) {
@@ -199,9 +171,7 @@ impl Upgrade {
         // A member that is stopping or away is no reason; a message that is not understood is.
         let bad =
             |line: &&str| line.contains(" ERROR ") || line.contains("malformed") || line.contains("panicked");
-        // A released member that stops calls a sound note of a peer malformed. This build has other words for a full inbox.
-        let lines = logs.lines().filter(|line| !line.contains("the inbox is too full for a note"));
-        assert_eq!(lines.filter(bad).collect::<Vec<_>>(), Vec::<&str>::new());
+        assert_eq!(logs.lines().filter(bad).collect::<Vec<_>>(), Vec::<&str>::new());
     }
 }
 

@@ -1,23 +1,23 @@
-//! A guest of one build gets from the board of a host of the other, for a release since 0.7.0.
+//! A guest of one build gets from the board of a host of the other.
 
 use support::eventually_blocking;
 
 use super::scenarios::{Ending, end};
-use crate::release::Release;
 use crate::workers::{Build, RunningWorker};
 
 const KEY: &str = "color";
 
 /// Each value is on the board before it changes, so a guest that misreads the board answers with the old one.
-pub(super) fn read_board_of_other_build(release: Release) {
-    for build in Build::both(release) {
+#[test]
+fn a_guest_of_each_build_gets_from_the_board_of_the_other_and_misses_no_write() {
+    for build in Build::BOTH {
         let dir = tempfile::tempdir().unwrap();
         let write = |args: &[&str]| {
             let place = ["--dir", dir.path().to_str().unwrap(), "--timeout", support::TIMEOUT];
             build.command().run(&[args, &place].concat()).expect_code(0);
         };
         let mut host = RunningWorker::open(build, "shared", dir.path());
-        let mut guest = RunningWorker::open(build.other(release), "guest", dir.path());
+        let mut guest = RunningWorker::open(build.other(), "guest", dir.path());
 
         for ending in [Ending::Kill, Ending::Close] {
             write(&["put", KEY, "red"]);

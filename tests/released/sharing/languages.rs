@@ -1,4 +1,4 @@
-//! Processes in Python and in Rust, of a release since 0.6.0 and of this build, share one map.
+//! Processes in Python and in Rust, of the release and of this build, share one map.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,7 +7,6 @@ use raftmap::{Node, OpenOptions};
 use support::pause;
 
 use super::scenarios::{Ending, SharedMap, end};
-use crate::release::Release;
 use crate::workers::{Build, RunningWorker};
 
 fn in_python(build: Build, dir: &Path) -> RunningWorker {
@@ -18,10 +17,11 @@ fn in_rust(build: Build, dir: &Path) -> RunningWorker {
     RunningWorker::open(build, "wall-clock", dir)
 }
 
-pub(super) fn take_turns_under_load(release: Release) {
-    let [old, new] = Build::both(release);
+#[test]
+fn python_of_each_build_takes_over_from_both_languages_of_the_other_under_load() {
+    let [old, new] = Build::BOTH;
     for (one, other) in [(old, new), (new, old)] {
-        let (mut map, mut host) = SharedMap::open(release, |dir| in_python(one, dir));
+        let (mut map, mut host) = SharedMap::open(|dir| in_python(one, dir));
         let guests = [old, new].map(|build| map.start_work(build, "guest"));
 
         let starts = [in_python, in_rust, in_python, in_python];
@@ -48,9 +48,10 @@ pub(super) fn take_turns_under_load(release: Release) {
     }
 }
 
-pub(super) fn race_for_takeover(release: Release) {
-    let [old, new] = Build::both(release);
-    let (mut map, mut host) = SharedMap::open(release, |dir| in_python(old, dir));
+#[test]
+fn only_one_takes_over_among_both_builds_in_both_languages() {
+    let [old, new] = Build::BOTH;
+    let (mut map, mut host) = SharedMap::open(|dir| in_python(old, dir));
     let mut holder = in_python(new, &map.dir);
     assert_ne!(holder.ask("lock kept"), "taken");
     assert_eq!(host.ask("lock kept"), "taken");
@@ -71,11 +72,12 @@ pub(super) fn race_for_takeover(release: Release) {
     map.close_and_verify(holder);
 }
 
-pub(super) async fn count_time_while_closed(release: Release) {
+#[tokio::test(flavor = "multi_thread")]
+async fn each_build_counts_the_time_since_the_other_has_closed_the_map() {
     const TTL: Duration = Duration::from_secs(3_600);
     const CLOSED_FOR: Duration = Duration::from_secs(5);
 
-    let [old, new] = Build::both(release);
+    let [old, new] = Build::BOTH;
     for (first, second) in [(old, new), (new, old)] {
         let dir = tempfile::tempdir().unwrap();
         let join = async || Node::open_with(dir.path(), OpenOptions::new().guest()).await.unwrap();

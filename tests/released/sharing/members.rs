@@ -1,4 +1,4 @@
-//! Processes of a release since 0.7.0 and of this build share node 1 of a cluster. Node 2 runs the release, and node 3 this build.
+//! Processes of the release and of this build share node 1 of a cluster. Node 2 runs the release, and node 3 this build.
 //!
 //! No write may be lost or applied twice, no lock may have two holders or be lost, and no call may fail.
 
@@ -7,30 +7,40 @@ use support::{Cluster, Program, eventually_blocking};
 use tokio::runtime::Runtime;
 
 use super::scenarios::{BusyWorker, Ending, SharedMap, end};
-use crate::operate::{stop, wait_for_membership, wait_until_applied};
-use crate::release::Release;
+use crate::operate::{init, stop, wait_for_membership, wait_until_applied};
+use crate::release;
 use crate::workers::{Build, RunningWorker};
 
 /// Starts a worker of a build with `DIR SECRET ADDRESS…`.
 type StartWorker = fn(Build, &[&str]) -> RunningWorker;
 
-pub(super) fn in_rust(build: Build, place: &[&str]) -> RunningWorker {
+fn in_rust(build: Build, place: &[&str]) -> RunningWorker {
     RunningWorker::start(build, &[&["member"], place].concat())
 }
 
-pub(super) fn in_python(build: Build, place: &[&str]) -> RunningWorker {
+fn in_python(build: Build, place: &[&str]) -> RunningWorker {
     RunningWorker::start_member_in_python(build, place)
 }
 
+#[test]
+fn each_build_runs_a_shared_member_for_both_and_takes_it_over_from_the_other_under_load() {
+    take_turns_under_load(in_rust);
+}
+
+#[test]
+fn python_of_each_build_runs_a_shared_member_and_takes_it_over_from_the_other_under_load() {
+    take_turns_under_load(in_python);
+}
+
 /// Each successor is the client of the other build before it takes over.
-pub(super) fn take_turns_under_load(release: Release, start: StartWorker) {
-    let mut member = SharedMember::prepare(release);
-    let mut build = Build::Released(release);
+fn take_turns_under_load(start: StartWorker) {
+    let mut member = SharedMember::prepare();
+    let mut build = Build::Released;
     let mut runner = member.start(start, build);
 
     // The builds run the member in turn, so each of them is killed once, and closes once.
     for (turn, ending) in [Ending::Kill, Ending::Kill, Ending::Close, Ending::Close].into_iter().enumerate() {
-        build = build.other(release);
+        build = build.other();
         let mut successor = member.start(start, build);
         assert_ne!(successor.ask(&format!("lock kept-{turn}")), "taken");
         assert_eq!(runner.ask(&format!("lock kept-{turn}")), "taken");
@@ -51,9 +61,10 @@ pub(super) fn take_turns_under_load(release: Release, start: StartWorker) {
 }
 
 /// Whichever process gets the directory first, the others must stay its clients.
-pub(super) fn race_for_takeover(release: Release) {
-    let mut member = SharedMember::prepare(release);
-    let [old, new] = Build::both(release);
+#[test]
+fn only_one_takes_a_shared_member_over_among_both_builds_in_both_languages() {
+    let mut member = SharedMember::prepare();
+    let [old, new] = Build::BOTH;
     let runner = member.start(in_rust, old);
     let kinds: [(StartWorker, Build); 4] =
         [(in_rust, old), (in_rust, new), (in_python, old), (in_python, new)];
@@ -85,12 +96,13 @@ struct SharedMember {
 
 impl SharedMember {
     /// Begins the cluster, and stops node 1.
-    fn prepare(release: Release) -> Self {
+    fn prepare() -> Self {
         let runtime = Runtime::new().unwrap();
-        let mut cluster = Cluster::prepare(3, &[]);
-        for (id, program) in [(1, release.server()), (2, release.server()), (3, Program::current())] {
+        let mut cluster = Cluster::prepare_with_join(3);
+        for (id, program) in [(1, release::server()), (2, release::server()), (3, Program::current())] {
             cluster.spawn_as(id, &program, &[]);
         }
+        init(&cluster, &release::server());
         runtime.block_on(async {
             wait_for_membership(&cluster).await;
             wait_until_applied(&cluster).await;
@@ -99,7 +111,7 @@ impl SharedMember {
 
         let servers = Vec::from_iter(cluster.addresses.values().map(|address| (*address).into()));
         let reader = Map::connect(&servers, &cluster.options()).unwrap();
-        let work = SharedMap::read_by(reader, release, cluster.node_dir(1), tempfile::tempdir().unwrap());
+        let work = SharedMap::read_by(reader, cluster.node_dir(1), tempfile::tempdir().unwrap());
         Self { work, cluster, runtime }
     }
 

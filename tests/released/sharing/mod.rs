@@ -1,4 +1,4 @@
-//! The processes of a release and of this build on the directory of one private map or one member.
+//! The processes of the last release and of this build on the directory of one private map or one member.
 
 #[cfg(target_os = "linux")]
 mod boards;
@@ -7,4 +7,3 @@ mod members;
 mod scenarios;
 #[cfg(target_os = "linux")]
 mod second_mounts;
-mod v0_7;

@@ -1,4 +1,4 @@
-//! Processes of a release and of this build share one map, each build as host and as guest. The map is the fixture's, in tables.
+//! Processes of the release and of this build share one map, each build as host and as guest. The map is the fixture's, in tables.
 //!
 //! No write may be lost or applied twice, no lock may have two holders or be lost, and no call may fail.
 
@@ -13,9 +13,9 @@ use support::{
 };
 use tempfile::TempDir;
 
-use crate::client::worker_v0_5::{COUNTERS, Worker};
+use crate::client::worker::{COUNTERS, Worker};
 use crate::fixtures::v0_5::{SHARED_KILLED, unpack_of};
-use crate::release::{Release, V0_5};
+use crate::release;
 use crate::workers::{Build, RunningWorker};
 
 #[derive(Clone, Copy, Debug)]
@@ -24,10 +24,11 @@ pub(super) enum Ending {
     Close,
 }
 
-pub(super) fn take_turns_under_load(release: Release) {
-    let mut build = Build::Released(release);
-    let (mut map, mut host) = SharedMap::open(release, |dir| RunningWorker::open(build, "shared", dir));
-    let mut guests = Build::both(release).map(|build| map.start_work(build, "guest"));
+#[test]
+fn each_build_hosts_guests_of_both_and_takes_over_from_the_other_under_load() {
+    let mut build = Build::Released;
+    let (mut map, mut host) = SharedMap::open(|dir| RunningWorker::open(build, "shared", dir));
+    let mut guests = Build::BOTH.map(|build| map.start_work(build, "guest"));
     for guest in &mut guests {
         assert_ne!(guest.worker.ask(&format!("lock {}", guest.name)), "taken");
     }
@@ -37,7 +38,7 @@ pub(super) fn take_turns_under_load(release: Release) {
     for ending in [Ending::Kill, Ending::Kill, Ending::Close, Ending::Close] {
         // These pairs fill several tables, which the next host must open.
         map.reader.block_on(bulk.put(map.reader.clerk(), 0..PAIRS_PER_MIB));
-        build = build.other(release);
+        build = build.other();
         let successor = map.start_work(build, "shared");
         map.assert_is_host(&host);
 
@@ -63,14 +64,13 @@ pub(super) fn take_turns_under_load(release: Release) {
     map.close_and_verify(host);
 }
 
-/// The test's own guest has read from a board, of which a release before 0.7.0 knows nothing. Python gives that board a process of
-/// its own.
+/// The test's own guest has read from a board. Python gives that board a process of its own.
 #[cfg(target_os = "linux")]
-pub(super) fn take_over_from_host_with_board(release: Release) {
+#[test]
+fn a_guest_that_has_read_a_board_misses_no_write_after_the_release_takes_over() {
     for ending in [Ending::Kill, Ending::Close] {
-        let (mut map, host) =
-            SharedMap::open(release, |dir| RunningWorker::open_in_python(Build::Current, dir));
-        let heir = RunningWorker::open(Build::Released(release), "wall-clock", &map.dir);
+        let (mut map, host) = SharedMap::open(|dir| RunningWorker::open_in_python(Build::Current, dir));
+        let heir = RunningWorker::open(Build::Released, "wall-clock", &map.dir);
         eventually_blocking("a hit", || {
             COUNTERS.repeat(2).into_iter().for_each(|key| drop(map.reader.get(key).unwrap()));
             (map.reader.clerk().board_hits() > 0).then_some(())
@@ -89,10 +89,11 @@ pub(super) fn take_over_from_host_with_board(release: Release) {
 }
 
 /// Whichever build gets the directory first, the other one must become its guest: two hosts would count separately.
-pub(super) fn race_for_takeover(release: Release) {
-    for build in Build::both(release) {
-        let (mut map, host) = SharedMap::open(release, |dir| RunningWorker::open(build, "shared", dir));
-        let candidates = Build::both(release).map(|build| map.start_work(build, "shared"));
+#[test]
+fn only_one_of_two_builds_takes_over_when_both_may() {
+    for build in Build::BOTH {
+        let (mut map, host) = SharedMap::open(|dir| RunningWorker::open(build, "shared", dir));
+        let candidates = Build::BOTH.map(|build| map.start_work(build, "shared"));
 
         host.kill();
         for candidate in &candidates {
@@ -107,15 +108,16 @@ pub(super) fn race_for_takeover(release: Release) {
 }
 
 /// An unshared open would remove the locks of the guests.
-pub(super) fn refuse_unshared_opens(release: Release) {
-    for build in Build::both(release) {
-        let folder = unpack_of(&release.fixture());
+#[test]
+fn no_build_opens_the_map_unshared_beside_a_host_or_a_guest_of_the_other() {
+    for build in Build::BOTH {
+        let folder = unpack_of(release::FIXTURE);
         let dir = folder.path().join(SHARED_KILLED);
         let assert_is_refused = || {
             let path = dir.to_str().unwrap();
-            let refusal = match build.other(release) {
-                Build::Released(_) => release.worker().run(&["unshared", path]).expect_code(1).stderr,
-                Build::Current => format!("{:?}", Worker::open("unshared", path).err()),
+            let refusal = match build.other() {
+                Build::Released => release::program("worker").run(&["unshared", path]).expect_code(1).stderr,
+                Build::Current => format!("{:?}", Worker::open(&["unshared", path]).err()),
             };
             assert!(refusal.contains("InUse"), "beside {build:?}: {refusal}");
         };
@@ -128,35 +130,31 @@ pub(super) fn refuse_unshared_opens(release: Release) {
         host.kill();
         assert_is_refused();
 
-        let mut successor = RunningWorker::open(build.other(release), "shared", &dir);
+        let mut successor = RunningWorker::open(build.other(), "shared", &dir);
         assert_eq!(successor.ask("lock kept"), "taken");
         assert_eq!(guest.ask("holds"), "1");
     }
 }
 
 /// A copy that is made of hard links has the same files, and a directory whose lock is free.
-pub(super) fn refuse_second_path(release: Release) {
-    for build in Build::both(release) {
-        let folder = unpack_of(&release.fixture());
+#[test]
+fn no_build_hosts_through_a_second_path_beside_a_host_of_the_other() {
+    for build in Build::BOTH {
+        let folder = unpack_of(release::FIXTURE);
         let [dir, copy] = [SHARED_KILLED, "copy"].map(|name| folder.path().join(name));
         let mut host = RunningWorker::open(build, "shared", &dir);
         support::link_dir(&dir, &copy);
         let lock_holder = || raftmap::storage::os::lock_holder(&dir);
 
-        match build.other(release) {
+        match build.other() {
             Build::Current => {
                 let options = OpenOptions::new().shared().lock_timeout(Duration::ZERO);
                 let refusal = Map::open_with(&copy, options).unwrap_err().to_string();
                 assert!(refusal.contains("through another path"), "{refusal}");
             }
-            // Release 0.5.0 takes the socket in the copy for its own, and so becomes a guest.
-            Build::Released(V0_5) => {
-                let _guest = RunningWorker::open(Build::Released(release), "shared", &copy);
-                assert_eq!(lock_holder(), Some(host.pid()));
-            }
-            Build::Released(_) => {
+            Build::Released => {
                 let put = ["put", "a", "b", "--timeout", "1s", "--dir", copy.to_str().unwrap()];
-                let refusal = release.server().run(&put).expect_code(5).stderr;
+                let refusal = release::server().run(&put).expect_code(5).stderr;
                 assert!(refusal.contains("through another path"), "{refusal}");
             }
         }
@@ -165,8 +163,9 @@ pub(super) fn refuse_second_path(release: Release) {
     }
 }
 
-pub(super) fn give_way_to_program(release: Release) {
-    let folder = unpack_of(&release.fixture());
+#[test]
+fn a_command_that_writes_gives_way_to_a_program_of_the_release() {
+    let folder = unpack_of(release::FIXTURE);
     let dir = folder.path().join(SHARED_KILLED);
     let mut import = Build::Current.command().command();
     import.args(["import", "-", "--timeout", TIMEOUT, "--dir"]).arg(&dir).stdin(Stdio::piped());
@@ -174,7 +173,7 @@ pub(super) fn give_way_to_program(release: Release) {
     let has_taken_it = || (raftmap::storage::os::lock_holder(&dir) == Some(import.pid())).then_some(());
     eventually_blocking("the import has the map", has_taken_it);
 
-    let program = RunningWorker::open(Build::Released(release), "shared", &dir);
+    let program = RunningWorker::open(Build::Released, "shared", &dir);
     assert_eq!(raftmap::storage::os::lock_holder(&dir), Some(program.pid()));
 }
 
@@ -187,7 +186,6 @@ pub(super) fn end(mut worker: RunningWorker, ending: Ending) {
 
 /// The directory that the workers share, and the account of their work.
 pub(super) struct SharedMap {
-    release: Release,
     pub(super) dir: PathBuf,
     /// The test's own guest, or its client of a cluster.
     reader: Map,
@@ -205,23 +203,20 @@ pub(super) struct BusyWorker {
 
 impl SharedMap {
     /// Unpacks the fixture's map, and starts its first host.
-    pub(super) fn open(
-        release: Release,
-        start_host: impl FnOnce(&Path) -> RunningWorker,
-    ) -> (Self, RunningWorker) {
-        let folder = unpack_of(&release.fixture());
+    pub(super) fn open(start_host: impl FnOnce(&Path) -> RunningWorker) -> (Self, RunningWorker) {
+        let folder = unpack_of(release::FIXTURE);
         let dir = folder.path().join(SHARED_KILLED);
         let host = start_host(&dir);
 
         let options = OpenOptions::new().guest().lock_timeout(DEADLINE);
         let reader = Map::open_with(&dir, options).unwrap();
-        (Self::read_by(reader, release, dir, folder), host)
+        (Self::read_by(reader, dir, folder), host)
     }
 
     /// Begins the account of the work on `dir`, whose map `reader` reads. `folder` takes temporary files.
-    pub(super) fn read_by(reader: Map, release: Release, dir: PathBuf, folder: TempDir) -> Self {
+    pub(super) fn read_by(reader: Map, dir: PathBuf, folder: TempDir) -> Self {
         let reader = reader.with_deadline(DEADLINE);
-        Self { release, dir, reader, started_workers: 0, finished_rounds: 0, folder }
+        Self { dir, reader, started_workers: 0, finished_rounds: 0, folder }
     }
 
     /// Starts a worker, and returns once it has made a round.
@@ -267,7 +262,7 @@ impl SharedMap {
     /// The command of each build names the worker's process as the host.
     #[track_caller]
     pub(super) fn assert_is_host(&self, worker: &RunningWorker) {
-        for build in Build::both(self.release) {
+        for build in Build::BOTH {
             let status = self.call(build, &["status", "--json"]).json();
             assert_eq!(status["host_pid"], worker.pid(), "the status of {build:?}: {status}");
         }
@@ -275,10 +270,10 @@ impl SharedMap {
 
     /// The command of each build writes as a guest, and that of the other build reads the value.
     fn check_commands_are_served(&self) {
-        for build in Build::both(self.release) {
+        for build in Build::BOTH {
             let value = format!("by {build:?}");
             self.call(build, &["put", "color", &value]);
-            assert_eq!(self.call(build.other(self.release), &["get", "color"]).stdout_text(), value);
+            assert_eq!(self.call(build.other(), &["get", "color"]).stdout_text(), value);
         }
     }
 
@@ -289,7 +284,7 @@ impl SharedMap {
         let pairs: u64 = guest.ask(&format!("backup {file}")).parse().unwrap();
         assert!(pairs > PAIRS_PER_MIB, "{pairs} pairs");
 
-        for build in Build::both(self.release) {
+        for build in Build::BOTH {
             let checked = build.command().run(&["backup", "--json", "--check", &file]).expect_code(0).json();
             assert_eq!(checked["pairs"], pairs, "{build:?}: {checked}");
         }
@@ -300,7 +295,7 @@ impl SharedMap {
         self.reader.close().unwrap();
         end(last, Ending::Close);
 
-        for build in Build::both(self.release) {
+        for build in Build::BOTH {
             build.command().run(&["log", "verify", "--dir", self.dir.to_str().unwrap()]).expect_code(0);
         }
     }

@@ -1,7 +1,6 @@
 //! A data directory of each release outgrows its memory, and goes on in tables without a step of its own.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use raftmap::blocking::Map;
 use raftmap::results::Scan;
@@ -12,13 +11,10 @@ use super::checks::{assert_sessions_are_kept, verify_all_directories, verify_dir
 use super::fixtures::contents::{Contents, Value, escape_bytes};
 use super::fixtures::{v0_1, v0_2, v0_3};
 use super::operate::{call, start_all, stop_all};
+use super::shapes::has_tables;
 
-/// A map moves to tables at 3 MiB under this limit. A cluster waits 120 units for the version that allows them.
-const SMALL_MEMORY_FLAGS: [&str; 4] = ["--memory", "16MiB", "--wait-unit", "10ms"];
-
-fn has_tables(dir: &std::path::Path) -> bool {
-    fs::read_dir(dir).unwrap().any(|file| file.unwrap().file_name().to_string_lossy().starts_with("table-"))
-}
+/// A map moves to tables at 3 MiB under this limit.
+const SMALL_MEMORY_FLAGS: [&str; 2] = ["--memory", "16MiB"];
 
 /// Adds `count` pairs of 4,000 bytes, and returns them.
 async fn add_pairs(clerk: &Clerk, old: &Contents, count: usize) -> BTreeMap<String, Vec<u8>> {

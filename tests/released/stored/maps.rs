@@ -1,4 +1,4 @@
-//! Makes the two clusters under a secret and the two shared maps that each fixture has since 0.5.0.
+//! Makes the two clusters under a secret and the maps of the last release's fixture.
 //!
 //! The test's process only sends the writes, as a client of the clusters and as a guest of the shared maps. The release's processes
 //! write every file.
@@ -25,8 +25,9 @@ use super::fixtures::v0_5::{
     BACKUP_OF_MEMORY, BACKUP_OF_SHARED, BACKUP_OF_TABLES, CLAIMED, ENDED_TTLS, EXPORT, GUESTS_LOCK,
     HINTED_PREFIX, IN_MEMORY, IN_TABLES, SECRET, SHARED_CLOSED, SHARED_KILLED, TOUCHED, WIDE_SUM,
 };
+use super::fixtures::v0_8::PRIVATE_IN_TABLES;
 use super::operate::{read_all_pairs, read_ttls};
-use super::release::Release;
+use super::release;
 use super::steps;
 use super::writes::{
     HOUR, SHORT_TTL, back_up_and_kill, fill_log_until_snapshot, make_cluster_in_memory, overwrite_and_remove,
@@ -38,35 +39,34 @@ use crate::workers::{Build, RunningWorker};
 const MEMBERS_BALLAST: u64 = 60;
 /// The same for a shared map, whose host has less memory.
 const SHARED_BALLAST: u64 = 20;
+/// The same for a map without a limit on its memory, which moves at 4 MiB.
+const UNLIMITED_BALLAST: u64 = 75;
 
-/// Lets `release` write the files in `folder`. With `SAVE_FIXTURE`, archives them and the files `more` as `fixture`.
-pub(super) async fn make_fixture(release: Release, fixture: &str, folder: &Path, more: &[&str]) {
-    make_identities(release, folder);
-    make_maps(release, fixture, folder, more).await;
-}
-
-/// As [`make_fixture`], in a `folder` that has the [identities](make_identities) already.
-pub(super) async fn make_maps(release: Release, fixture: &str, folder: &Path, more: &[&str]) {
+/// Lets the release write the files in a `folder` that has the [identities](make_identities) already. With `SAVE_FIXTURE`, archives
+/// them and the files `more`.
+pub(super) async fn make_maps(folder: &Path, more: &[&str]) {
     let saves = std::env::var_os("SAVE_FIXTURE").is_some();
 
     let mut all = BTreeMap::new();
-    all.insert(IN_MEMORY.name.to_owned(), make_cluster_in_memory(folder, &release.server(), saves).await);
-    all.insert(IN_TABLES.name.to_owned(), make_cluster_in_tables(release, folder, saves).await);
-    all.insert(SHARED_KILLED.to_owned(), make_killed_shared_map(release, folder).await);
-    all.insert(SHARED_CLOSED.to_owned(), make_closed_shared_map(release, folder).await);
+    all.insert(IN_MEMORY.name.to_owned(), make_cluster_in_memory(folder, &release::server(), saves).await);
+    all.insert(IN_TABLES.name.to_owned(), make_cluster_in_tables(folder, saves).await);
+    all.insert(SHARED_KILLED.to_owned(), make_killed_shared_map(folder).await);
+    all.insert(SHARED_CLOSED.to_owned(), make_closed_map(&folder.join(SHARED_CLOSED), "shared", 0).await);
+    let large = make_closed_map(&folder.join(PRIVATE_IN_TABLES), "unlimited", UNLIMITED_BALLAST).await;
+    all.insert(PRIVATE_IN_TABLES.to_owned(), large);
     assert_eq!(contents::parse_contents(&contents::format_contents(&all)), all);
 
     if saves {
         let mut names = vec!["secrets", BACKUP_OF_MEMORY, BACKUP_OF_TABLES, BACKUP_OF_SHARED, EXPORT];
         names.extend(all.keys().map(String::as_str));
         names.extend(more);
-        fixtures::save(fixture, folder, &names, &all);
+        fixtures::save(release::FIXTURE, folder, &names, &all);
     }
 }
 
 /// Makes the secret and the certificates, and gives nodes 1 and 2 the secret in place of theirs.
-pub(super) fn make_identities(release: Release, folder: &Path) {
-    steps::issue_identities(folder, &release.server(), 3);
+pub(super) fn make_identities(folder: &Path) {
+    steps::issue_identities(folder, &release::server(), 3);
     for id in [1, 2] {
         let identity = folder.join(format!("secrets/node-{id}"));
         fs::remove_dir_all(&identity).unwrap();
@@ -74,8 +74,8 @@ pub(super) fn make_identities(release: Release, folder: &Path) {
     }
 }
 
-async fn make_cluster_in_tables(release: Release, folder: &Path, saves: bool) -> Contents {
-    let server = release.server();
+async fn make_cluster_in_tables(folder: &Path, saves: bool) -> Contents {
+    let server = release::server();
     let mut cluster = start_cluster(folder, IN_TABLES, &server, saves).await;
     let clerk = cluster.clerk();
     let mut contents = Contents::default();
@@ -88,19 +88,16 @@ async fn make_cluster_in_tables(release: Release, folder: &Path, saves: bool) ->
     back_up_and_kill(&mut cluster, &server, contents, &folder.join(BACKUP_OF_TABLES)).await
 }
 
-async fn make_killed_shared_map(release: Release, folder: &Path) -> Contents {
+async fn make_killed_shared_map(folder: &Path) -> Contents {
     let dir = folder.join(SHARED_KILLED);
-    let mut host = RunningWorker::open(Build::Released(release), "shared", &dir);
-    let mut guest = RunningWorker::open(Build::Released(release), "guest", &dir);
+    let mut host = RunningWorker::open(Build::Released, "shared", &dir);
+    let mut guest = RunningWorker::open(Build::Released, "guest", &dir);
     assert_ne!(host.ask(&format!("claim {CLAIMED}")), "taken");
     assert_ne!(guest.ask(&format!("lock {GUESTS_LOCK}")), "taken");
 
     let writer = Node::open_with(&dir, OpenOptions::new().guest()).await.unwrap();
     let clerk = writer.with_deadline(DEADLINE);
-    write_tables(&clerk, SHARED_BALLAST, async || {
-        fill_log_of_host_until_snapshot(release, &clerk, &dir).await
-    })
-    .await;
+    write_tables(&clerk, SHARED_BALLAST, async || fill_log_of_host_until_snapshot(&clerk, &dir).await).await;
     let contents = write_tail_and_read(&clerk).await;
     guest.ask(&format!("backup {}", folder.join(BACKUP_OF_SHARED).display()));
 
@@ -110,13 +107,13 @@ async fn make_killed_shared_map(release: Release, folder: &Path) -> Contents {
     contents
 }
 
-async fn make_closed_shared_map(release: Release, folder: &Path) -> Contents {
-    let dir = folder.join(SHARED_CLOSED);
-    let mut host = RunningWorker::open(Build::Released(release), "shared", &dir);
+async fn make_closed_map(dir: &Path, role: &str, ballast: u64) -> Contents {
+    let mut host = RunningWorker::open(Build::Released, role, dir);
 
-    let writer = Node::open_with(&dir, OpenOptions::new().guest()).await.unwrap();
+    let writer = Node::open_with(dir, OpenOptions::new().guest()).await.unwrap();
     let clerk = writer.with_deadline(DEADLINE);
     write_first_pairs(&clerk).await;
+    write_ballast(&clerk, ballast).await;
     overwrite_and_remove(&clerk).await;
     let contents = write_tail_and_read(&clerk).await;
 
@@ -132,8 +129,7 @@ async fn write_tables(clerk: &Clerk, ballast: u64, flush: impl AsyncFn()) {
     let keys_with_ttl = ENDED_TTLS.into_iter().chain([TOUCHED]);
     clerk.load_for(keys_with_ttl.map(|key| (key, "long")), 500 * HOUR).await.unwrap();
     clerk.load((0..20).map(|number| (format!("{HINTED_PREFIX}{number:02}"), "old"))).await.unwrap();
-    let filler = |number| (format!("ballast/{number:02}"), vec![0; FILLER_BYTES]);
-    clerk.load((0..ballast).map(filler)).await.unwrap();
+    write_ballast(clerk, ballast).await;
     flush().await;
 
     overwrite_and_remove(clerk).await;
@@ -151,10 +147,15 @@ async fn write_tables(clerk: &Clerk, ballast: u64, flush: impl AsyncFn()) {
     clerk.apply((0..1_025).fold(Transaction::new(), |steps, _| steps.add(WIDE_SUM, 1))).await.unwrap();
 }
 
+async fn write_ballast(clerk: &Clerk, values: u64) {
+    let filler = |number| (format!("ballast/{number:02}"), vec![0; FILLER_BYTES]);
+    clerk.load((0..values).map(filler)).await.unwrap();
+}
+
 /// Returns once the snapshot of the shared map in `dir` has all earlier writes.
-async fn fill_log_of_host_until_snapshot(release: Release, clerk: &Clerk, dir: &Path) {
+async fn fill_log_of_host_until_snapshot(clerk: &Clerk, dir: &Path) {
     let written = clerk.read_index().await.unwrap();
-    let command = release.server();
+    let command = release::server();
     let has_snapshot = async || {
         let status = command.run(&["status", "--json", "--dir", dir.to_str().unwrap()]).expect_code(0).json();
         if status["nodes"][0]["snapshot"].as_u64().unwrap() >= written {

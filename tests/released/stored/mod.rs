@@ -1,8 +1,10 @@
 //! The files of each release, opened by this build.
 
 mod checks;
+mod diverged;
 mod growth;
 mod opens;
+mod private_maps;
 #[allow(dead_code, reason = "the suite `upgrades` uses the rest")]
 mod raw_client;
 mod shapes;
@@ -13,5 +15,6 @@ mod v0_4;
 mod v0_5;
 mod v0_6;
 mod v0_7;
+mod v0_8;
 
 use super::{fixtures, operate};

@@ -1,18 +1,24 @@
-//! Opens the clusters, maps and backups that each fixture has since 0.6.0. `release` names the fixture.
+//! Opens the clusters, maps and backups that the fixtures of several releases have in common. `release` names the fixture.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use raftmap::{Clerk, ConnectOptions, Keys, OpenOptions};
-use support::DEADLINE;
+use support::{DEADLINE, Program};
 
 use super::checks::{
-    assert_has_cluster_state, assert_has_pairs, assert_same_export, check_private_map, check_restore,
-    open_private_map, wait_for_expiries, write_more,
+    assert_has_cluster_state, assert_same_export, check_private_map, check_restore, open_private_map,
+    wait_for_expiries, write_more,
 };
 use super::fixtures::contents_of;
 use super::fixtures::v0_5::{
-    BACKUP_OF_MEMORY, BACKUP_OF_TABLES, EXPORT, GUESTS_LOCK, IN_MEMORY, IN_TABLES, SECRET, SHARED_CLOSED,
-    SHARED_KILLED, unpack_of,
+    BACKUP_OF_MEMORY, BACKUP_OF_SHARED, BACKUP_OF_TABLES, EXPORT, GUESTS_LOCK, IN_MEMORY, IN_TABLES, SECRET,
+    SHARED_CLOSED, SHARED_KILLED, unpack_of,
 };
 use super::fixtures::v0_6::{BACKUP_OF_PYTHON, PYTHON_KILLED};
+use super::fixtures::v0_7::{COUNTER, RESTARTED, STARTS, TOKEN_HELD, token_of};
+use super::operate::{assert_has_pairs, start_all, stop_all};
 
 pub(super) async fn check_cluster_in_memory(release: &str) {
     let folder = unpack_of(release);
@@ -92,4 +98,58 @@ pub(super) fn check_map_of_python(release: &str) {
         Vec::from_iter(map.range(Keys::all()).map(Result::unwrap))
     });
     assert_eq!(killed, restored);
+}
+
+pub(super) fn check_backup_of_guest(release: &str) {
+    let folder = unpack_of(release);
+    let dir = folder.path().join("restored");
+    let written = contents_of(release, SHARED_KILLED);
+    let found = raftmap::restore::look(&[folder.path().join(BACKUP_OF_SHARED)]).unwrap();
+    let restored = found.restore_alone(&dir, raftmap::restore::AcceptLostWrites).unwrap();
+
+    let map = open_private_map(&dir, OpenOptions::new());
+    let now = map.block_on(wait_for_expiries(map.clerk(), &written, restored.index));
+    check_private_map(map, &dir, now);
+}
+
+pub(super) async fn check_restore_from_directories(release: &str) {
+    let folder = unpack_of(release);
+    let lost = IN_MEMORY.cluster(folder.path());
+    let sources = lost.ids().into_iter().map(|id| lost.node_dir(id));
+    check_restore(folder.path(), &contents_of(release, IN_MEMORY.name), sources).await;
+}
+
+pub(super) async fn check_free_token(release: &str) {
+    let folder = unpack_of(release);
+    let mut cluster = RESTARTED.cluster(folder.path());
+    let dir = cluster.node_dir(1);
+    let (released_token, segment) = (token_of(&dir), open_first_segment(&dir));
+
+    start_all(&mut cluster, &Program::current(), &[]).await;
+    assert_eq!(cluster.clerk().add(COUNTER, 1).await.unwrap(), STARTS + 1);
+    stop_all(&mut cluster).await;
+
+    assert_eq!(segment.metadata().unwrap().nlink(), 1);
+    let token = token_of(&dir);
+    assert!(token != released_token && token.ends_with("-free"), "{token}");
+}
+
+pub(super) fn check_held_token(release: &str) {
+    let folder = unpack_of(release);
+    let dir = folder.path().join(TOKEN_HELD);
+    let segment = open_first_segment(&dir);
+
+    let map = open_private_map(&dir, OpenOptions::new().shared());
+    assert_eq!(segment.metadata().unwrap().nlink(), 0);
+    assert_eq!(map.add(COUNTER, 1).unwrap(), 2);
+    map.close().unwrap();
+
+    assert!(token_of(&dir).ends_with("-free"));
+}
+
+/// Opens the oldest segment in `dir`, which has the whole of a short log.
+fn open_first_segment(dir: &Path) -> File {
+    let files = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
+    let segments = files.filter(|path| path.extension() == Some("wal".as_ref()));
+    File::open(segments.min().unwrap()).unwrap()
 }

@@ -63,3 +63,7 @@ fn check_tables(dir: &Path, tables: &[Table]) {
 pub(super) fn has_record(tables: &[Table], part: TablePart, key: &str) -> bool {
     tables.iter().any(|table| table.get(part, key.as_bytes(), DiskWaitPolicy::Blocking).unwrap().is_some())
 }
+
+pub(super) fn has_tables(dir: &Path) -> bool {
+    fs::read_dir(dir).unwrap().any(|file| file.unwrap().file_name().to_string_lossy().starts_with("table-"))
+}

@@ -1,17 +1,14 @@
-//! The steps that the making of every release's fixture has in common.
+//! The first steps in the making of a fixture.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use raftmap::Clerk;
 use raftmap::results::{Compared, Reply};
 use raftmap::wire::client::ResponseBody;
 use support::{Cluster, Program};
 
-use super::fixtures::contents::{Append, Commit, Contents, parse_contents};
+use super::fixtures::contents::{Append, Commit, Contents};
 use super::raw_client::RawClient;
 
 /// Makes an authority, the identities of nodes 1 to `nodes` and a client's, in `secrets`.
@@ -73,14 +70,4 @@ pub(super) async fn session_with_commits(cluster: &Cluster, contents: &mut Conte
         let commit = Commit { session, sequence, present, counter, index: 0, reply: String::new() };
         contents.commits.push(asker.commit(&commit, 2).await);
     }
-}
-
-/// Runs a release's program until it has printed its private map, and ends it with SIGKILL.
-pub(super) fn kill_private_map(mut program: Command) -> Contents {
-    let mut child = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let text = Vec::from_iter(lines.take_while(|line| line != "end")).join("\n");
-    child.kill().unwrap();
-    assert_eq!(child.wait().unwrap().signal(), Some(9));
-    parse_contents(&format!("directory\tprivate\n{text}")).remove("private").unwrap()
 }

@@ -1,5 +1,4 @@
-//! The writes that the fixtures have in common since 0.4.0, which is the first release with tables. The `make.rs` of each release
-//! says which of them end up in a snapshot, a table or the log.
+//! The writes that a fixture's maps have in common. `maps.rs` says which of them end up in a snapshot, a table or the log.
 
 use std::fs;
 use std::path::Path;

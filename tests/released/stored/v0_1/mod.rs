@@ -1,5 +1,5 @@
 //! Directories that commit 095f30b wrote, opened by this version: everything is there as it was written, writes go on,
-//! and a second start finds it all again. `make.rs` says what is in them and how they were made.
+//! and a second start finds it all again.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use support::Program;
 use super::checks::{assert_sessions_are_kept, verify_all_directories, write_more};
 use super::fixtures::FixtureCluster;
 use super::fixtures::v0_1::{KINDS, contents_of, unpack, zeros_per_large_value};
-use super::operate::{read_all_pairs, start_all, stop_all};
+use super::operate::{read_all_pairs, start_all, stop_all, wait_for_newest_version};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_log_of_several_segments_opens_with_all_its_data() {
@@ -50,6 +50,7 @@ async fn check_fixture_opens(kind: FixtureCluster) {
     assert_eq!(read_all_pairs(&cluster.clerk()).await, written.pairs);
     assert_sessions_are_kept(&cluster, &written).await;
     assert_eq!(read_all_pairs(&cluster.clerk()).await, written.pairs, "nothing was done twice");
+    wait_for_newest_version(&cluster, kind.ids).await;
     let mut now = written.clone();
     write_more(&cluster.clerk(), &mut now, zeros_per_large_value(kind)).await;
 

@@ -1,5 +1,5 @@
-//! The files of 0.2.0, opened by this build: the members' data directories, the backup and the export. `make.rs` defines their
-//! contents, and `shape` checks them. TTLs count log time, so the age of the fixture does not matter.
+//! The files of 0.2.0, opened by this build: the members' data directories, the backup and the export. `shape` checks what
+//! is in them. TTLs count log time, so the age of the fixture does not matter.
 
 mod shape;
 
@@ -12,7 +12,7 @@ use super::checks::{
     wait_for_expiries, write_more,
 };
 use super::fixtures::v0_2::{self, ALONE, BACKUP, EXPORT, FILLER_BYTES, IDS, MEMBERS};
-use super::operate::{read_all_pairs, start_all, stop_all, with_membership};
+use super::operate::{found, read_all_pairs, start_all, stop_all, with_membership};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_with_replaced_members_open_with_all_their_data() {
@@ -60,7 +60,7 @@ fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() 
 async fn the_released_export_file_is_imported() {
     let folder = v0_2::unpack();
     let mut cluster = ALONE.cluster(folder.path());
-    start_all(&mut cluster, &Program::current(), &[]).await;
+    found(&mut cluster, &Program::current(), &[]);
     import_and_check(&cluster, &folder.path().join(EXPORT), &v0_2::contents()).await;
 }
 

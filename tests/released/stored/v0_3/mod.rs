@@ -1,5 +1,5 @@
 //! The files of 0.3.0, opened by this build: the members' data directories, the backup, the export and the private map.
-//! `make.rs` says what is in them, and `shape` checks that.
+//! `shape` checks what is in them.
 
 mod shape;
 
@@ -12,12 +12,14 @@ use raftmap::settings::Reads;
 use support::{Cluster, DEADLINE, Program, within_deadline};
 
 use super::checks::{
-    assert_has_contents, assert_has_pairs, assert_same_export, import_and_check, restore,
+    assert_has_contents, assert_has_newest_version, assert_same_export, import_and_check, restore,
     verify_all_directories, verify_directory, write_more,
 };
 use super::fixtures::contents::{Contents, escape_bytes};
 use super::fixtures::v0_3::{self, ALONE, BACKUP, EXPORT, FILLER_BYTES, LEARNER, MEMBERS, PRIVATE_MAP_DIR};
-use super::operate::{read_all_pairs, read_ttls, start_all, stop_all, with_membership};
+use super::operate::{
+    assert_has_pairs, found, read_all_pairs, read_ttls, start_all, stop_all, with_membership,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_with_spans_a_quota_and_a_learner_open_with_all_their_data() {
@@ -78,6 +80,7 @@ fn the_released_directory_of_a_killed_private_map_opens_with_all_its_data() {
     };
     let map = open(&now);
     map.block_on(write_more(map.clerk(), &mut now, 0));
+    assert_has_newest_version(&map);
     map.close().unwrap();
     assert_eq!(open(&now).add("sum", 1).unwrap(), 43);
 }
@@ -115,7 +118,7 @@ fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() 
 async fn the_released_export_file_is_imported_with_its_ttls() {
     let (folder, written) = (v0_3::unpack(), v0_3::contents());
     let mut cluster = ALONE.cluster(folder.path());
-    start_all(&mut cluster, &Program::current(), &[]).await;
+    found(&mut cluster, &Program::current(), &[]);
     import_and_check(&cluster, &folder.path().join(EXPORT), &written).await;
     let clerk = cluster.clerk();
     assert!(read_ttls(&clerk).await.keys().eq(written.ttls.keys()));

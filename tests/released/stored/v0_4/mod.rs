@@ -1,5 +1,5 @@
 //! The files of 0.4.0, opened by this build: clusters and private maps in memory and in tables, the backups and the export.
-//! `make.rs` says how they were written, and `shape` checks what is in them.
+//! `shape` checks what is in them.
 
 mod shape;
 
@@ -7,17 +7,17 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use raftmap::OpenOptions;
-use support::eventually;
+use support::{Program, eventually};
 
 use super::checks::{
-    TTL_SLACK_MS, assert_has_cluster_state, assert_same_export, check_private_map, check_restore,
-    import_and_check, open_private_map, wait_for_expiries, write_more,
+    assert_has_cluster_state, assert_same_export, check_private_map, check_restore, import_and_check,
+    open_private_map, wait_for_expiries, write_more,
 };
 use super::fixtures::v0_4::{
     self, ALONE, BACKUP_OF_MEMORY, BACKUP_OF_TABLES, EXPORT, IN_MEMORY, IN_TABLES, ONE_SCRUB_STEP,
     PRIVATE_IN_MEMORY, PRIVATE_IN_TABLES, SCRUBBED_BYTES,
 };
-use super::operate::{read_table_status, read_ttls};
+use super::operate::{TTL_SLACK_MS, found, read_table_status, read_ttls};
 
 /// Where `CLOCK` has the wall clock, in milliseconds since 1970.
 const WALL_CLOCK_OFFSET: usize = 44;
@@ -34,7 +34,6 @@ async fn the_released_directories_of_a_cluster_in_memory_open_with_all_their_dat
     write_more(&clerk, &mut now, 0).await;
 }
 
-/// The rolling upgrade from these directories also has restarts, merges and digests.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_in_tables_open_with_all_their_data_and_resume_the_scrub() {
     let folder = v0_4::unpack();
@@ -117,7 +116,7 @@ async fn the_released_export_file_is_imported_with_its_ttls() {
     let folder = v0_4::unpack();
     let written = v0_4::contents_of(IN_MEMORY.name);
     let mut cluster = ALONE.cluster(folder.path());
-    cluster.spawn(1);
+    found(&mut cluster, &Program::current(), &[]);
     import_and_check(&cluster, &folder.path().join(EXPORT), &written).await;
     assert!(read_ttls(&cluster.clerk()).await.keys().eq(written.ttls.keys()));
 }

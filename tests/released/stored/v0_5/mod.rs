@@ -1,21 +1,21 @@
 //! The files of 0.5.0, opened by this build: clusters under a secret and shared maps, in memory and in tables, the backups and the
-//! export. `make.rs` says how they were written, and `shape` checks what is in them.
+//! export. `shape` checks what is in them.
 
 mod shape;
 
 use raftmap::{Clerk, ConnectOptions, Keys, OpenOptions};
-use support::DEADLINE;
+use support::{DEADLINE, Program};
 
 use super::checks::{
-    assert_has_cluster_state, assert_has_pairs, assert_same_export, check_private_map, check_restore,
-    import_and_check, open_private_map, wait_for_expiries, write_more,
+    assert_has_cluster_state, assert_same_export, check_private_map, check_restore, import_and_check,
+    open_private_map, wait_for_expiries, write_more,
 };
 use super::fixtures::v0_4::ALONE;
 use super::fixtures::v0_5::{
     self, BACKUP_OF_MEMORY, BACKUP_OF_SHARED, BACKUP_OF_TABLES, CLAIMED, EXPORT, GUESTS_LOCK, IN_MEMORY,
     IN_TABLES, SECRET, SHARED_CLOSED, SHARED_KILLED,
 };
-use super::operate::read_ttls;
+use super::operate::{assert_has_pairs, found, read_ttls};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_in_memory_open_with_all_their_data_under_their_secret() {
@@ -34,7 +34,6 @@ async fn the_released_directories_of_a_cluster_in_memory_open_with_all_their_dat
     cluster.wait_all_applied().await;
 }
 
-/// The rolling upgrade from these directories also has restarts, merges and digests.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_in_tables_open_with_all_their_data_and_their_ttls_run_out() {
     let folder = v0_5::unpack();
@@ -122,7 +121,7 @@ async fn the_released_export_file_is_imported_with_its_ttls() {
     let folder = v0_5::unpack();
     let written = v0_5::contents_of(IN_MEMORY.name);
     let mut cluster = ALONE.cluster(folder.path());
-    cluster.spawn(1);
+    found(&mut cluster, &Program::current(), &[]);
 
     import_and_check(&cluster, &folder.path().join(EXPORT), &written).await;
     assert!(read_ttls(&cluster.clerk()).await.keys().eq(written.ttls.keys()));

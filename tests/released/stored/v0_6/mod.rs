@@ -1,5 +1,5 @@
 //! The files of 0.6.0, opened by this build: clusters under a secret and shared maps, in memory and in tables, the backups and the
-//! export. `make.rs` says how they were written, and `shape` checks what is in them.
+//! export. `shape` checks what is in them.
 
 mod shape;
 
@@ -15,7 +15,6 @@ async fn the_released_directories_of_a_cluster_in_memory_open_with_all_their_dat
     opens::check_cluster_in_memory(RELEASE).await;
 }
 
-/// The rolling upgrade from these directories also has restarts, merges and digests.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_released_directories_of_a_cluster_in_tables_open_with_all_their_data_and_their_ttls_run_out() {
     opens::check_cluster_in_tables(RELEASE).await;
@@ -59,7 +58,7 @@ fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() 
     opens::check_export(RELEASE);
 }
 
-/// `python/test_v0_6.py` reads all values of that map.
+/// `python/test_stored.py` reads all values of that map.
 #[test]
 fn the_released_map_of_python_and_its_backup_give_a_rust_program_the_same_pairs_and_no_lock() {
     opens::check_map_of_python(RELEASE);

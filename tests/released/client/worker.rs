@@ -1,8 +1,10 @@
-//! One of the processes that share a private map, which a test steers with lines of text. `tests/released/build` compiles this
-//! file as a program against the libraries since 0.5.0, and the suite `upgrades` runs the same [`Worker`] with the library of this build.
+//! One of the processes that share a private map or a member, which a test steers with lines of text. `tests/released/build` compiles
+//! this file as a program against the last release's library, and the suite `upgrades` runs the same [`Worker`] with that of this build.
+//! The program prints `open`, and then answers each line of its standard input with one line.
 //!
 //! ```text
-//! worker_v0_5 ROLE DIR      prints `open`, and then answers each line of its standard input with one line
+//! worker ROLE DIR                      opens a private map
+//! worker member DIR SECRET ADDRESS…    shares node 1 of the cluster whose members 1, 2, … have these addresses
 //! ```
 //!
 //! | order         | what the worker does                                           | answer                          |
@@ -13,6 +15,10 @@
 //! | `work NAME`   | begins to make [rounds](run_round) in the background           | `working`                       |
 //! | `finish`      | ends that work                                                 | the number of its rounds        |
 //! | `backup FILE` | takes a backup                                                 | the number of its pairs         |
+//! | `get KEY`     | reads a key                                                    | its value, or `absent`          |
+//! | `hits`        | counts the gets that a board has answered                      | their number                    |
+//! | `runs`        | checks whether this process runs the member                    | `true` or `false`               |
+//! | `ready`       | waits until the member is ready                                | `ready`                         |
 //! | `close`       | closes the map                                                 | `closed`                        |
 
 use std::sync::Arc;
@@ -21,9 +27,9 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use raftmap::blocking::{Attempt, Lease, Lock, Map, Mirror};
-use raftmap::{Error, Keys, OpenOptions, Transacted, Transaction, Versioned};
+use raftmap::{Error, Keys, NodeOptions, OpenOptions, Transacted, Transaction, Versioned};
 
-pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// Each round of each worker adds one to these keys: with `add`, in a transaction, and with a get and a put under a lock.
 pub(crate) const COUNTERS: [&str; 3] = ["count/added", "count/transacted", "count/locked"];
@@ -31,7 +37,7 @@ pub(crate) const COUNTERS: [&str; 3] = ["count/added", "count/transacted", "coun
 /// A map moves to tables at about 1 MiB under this limit.
 const MEMORY_BYTES: u64 = 2 << 20;
 /// The longest that a call, or the wait for a host, may take.
-pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(60);
+const CALL_DEADLINE: Duration = Duration::from_secs(60);
 /// No test lasts as long as this TTL, so a lock that is lost has not simply expired.
 const LEASE_TTL: Duration = Duration::from_secs(86_400);
 /// Between two rounds: all workers share one machine.
@@ -57,10 +63,8 @@ struct Work {
     reason = "only the release's program has standard streams of its own"
 )]
 fn main() -> Result<()> {
-    let [role, dir] = &std::env::args().skip(1).collect::<Vec<_>>()[..] else {
-        return Err("worker_v0_5 shared|wall-clock|guest|unshared DIR".into());
-    };
-    let mut worker = Worker::open(role, dir)?;
+    let args = Vec::from_iter(std::env::args().skip(1));
+    let mut worker = Worker::open(&Vec::from_iter(args.iter().map(String::as_str)))?;
     println!("open");
 
     for order in std::io::stdin().lines() {
@@ -70,23 +74,16 @@ fn main() -> Result<()> {
 }
 
 impl Worker {
-    /// Opens the map in `dir` as `shared`, as a `guest`, or `unshared`. Only an unshared open does not wait for the directory.
-    /// The role `wall-clock` shares the map as Python does.
-    pub(crate) fn open(role: &str, dir: &str) -> Result<Self> {
-        let options = OpenOptions::new().memory(MEMORY_BYTES).lock_timeout(CALL_DEADLINE);
-        let options = match role {
-            "shared" => options.shared(),
-            "wall-clock" => options.shared().wall_clock_ttls(),
-            "guest" => options.guest(),
-            "unshared" => options.lock_timeout(Duration::ZERO),
-            _ => return Err(format!("unknown role: {role}").into()),
+    /// Opens what the program's arguments `args` name. The cluster of a member must serve.
+    pub(crate) fn open(args: &[&str]) -> Result<Self> {
+        let map = match *args {
+            ["member", dir, secret, ref addresses @ ..] => {
+                Map::start(NodeOptions::for_member(dir, 1, (1..).zip(addresses), secret)?.shared())?
+            }
+            [role, dir] => Map::open_with(dir, options_for(role)?)?,
+            _ => return Err("worker ROLE DIR, or worker member DIR SECRET ADDRESS…".into()),
         };
 
-        Self::on(Map::open_with(dir, options)?)
-    }
-
-    /// Makes a worker for a map that is open already.
-    pub(crate) fn on(map: Map) -> Result<Self> {
         let map = map.with_deadline(CALL_DEADLINE);
         let lease = map.lease(LEASE_TTL)?;
         Ok(Self { map, lease, kept: Vec::new(), work: None })
@@ -104,6 +101,16 @@ impl Worker {
             }
             ("finish", "") => Ok(self.finish_work()?.to_string()),
             ("backup", file) => Ok(self.map.backup(file)?.pairs.to_string()),
+            ("get", key) => match self.map.get(key)? {
+                Some(found) => Ok(String::from_utf8(found.value.to_vec())?),
+                None => Ok("absent".into()),
+            },
+            ("hits", "") => Ok(self.map.clerk().board_hits().to_string()),
+            ("runs", "") => Ok(self.map.node().ok_or("no member")?.monitor().runs_member().to_string()),
+            ("ready", "") => {
+                self.map.wait_ready(CALL_DEADLINE)?;
+                Ok("ready".into())
+            }
             ("close", "") => {
                 self.map.clone().close()?;
                 Ok("closed".into())
@@ -142,6 +149,20 @@ impl Worker {
         let work = self.work.take().ok_or("no work has begun")?;
         work.is_over.store(true, Ordering::Relaxed);
         Ok(work.thread.join().map_err(|_| "the work has failed")?)
+    }
+}
+
+/// The options of a private map that is opened as `shared`, as a `guest`, or `unshared`. Only an unshared open does not wait for the
+/// directory. The role `wall-clock` shares the map as Python does, and `unlimited` with all of the machine's memory.
+fn options_for(role: &str) -> Result<OpenOptions> {
+    let options = OpenOptions::new().memory(MEMORY_BYTES).lock_timeout(CALL_DEADLINE);
+    match role {
+        "shared" => Ok(options.shared()),
+        "wall-clock" => Ok(options.shared().wall_clock_ttls()),
+        "unlimited" => Ok(OpenOptions::new().shared()),
+        "guest" => Ok(options.guest()),
+        "unshared" => Ok(options.lock_timeout(Duration::ZERO)),
+        _ => Err(format!("unknown role: {role}").into()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The workload of a 0.7.0 client: appends, and the writes that the backends for Django and `limits` make. The client checks all but
+//! The workload of a client: appends, and the writes that the backends for Django and `limits` make. The client checks all but
 //! the appends itself, and panics at a wrong answer.
 
 use std::time::Duration;

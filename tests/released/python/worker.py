@@ -1,4 +1,4 @@
-"""The worker of `client/worker_v0_5.rs` in Python, written against 0.6.0: `worker_v0_6.py DIR`.
+"""The worker of `client/worker.rs` in Python: `worker.py DIR`.
 
 It obeys `lock`, `holds`, `work`, `finish` and `close`. Its rounds use the same keys and the same lock.
 """

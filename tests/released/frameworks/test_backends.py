@@ -1,4 +1,4 @@
-"""The map that 0.7.0 (commit 7f654520) wrote through its backends, read through those of this package.
+"""The maps that 0.7.0 and 0.8.0 wrote through their backends, read through those of this package.
 
 Nothing here may be changed for a change elsewhere: that change would end the sessions and reset the limits of
 applications too. These tests need Django and `limits`, and fail without them.
@@ -13,12 +13,14 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache
 
 import raftmap
-from backends_v0_7 import (
-    ARCHIVE,
+from backends import (
     CENTURY,
     CLIENTS,
+    FIXTURES,
     HITS,
+    LAST_ARCHIVE,
     LIMIT,
+    LONG_KEY,
     LONG_KEY_WARNING,
     SESSION,
     SESSION_KEY,
@@ -33,10 +35,14 @@ from backends_v0_7 import (
 pytestmark = pytest.mark.filterwarnings(f"ignore:{LONG_KEY_WARNING}")
 
 
-@pytest.fixture
-def stored(tmp_path: Path) -> Path:
-    subprocess.run(["tar", "-xf", ARCHIVE, "-C", tmp_path], check=True)
-    return tmp_path / "map"
+def unpack(archive: Path, folder: Path) -> Path:
+    subprocess.run(["tar", "-xf", archive, "-C", folder], check=True)
+    return folder / "map"
+
+
+@pytest.fixture(params=["v0_7", "v0_8"])
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    return unpack(FIXTURES / request.param / "frameworks.tar", tmp_path)
 
 
 def test_the_released_cache_has_its_values_with_their_types_and_versions(stored: Path) -> None:
@@ -89,7 +95,20 @@ def test_a_released_moving_window_opens_again_by_the_time_of_its_oldest_hit(stor
     assert stats.reset_time == HITS[0][0] + WINDOW
 
 
-def test_the_backends_store_the_keys_and_bytes_of_the_release(stored: Path, tmp_path: Path) -> None:
+def test_a_tagged_long_key_is_found_by_a_pattern_and_cleared_with_its_cache(tmp_path: Path) -> None:
+    stored = unpack(LAST_ARCHIVE, tmp_path)
+    with django_on(stored), raftmap.open(stored, values="bytes") as raw:
+        assert len(list(raw.keys(prefix="django/shop:1:long-"))) == 1
+        assert cache.delete_pattern("long-*") == 1 and cache.get(LONG_KEY) is None
+
+    (tmp_path / "again").mkdir()
+    stored = unpack(LAST_ARCHIVE, tmp_path / "again")
+    with django_on(stored), raftmap.open(stored, values="bytes") as raw:
+        cache.clear()
+        assert list(raw.keys(prefix="django/")) == []
+
+
+def test_the_backends_store_the_keys_and_bytes_of_the_last_release(tmp_path: Path) -> None:
     """So the release's workers can read what the new ones beside them write."""
 
     def read(path: Path) -> dict[str, object]:
@@ -101,7 +120,4 @@ def test_the_backends_store_the_keys_and_bytes_of_the_release(stored: Path, tmp_
         return (data[:2], pickle.loads(data)) if data.startswith(pickle.PROTO) else data
 
     write(tmp_path / "new")
-    # Later releases add one key that tells whose the long key is. The release ignores it.
-    new = read(tmp_path / "new")
-    (tag,) = (key for key in new if key.startswith("django/shop:1:long-"))
-    assert new == read(stored) | {tag: (b"0", True)}
+    assert read(tmp_path / "new") == read(unpack(LAST_ARCHIVE, tmp_path))

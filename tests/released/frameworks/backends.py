@@ -1,7 +1,7 @@
-"""What 0.7.0 wrote through its backends for Django and `limits`. Run as a program, this writes the fixture again:
+"""What the releases wrote through their backends for Django and `limits`. This program writes the last fixture:
 
-    tests/released/build 0.7
-    PYTHONPATH=target/released/0.7/python python -B tests/released/frameworks/backends_v0_7.py
+    tests/released/build
+    PYTHONPATH=target/released/0.8/python python -B tests/released/frameworks/backends.py
 
 That needs GNU tar, Django 5.2 and limits 5.8. Every TTL and every window lasts for centuries, and the limiters
 see a clock that the program sets, so nothing depends on the date.
@@ -29,7 +29,8 @@ from limits.strategies import STRATEGIES
 import raftmap
 import raftmap.limits
 
-ARCHIVE = Path(__file__).parent.parent / "fixtures/v0_7/frameworks.tar"
+FIXTURES = Path(__file__).parent.parent / "fixtures"
+LAST_ARCHIVE = FIXTURES / "v0_8/frameworks.tar"
 # Seconds.
 CENTURY = 100 * 365 * 86_400
 WINDOW = 2 * CENTURY
@@ -98,14 +99,14 @@ def write(path: Path) -> None:
 
 
 def save_fixture() -> None:
-    assert raftmap.__version__ == "0.7.0", f"{raftmap.__file__} is not of the release"
+    assert raftmap.__version__ == "0.8.0", f"{raftmap.__file__} is not of the release"
     with tempfile.TemporaryDirectory() as folder:
         # The backends keep their map open until their process ends.
         subprocess.run([sys.executable, "-B", __file__, f"{folder}/map"], check=True)
         flags = ["--format=gnu", "--sparse", "--hole-detection=raw", "--sort=name", "--exclude=SOCKET"]
         flags += ["--owner=0", "--group=0", "--numeric-owner", "--mtime=@0"]
         subprocess.run(
-            ["tar", "--create", *flags, "--file", ARCHIVE, "--directory", folder, "map"], check=True
+            ["tar", "--create", *flags, "--file", LAST_ARCHIVE, "--directory", folder, "map"], check=True
         )
 
 

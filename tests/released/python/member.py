@@ -1,4 +1,4 @@
-"""The member of `client/worker_v0_7.rs` in Python, written against 0.7.0: `member_v0_7.py DIR SECRET ADDRESS…`.
+"""The member of `client/worker.rs` in Python: `member.py DIR SECRET ADDRESS…`.
 
 It obeys `lock`, `holds`, `work`, `finish`, `runs`, `ready` and `close`. Its rounds use the same keys and lock.
 """

@@ -1,0 +1,57 @@
+"""The maps that the releases wrote through their Python packages, as `write.py` does for the last one."""
+
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftmap
+from write import CENTURY, WRITTEN, Shop, write_values
+
+RELEASES = "v0_6", "v0_7", "v0_8"
+HOUR = 3600
+
+
+def unpack(release: str, folder: Path) -> Path:
+    archive = Path(__file__).parent.parent / "fixtures" / release / "directories.tar"
+    subprocess.run(["tar", "-xf", archive, "-C", folder, "python-killed"], check=True)
+    return folder / "python-killed"
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_map_has_its_values_and_ttls_and_no_lock(release: str, tmp_path: Path) -> None:
+    stored = unpack(release, tmp_path)
+    with raftmap.open(stored) as m, m.lock("nightly", timeout=0):
+        for prefix, (values, pairs) in WRITTEN.items():
+            with raftmap.open(stored, values=values, read_only=True) as reader:
+                assert dict(reader.within(prefix)) == pairs
+        assert m["session"] == ("ada" if release == "v0_6" else "bob")
+        assert 0 < (m.ttl("session") or 0) <= CENTURY
+
+
+def test_the_map_of_0_6_has_its_counter_and_its_memoized_result(tmp_path: Path) -> None:
+    with raftmap.open(unpack("v0_6", tmp_path)) as m:
+        assert m.incr("hits") == 42
+        assert m.memoize(HOUR, name="price")(lambda item, count=2: 0.0)(item="tea") == 4.5
+
+
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_a_released_map_has_the_results_of_methods_and_of_own_keys(release: str, tmp_path: Path) -> None:
+    with raftmap.open(unpack(release, tmp_path)) as m:
+        price: Any = m.memoize(HOUR, name="price", key=lambda item, log: item)(lambda item, log: 0.0)
+        rent: Any = m.memoize(HOUR, name="rent")(lambda self, months: 0)
+        assert (price("tea", None), rent(Shop("Oslo"), 1), rent(Shop("Rome"), 1)) == (4.5, 900, 0)
+        assert m.forget(price, "tea", None) and price("tea", None) == 0.0
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_values_are_stored_with_the_bytes_of_the_release(release: str, tmp_path: Path) -> None:
+    stored = unpack(release, tmp_path)
+    with raftmap.open(stored, values="bytes") as raw:
+        released = dict(raw)
+        write_values(stored)
+        now = dict(raw)
+    # A pickle's bytes depend on the interpreter, except for its protocol.
+    assert now.pop("pickle/objects")[:2] == released.pop("pickle/objects")[:2]
+    assert now == released

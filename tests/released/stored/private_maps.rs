@@ -1,0 +1,82 @@
+//! A private map of an older cluster version rises at its first writing open. Nothing else waits for that.
+
+use std::fs;
+use std::path::Path;
+
+use raftmap::{Node, OpenOptions};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
+use support::{DEADLINE, read_data_files, within_deadline};
+
+use super::checks::open_private_map;
+use super::fixtures::contents::Contents;
+use super::fixtures::v0_5::SHARED_CLOSED;
+use super::fixtures::{v0_3, v0_8};
+use super::operate::{NEWEST_VERSION, assert_has_pairs, version_in};
+
+const MODEL_DIR: &str = "/map";
+
+#[test]
+fn a_read_only_open_of_an_old_map_serves_everything_and_changes_no_file() {
+    for (folder, name, written) in [
+        (v0_3::unpack(), v0_3::PRIVATE_MAP_DIR, v0_3::private_contents()),
+        (v0_8::unpack(), SHARED_CLOSED, v0_8::contents_of(SHARED_CLOSED)),
+        (v0_8::unpack(), v0_8::PRIVATE_IN_TABLES, v0_8::contents_of(v0_8::PRIVATE_IN_TABLES)),
+    ] {
+        let dir = folder.path().join(name);
+        let before = read_data_files(&dir);
+
+        let map = open_private_map(&dir, OpenOptions::new().read_only());
+        map.block_on(assert_has_pairs(map.clerk(), &written));
+        map.close().unwrap();
+        assert!(read_data_files(&dir) == before, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_map_of_version_5_on_a_full_disk_is_read_and_deletes() {
+    for name in [SHARED_CLOSED, v0_8::PRIVATE_IN_TABLES] {
+        let disk = copy_to_full_disk(&v0_8::unpack().path().join(name));
+        let mut now = v0_8::contents_of(name);
+
+        let node = open_and_read(&disk, &now).await;
+        assert!(within_deadline(node.delete("color")).await.unwrap());
+        now.pairs.remove("color");
+        node.shutdown().await.unwrap();
+        open_and_read(&disk, &now).await;
+    }
+}
+
+/// A full copy-on-write disk does not even take the raise.
+#[tokio::test]
+async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_rises_once_there_is_space() {
+    for (folder, name, written) in [
+        (v0_3::unpack(), v0_3::PRIVATE_MAP_DIR, v0_3::private_contents()),
+        (v0_8::unpack(), SHARED_CLOSED, v0_8::contents_of(SHARED_CLOSED)),
+    ] {
+        let disk = copy_to_full_disk(&folder.path().join(name));
+        let on = Some(FsOperation::WriteAt);
+        disk.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Enospc, lasting: true });
+        let node = open_and_read(&disk, &written).await;
+
+        disk.set_quota(None);
+        disk.heal();
+        support::eventually("a write", async || within_deadline(node.put("new", "")).await).await;
+        assert_eq!(version_in(&node.metrics().await.unwrap()), NEWEST_VERSION, "{name}");
+    }
+}
+
+fn copy_to_full_disk(dir: &Path) -> ModelFs {
+    let disk = ModelFs::new(1);
+    for file in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        disk.put(&Path::new(MODEL_DIR).join(file.file_name()), fs::read(file.path()).unwrap());
+    }
+    disk.set_quota(Some(disk.used()));
+    disk
+}
+
+async fn open_and_read(disk: &ModelFs, wanted: &Contents) -> Node {
+    let node =
+        within_deadline(Node::open_on(disk.clone(), MODEL_DIR.into(), OpenOptions::new())).await.unwrap();
+    assert_has_pairs(&node.with_deadline(DEADLINE), wanted).await;
+    node
+}
