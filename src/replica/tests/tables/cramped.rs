@@ -34,6 +34,8 @@ impl TableCluster {
             self.transact(put).unwrap();
         }
         self.transact(Transaction::new().put("doc/last", noise(2 * count, TREE_BYTES))).unwrap();
+        // The followers learn of the last commit with the next heartbeat, and flush too.
+        self.run_ticks_with_reports(10);
 
         for (at, (disk, dir)) in self.disks.iter().enumerate() {
             // No log runs here to delete the replaced snapshots, whose space a sweep would add to `free`.
@@ -103,7 +105,8 @@ fn a_map_whose_rest_fits_gets_out_of_a_disk_without_space_for_its_tombstones() {
 #[test]
 fn expiry_goes_on_after_a_flush_has_found_no_space_and_gets_the_map_out() {
     let ttl = Some(Duration::from_secs(5));
-    let mut cluster = TableCluster::of_three().crowd(50, ttl, 6_000);
+    // A key with a TTL leaves three tombstones.
+    let mut cluster = TableCluster::of_three().crowd(50 / 3, ttl, 6_000);
     cluster.run_ticks_with_reports(1_000);
 
     assert_eq!(cluster.replica(0).map().keys_with_ttl_count(), 0);
