@@ -161,6 +161,10 @@ impl World {
             return;
         }
         self.schedule_next_fault();
+        // Faults that follow each other faster than the cluster recovers would leave the world vacuous.
+        if self.now > self.setup.fault_duration && self.lacks_answers() {
+            return;
+        }
         self.maybe_damage_tables();
         let kinds = enabled_fault_kinds(&self.setup.faults, self.setup.nodes);
         self.inject_scheduled_fault(&kinds, |world, kind| {

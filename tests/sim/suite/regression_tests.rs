@@ -1,6 +1,23 @@
 //! The seeds that once found a bug, or others that reach the same event. Each names that event by its mark.
 
+use std::sync::{Arc, Mutex, OnceLock};
+
 use super::*;
+
+/// The setup of the seed that found a bug, with the events of another seed. That reaches a rare event again far sooner than a new
+/// setup does. Seeds that differ by a multiple of 13,440 have the same features.
+fn redrawn(setup_seed: u64, seed: u64) -> Setup {
+    Setup { seed, ..Setup::draw(setup_seed) }
+}
+
+/// As [`assert_reaches`], for a long world that several tests name. It runs only once.
+#[track_caller]
+fn assert_shared_world_reaches(seed: u64, mark: &str) {
+    static REPORTS: Mutex<BTreeMap<u64, Arc<OnceLock<WorldReport>>>> = Mutex::new(BTreeMap::new());
+    let report = REPORTS.lock().unwrap().entry(seed).or_default().clone();
+    let marks = &report.get_or_init(|| World::run(Setup::draw(seed))).marks;
+    assert!(marks.contains_key(mark), "seed {seed} makes another world by now: find one in which {mark}");
+}
 
 /// The log was trimmed only with the next entry, and so stayed above its limit.
 #[test]
@@ -25,13 +42,13 @@ fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
 #[test]
 fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
-    assert_reaches(Setup::draw(4_001_003), "a write waited for the space that a job was returning");
+    assert_shared_world_reaches(4_001_003, "a write waited for the space that a job was returning");
 }
 
 /// The log kept the bound of a disk that was full at its start.
 #[test]
 fn the_log_bound_rises_when_a_disk_gets_its_space_back() {
-    assert_reaches(Setup::draw(4_001_003), "a measurement of the disk more than doubled the log bound");
+    assert_shared_world_reaches(4_001_003, "a measurement of the disk more than doubled the log bound");
 }
 
 /// Each stream ended after the log that follows it was gone.
@@ -52,7 +69,10 @@ fn a_joiner_keeps_its_map_in_memory_while_its_log_shows_another_node_alone() {
 /// The disk seemed cramped and yet not low, so the deletes were neither flushed nor merged.
 #[test]
 fn an_emptied_map_frees_a_cramped_disk() {
-    assert_reaches(Setup::draw(72_749_033_051), "a merging flush was due on a cramped disk that was not low");
+    assert_reaches(
+        redrawn(72_749_033_051, 72_749_127_131),
+        "a merging flush was due on a cramped disk that was not low",
+    );
 }
 
 /// The map was just below half its quota, and the follower's jobs were slow. Its log was full before it had measured.
@@ -72,7 +92,7 @@ fn the_log_of_a_slow_member_does_not_take_the_space_of_its_merge() {
 /// The log grew while a slow sweep measured the disk, and the budget counted that space as free.
 #[test]
 fn the_budget_counts_what_the_log_takes_during_a_measurement() {
-    assert_reaches(Setup::draw(315_579), "the log grew during a measurement of the disk");
+    assert_shared_world_reaches(315_579, "the log grew during a measurement of the disk");
 }
 
 /// The log took the last space of a full merge. Flushes went on during the pause after that failure, until no merge fit.
@@ -93,43 +113,40 @@ fn a_write_waits_for_the_second_note_of_a_member_that_has_room_again() {
 /// An older snapshot arrived after a newer one was installed. Its file stayed, and left no space for any further snapshot.
 #[test]
 fn a_snapshot_that_arrives_late_does_not_keep_its_space() {
-    assert_reaches(Setup::draw(420_000_012_859), "a sweep unlinked a replaced snapshot");
+    assert_reaches(Setup::draw(420_005_000_763), "a sweep unlinked a replaced snapshot");
 }
 
 /// The leader offered its stream to a full follower for as long as that stayed full, and held its tables for it.
 #[test]
 fn a_leader_pauses_a_stream_that_a_full_member_keeps_refusing() {
-    assert_reaches(Setup::draw(420_005_000_091), "a stream paused because its member had no space");
+    assert_reaches(Setup::draw(420_005_000_379), "a stream paused because its member had no space");
 }
 
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.
 #[test]
 fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {
-    assert_reaches(Setup::draw(4_001_003), "a retry that a bound would refuse was answered from its session");
-}
-
-/// The voters that stayed did not report their memory.
-#[test]
-fn a_leader_that_is_leaving_keeps_to_the_quota() {
-    assert_reaches(Setup::draw(72_749_032_193), "a leader that was leaving knew no other voter's memory");
+    assert_shared_world_reaches(4_001_003, "a retry that a bound would refuse was answered from its session");
 }
 
 /// The leader kept the stream, and with it the tables that merges had replaced since.
 #[test]
 fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
-    assert_reaches(Setup::draw(315_579), "an interrupted stream was dropped because its member had gone on");
+    assert_shared_world_reaches(315_579, "an interrupted stream was dropped because its member had gone on");
 }
 
 /// The scrub's period is short, and its reads keep failing.
 #[test]
 fn a_scrub_pauses_during_a_lasting_error() {
-    assert_reaches(Setup { seed: 10, ..Setup::draw(313_176_615_848) }, "a scrub paused for a lasting error");
+    assert_reaches(redrawn(313_176_615_848, 10), "a scrub paused for a lasting error");
 }
 
 /// Three followers lag, and the leader reads many ranges of its log for them within a few milliseconds.
 #[test]
 fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
-    assert_reaches(Setup::draw(20_001_065), "many ranges of the log were read before any member had moved");
+    assert_reaches(
+        redrawn(20_001_065, 20_095_145),
+        "many ranges of the log were read before any member had moved",
+    );
 }
 
 /// In order: a member's id goes to another machine before that member hears of its removal; a copy's branch sends a
@@ -140,12 +157,12 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
         (1_000_445, "a member that was replaced or removed was told so"),
         (2_001_800, "a node was fenced because a leader lacked a committed entry"),
         (2_000_962, "a second machine was started under a member's id"),
-        (103_495, "a member removed by an administrator could not rejoin"),
         (100_022, "a damaged directory was quarantined for a rebuild"),
     ];
     for (seed, met) in found {
         assert_reaches(Setup::draw(seed), met);
     }
+    assert_reaches(redrawn(103_495, 116_935), "a member removed by an administrator could not rejoin");
 }
 
 /// In order: three of four voters have damaged tables; a copy meets two processes of the voter that refuses it.

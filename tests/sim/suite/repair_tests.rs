@@ -22,7 +22,7 @@ fn cluster_with_tables(voters: usize, heartbeat: Duration) -> (World, usize) {
         max_raft_state: Some(64_000),
         varies_log_bound: false,
         fault_duration: Duration::from_secs(1_000),
-        ..setup_without_faults(0, voters)
+        ..setup_without_faults(1, voters)
     };
     setup.timing.heartbeat = heartbeat;
     setup.timing.election_min = Duration::from_millis(1_200);

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use raftmap::cluster::ClusterUuid;
+use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::storage::model::PowerCutEffect;
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::LinkEnd;
@@ -277,6 +278,27 @@ fn a_node_restored_from_a_newer_backup_wins_if_early_and_is_fenced_if_late() {
             assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), newest);
         }
     }
+}
+
+/// A restored sole voter has a learner, on whose machine a sibling is then restored. Neither lists the other.
+#[test]
+fn a_sibling_at_a_learners_address_does_not_keep_a_restored_voter_from_serving() {
+    let mut world = running_cluster(16, BootstrapLayout::Join);
+    let backup = world.backup_of(0).unwrap();
+    world.crash(2, Crash::Kill);
+    world.restore_machine(0, &backup);
+    world.replace_with_empty(1);
+    world.nodes[1].wanted_role = JoinerWantedRole::Copy;
+    let restored = start_without(&mut world, 0, &ALL_NODES);
+    run_for(&mut world, seconds(15));
+    assert_eq!(world.nodes[1].volume.cluster, Some(restored));
+
+    world.restore_machine(1, &backup);
+    start_without(&mut world, 1, &ALL_NODES);
+    run_for(&mut world, seconds(5));
+    assert!(mark_count(&world, "a restored sole voter dialled a sibling at a learner's address") > 0);
+    let replica = &world.nodes[0].process.as_ref().unwrap().replica;
+    assert!(replica.membership().why_not_serving(replica.raft()).is_none());
 }
 
 #[test]

@@ -76,6 +76,7 @@ pub(crate) fn run_for(world: &mut World, span: Duration) {
     run_until(world, world.now + span);
 }
 
+#[track_caller]
 fn step_until(world: &mut World, comes: impl Fn(&World) -> bool) {
     let most = world.now + Duration::from_secs(10);
     while !comes(world) {

@@ -66,14 +66,3 @@ fn seeds_in_which_another_disk_kept_out_a_member_still_pass() {
         assert!(is_met, "seed {seed} is another world by now: find one that meets this");
     }
 }
-
-/// A restored sole voter has a joiner, on whose machine a sibling is then restored. Neither lists the other.
-#[test]
-fn seeds_in_which_a_sibling_at_a_learners_address_kept_a_voter_from_serving_still_pass() {
-    for seed in [7_204_184, 8_100_464] {
-        let report = World::run(Setup::draw(seed));
-        let is_met =
-            report.marks.contains_key("a restored sole voter dialled a sibling at a learner's address");
-        assert!(is_met, "seed {seed} is another world by now: find one that meets this");
-    }
-}

@@ -168,11 +168,12 @@ fn concatenated_sources(dir: &Path) -> String {
 
 #[test]
 fn the_list_of_coverage_marks_matches_the_marks_in_the_source() {
-    for list in [marks::COMMON_MARKS, marks::RARE_MARKS] {
+    let lists = [marks::COMMON_MARKS, marks::RARE_MARKS, marks::OLD_LOG_MARKS];
+    for list in lists {
         assert!(list.is_sorted_by(|one, next| one < next), "not sorted: {list:?}");
     }
     let listed: BTreeSet<&str> = marks::all().collect();
-    assert_eq!(listed.len(), marks::COMMON_MARKS.len() + marks::RARE_MARKS.len(), "in both lists");
+    assert_eq!(listed.len(), lists.concat().len(), "in two lists");
     let sources = simulated_sources();
     let calls = ["sometimes(\"", "sometimes!(\""].into_iter().flat_map(|call| sources.split(call).skip(1));
     let calls = calls.filter_map(|rest| rest.split('"').next());

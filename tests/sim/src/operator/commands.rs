@@ -86,8 +86,14 @@ impl World {
     // ---- init ----
 
     pub(super) fn run_init(&mut self, places: Vec<usize>, killed: Option<Duration>) {
-        let time = self.rngs.follow_up.duration_between(Duration::from_millis(1), Duration::from_secs(1));
+        let time = self.draw_init_delay(Duration::from_secs(1));
         self.schedule_command(time, OperatorCommand::Inspect { machines: places, killed });
+    }
+
+    /// Draws the delay of a step of `init`. Most are short, so that most mistakes hit a cluster that exists.
+    fn draw_init_delay(&mut self, longest: Duration) -> Duration {
+        let longest = self.rngs.follow_up.pick(&[POLL_INTERVAL, POLL_INTERVAL, POLL_INTERVAL, longest]);
+        self.rngs.follow_up.duration_between(Duration::from_millis(1), longest)
     }
 
     /// Runs `init` again, as a forgotten job would: with the same list or a part of it, perhaps after volumes were lost.
@@ -154,8 +160,7 @@ impl World {
         match self.next_init_step(&places) {
             Ok(InitStep::Bootstrap(request)) if !self.passes_address_check(&places, &request) => {}
             Ok(InitStep::Bootstrap(request)) => {
-                let late =
-                    self.rngs.follow_up.duration_between(Duration::from_millis(1), Duration::from_secs(3));
+                let late = self.draw_init_delay(Duration::from_secs(3));
                 self.schedule_command(
                     late,
                     OperatorCommand::Request(

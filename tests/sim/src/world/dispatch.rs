@@ -107,8 +107,7 @@ impl World {
             return false;
         }
 
-        // An operator's mistakes may rightly keep the cluster from serving.
-        if self.answered_calls < ANSWERED_CALLS_MIN && !self.has_operator() {
+        if self.lacks_answers() {
             return true;
         }
 
@@ -116,6 +115,11 @@ impl World {
         self.faults_by_kind()
             .iter()
             .any(|(kind, count)| *count == 0 && !faults::FINAL_PHASE_FAULTS.contains(&kind.as_str()))
+    }
+
+    /// Returns whether too few calls were answered so far. An operator's mistakes may rightly keep the cluster from serving.
+    pub(crate) fn lacks_answers(&self) -> bool {
+        self.answered_calls < ANSWERED_CALLS_MIN && !self.has_operator()
     }
 
     /// Handles `event` by calling `act`, or keeps the event for later if the node's process is paused. A node that is down

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raftmap::kv::Command;
+use raftmap::raft::entry::BYTES_PER_LOG_INDEX_MIN;
 use raftmap::settings::Timing;
 use raftmap_sim::script_observer::Traffic;
 
@@ -14,6 +15,8 @@ const NO_COMMIT_WINDOW: std::time::Duration = millis(2_000);
 const APPEND_TIME: std::time::Duration = millis(20);
 /// The bytes allowed for a message, without its entries. While indexes are small, a heartbeat has 8 and an append 18.
 const MESSAGE_OVERHEAD_BYTES: u64 = 16;
+/// The further bytes allowed for the startup check of one member by another: a request and a greeting, with their random ids.
+const STARTUP_CHECK_BYTES: u64 = 64;
 /// The bytes of an entry on the wire besides its key and value: position, checksum, log time, session, sequence
 /// number, kinds and lengths.
 const ENTRY_OVERHEAD_BYTES: u64 = 36;
@@ -341,7 +344,7 @@ fn count_2b_elections_commits_and_idling_need_few_messages() {
         assert!((1..=30).contains(&first.requests), "{first:?} for a first election");
         lab.assert_no_more_replies_than_requests();
         assert!(
-            first.bytes <= message_count(first) * MESSAGE_OVERHEAD_BYTES,
+            first.bytes <= message_count(first) * MESSAGE_OVERHEAD_BYTES + 3 * 2 * STARTUP_CHECK_BYTES,
             "{first:?} for a first election"
         );
 
@@ -359,7 +362,9 @@ fn count_2b_elections_commits_and_idling_need_few_messages() {
             "{reported:?} for {COMMANDS} commands and two"
         );
         lab.assert_no_more_replies_than_requests();
-        let once = 2 * (COMMANDS as u64 + 2) * (COMMAND_BYTES + ENTRY_OVERHEAD_BYTES);
+        // Commands that share an entry are padded.
+        let each = (COMMAND_BYTES + ENTRY_OVERHEAD_BYTES).max(BYTES_PER_LOG_INDEX_MIN as u64);
+        let once = 2 * (COMMANDS as u64 + 2) * each;
         assert!(
             reported.bytes <= once + message_count(reported) * MESSAGE_OVERHEAD_BYTES,
             "{reported:?} for {COMMANDS} commands and two"

@@ -8,8 +8,10 @@ use super::seeds::for_each_seed;
 
 /// The log bound: about ten commands, which is the course's interval between snapshots.
 const LOG_BOUND: u64 = 1_000;
-/// The size of Raft state, in bytes, at which a member accepts no more commands.
+/// The limit on the size of Raft state, in bytes.
 const LOG_MAX: u64 = 2_000;
+/// The size at which a member accepts no more commands. It keeps an eighth of the limit for one entry with several commands.
+const LOG_FULL: u64 = LOG_MAX - LOG_MAX / 8;
 /// The bytes that a test command takes in the log. The next constant is the same for a new leader's no-op.
 const COMMAND_FRAME_BYTES: u64 = frame_len(48);
 const NO_OP_FRAME_BYTES: u64 = frame_len(1);
@@ -32,6 +34,10 @@ impl Lab {
     fn submit_some_commands(&mut self, node_index: usize) -> (usize, usize) {
         let count = self.rng.between(5, 14) as usize;
         let taken = (0..count).filter(|_| {
+            // The commands come faster than a snapshot is written, and may fill the log.
+            self.becomes_true_within(ELECTION_TIMEOUT, |lab| {
+                lab.status(node_index).is_some_and(|status| status.raft_state_bytes < LOG_FULL)
+            });
             let taken = self.start(node_index).is_some();
             self.assert_log_within_bound();
             taken
@@ -237,7 +243,7 @@ fn snapshot_rush_2d_writes_that_outpace_snapshots_wait_at_the_log_limit() {
                 .is_some_and(|it| it.body == Err(Refusal::Busy))
         };
         let refused = requests.iter().filter(|request| busy(request)).count();
-        assert!(most >= LOG_MAX && refused > 0, "{refused} commands were refused at {most} bytes");
+        assert!(most >= LOG_FULL && refused > 0, "{refused} commands were refused at {most} bytes");
         lab.commit_command_with_retries(3);
         lab.converge_and_check();
     });

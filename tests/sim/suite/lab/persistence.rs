@@ -198,7 +198,8 @@ fn figure_8_2c_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas
     for_each_seed("figure_8_2c_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas", |seed| {
         let mut lab = LabBuilder::new(seed, 5).start();
         lab.commit_command_with_retries(1);
-        for _ in 0..ITERATIONS {
+        // A member that restarts must connect and pass its startup check before it votes, which takes many iterations.
+        for _ in 0..2 * ITERATIONS {
             lab.cut_some_leader_links();
             let leader = lab.propose_to_any_leader();
             lab.run_for_random_time();

@@ -12,7 +12,7 @@ const LOG_BOUND: u64 = 1_000;
 /// The course's bound on the mean latency: a third of its heartbeat interval. Ours is 50 ms, so a leader that commits only on
 /// heartbeats is too slow here as well.
 const OPERATION_MAX: Duration = Duration::from_micros(33_300);
-/// The most bytes that a snapshot with one small pair and one session may take.
+/// The most bytes that a snapshot with one small pair and one session may take, besides the list of members.
 const SNAPSHOT_MAX: u64 = 500;
 
 impl Lab {
@@ -199,7 +199,9 @@ fn snapshot_size_3b_a_snapshot_holds_no_overwritten_values() {
         }
         lab.assert_raft_state_bounded();
         let bytes = lab.largest_snapshot_bytes();
-        assert!((1..=SNAPSHOT_MAX).contains(&bytes), "a snapshot of {bytes} bytes for one pair");
+        let configuration = lab.world.checker.committed_configuration().expect("the cluster was founded");
+        let most = SNAPSHOT_MAX + configuration.encode().unwrap().len() as u64;
+        assert!((1..=most).contains(&bytes), "a snapshot of {bytes} bytes for one pair");
         lab.converge_and_check();
     });
 }

@@ -349,7 +349,9 @@ impl WorkloadRun {
                 assert!(self.lab.largest_snapshot_bytes() > 0, "nothing was cut");
             }
             None => {
-                assert_eq!(self.lab.largest_snapshot_bytes(), 0, "a snapshot was taken without a log bound")
+                // The members have only the snapshots by which they joined.
+                let taken = self.lab.mark_count("a snapshot was recorded in the log");
+                assert_eq!(taken, 0, "a snapshot was taken without a log bound");
             }
         }
     }

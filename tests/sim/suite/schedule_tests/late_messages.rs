@@ -38,7 +38,7 @@ fn an_acknowledgement_of_unsent_entries_commits_nothing() {
     }
 }
 
-/// One sync writes a leader's entry to a follower's disk, followed by the next leader's replacement. The first leader is
+/// A follower syncs a leader's entry, and soon afterwards the next leader's replacement of it. The first leader is
 /// paused, still considers itself leader, and only then gets the follower's acknowledgement. That was true when it was sent,
 /// but commits nothing: the members that had the entry did not vote for the next leader.
 #[test]
@@ -46,6 +46,10 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
     for seed in SEEDS {
         let mut setup = setup_without_faults(seed, 5);
         (setup.fault_duration, setup.load.clients) = (Duration::from_secs(15), 2);
+        // The first leader must resume before its connection to the follower times out.
+        setup.timing.heartbeat = millis(20);
+        setup.timing.election_min = millis(100);
+        setup.timing.election_max = millis(200);
         let mut world = World::new(setup);
         run_until(&mut world, Duration::from_secs(3));
         world.clients.iter_mut().for_each(|client| client.stopped = true);
@@ -54,7 +58,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
         let follower = (leader + 1) % 5;
 
         // The follower's disk is busy while the other nodes elect a new leader.
-        world.nodes[follower].disk_slowdown = 2_000;
+        world.nodes[follower].disk_slowdown = 400;
         world.issue_scripted_call(0, "busy", RecordedCallKind::Put { value: "v".into() });
         step_until(&mut world, |world| {
             world.nodes[follower].process.as_ref().is_some_and(|process| process.writer.is_syncing())
@@ -79,9 +83,8 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
             [&shadow.log, &shadow.durable].map(|log| log.term_at(last.index))
         };
         assert_eq!(terms(&world), [Some(term), None], "seed {seed}: written, and not synced");
-        step_until(&mut world, |world| terms(world)[1].is_some());
-        assert!(terms(&world)[1] > Some(term), "seed {seed}: the first leader's entry was synced alone");
-        world.schedule_after(millis(20), Event::Resume(leader, process_number));
+        step_until(&mut world, |world| terms(world)[1] > Some(term));
+        world.schedule_after(millis(15), Event::Resume(leader, process_number));
         let acknowledged = |world: &World| {
             let RaftStatus { peers, .. } = raft_status(world, leader);
             peers.iter().any(|peer| peer.id.0 == follower as u64 + 1 && peer.matched >= last.index)

@@ -159,3 +159,21 @@ fn a_second_machine_with_a_members_id_joins_once_the_first_is_replaced() {
     assert!(votes(&world));
     world.run_to_end();
 }
+
+/// A sole voter is replaced by a node without a limit on its memory, so only its own limit can bound the map while it leads.
+#[test]
+fn a_leader_that_is_leaving_keeps_to_the_quota() {
+    let mut world = World::new(Setup { fault_duration: LONGER_THAN_ANY_TEST, ..setup_without_faults(0, 1) });
+    let leader = 0;
+    world.nodes[leader].memory = Some(1 << 30);
+    run_for(&mut world, Duration::from_secs(1));
+
+    // The quota is updated on ticks, so the change must last for several.
+    world.nodes.iter_mut().for_each(|node| node.sync_duration = millis(40));
+    world.add_member(JoinerWantedRole::Vote { replacing: Some(world.nodes[leader].id()) });
+    step_until(&mut world, |world| {
+        world.trace.marks.contains_key("a leader that was leaving knew no other voter's memory")
+    });
+    let replica = &world.nodes[leader].process.as_ref().expect("it runs").replica;
+    assert!(replica.quota().limit.is_some());
+}
