@@ -15,8 +15,11 @@ async fn old_members_that_come_back_after_a_restore_are_fenced() {
     let left = cluster.dir.path().join("left");
     fs::rename(cluster.node_dir(1), &left).unwrap();
     cluster.restore(&left, &cluster.node_dir(1), cluster.addresses[&1]);
+    // The restored node would wait for the addresses of the two others.
+    cluster.initial_members = vec![1];
     cluster.spawn(1);
     cluster.put(&[1], "restored");
+    cluster.initial_members = THREE_IDS.into();
     for id in [2, 3] {
         cluster.spawn(id);
         cluster.wait_fenced(id, "was restored").await;
@@ -24,6 +27,12 @@ async fn old_members_that_come_back_after_a_restore_are_fenced() {
     cluster.put(&[2, 3, 1], "later");
     assert_eq!(cluster.keys(&[1]), ["later", "old", "restored"]);
     assert_eq!(cluster.restored_keys(&cluster.node_dir(2)), ["old"]);
+
+    // The restore was a mistake, and the old cluster goes on.
+    cluster.kill(1);
+    [2, 3].into_iter().for_each(|id| fs::remove_file(cluster.node_dir(id).join("FENCED")).unwrap());
+    cluster.spawn_each(&[2, 3]);
+    assert_eq!(cluster.keys(&[2, 3]), ["old"]);
 }
 
 /// Node 2 is down. Nodes 1 and 3 take a write; then node 3 is set back, and serves with node 2 before node 1 has booted.
