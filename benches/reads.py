@@ -86,10 +86,6 @@ class Run:
             members.append(
                 Program(stack, *machines[id] if machines else [], *command, self.work / f"identity-{id}")
             )
-        # The earlier release may refuse this, because it bootstraps by itself.
-        peers = ",".join(f"{id}={address}" for id, address in zip(HOSTS, addresses.split(","), strict=True))
-        init = [self.options.binary, "init", "--peers", peers, "--identity", self.work / "identity-1"]
-        subprocess.run(init, capture_output=True, check=system == "raftmap")
         return sorted(members, key=lambda member: member.ask("role")["leads"])
 
     def etcd_at_follower(self, data: Path, machines: Machines | None) -> float:
