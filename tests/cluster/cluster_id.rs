@@ -102,7 +102,7 @@ async fn a_client_of_an_empty_node_learns_the_cluster_id_before_its_first_respon
     let map = connect(addresses[&2]);
     let hasty = map.with_deadline(Duration::from_millis(100));
     eventually("the empty node to answer", async || {
-        matches!(hasty.get_stale("color").await, Err(Error::NoLeader))
+        matches!(hasty.get_stale("color").await, Err(Error::NotReady { .. }))
     })
     .await;
     assert_eq!(map.cluster_id(), None);

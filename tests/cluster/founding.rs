@@ -30,6 +30,11 @@ async fn assert_waits_for_init(member: &Member, address: SocketAddr) {
         other => Err(other),
     };
     eventually("the advice to run init", names_init).await;
+    let tells_caller = async || match member.with_deadline(Duration::from_millis(50)).get("key").await {
+        Err(Error::NotReady { why, .. }) if why.contains("`admin::init`") => Ok(()),
+        other => Err(other),
+    };
+    eventually("the same advice for a call", tells_caller).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
