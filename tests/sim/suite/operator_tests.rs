@@ -74,7 +74,13 @@ fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_ba
 fn members_find_each_other_when_the_operator_only_moves_machines() {
     let setup = |seed| {
         let mut setup = Setup::with_operator(seed);
-        setup.operator.as_mut().expect("the world has an operator").mistakes = vec![Mistake::Move];
+        let operator = setup.operator.as_mut().expect("the world has an operator");
+        operator.mistakes = vec![Mistake::Move];
+        // `init` gives up on machines that move while it waits for a late one.
+        operator.late_from = setup.nodes;
+        // Most faults of a disk would hit a machine that was left, and so make the world vacuous.
+        setup.faults.slow_disk = false;
+        setup.faults.failing_disk_calls = false;
         setup
     };
     run_seeds("members_find_each_other_when_the_operator_only_moves_machines", MOVE_WORLDS, setup).print();

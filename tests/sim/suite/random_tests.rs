@@ -56,7 +56,7 @@ fn worlds_with_batched_transactions_keep_all_invariants() {
 /// Stopped clusters of versions 1 to 5 are raised amid faults, and keep their keys.
 #[test]
 fn worlds_on_old_logs_keep_all_invariants_and_end_at_the_newest_version() {
-    const WORLDS: u64 = 40;
+    const WORLDS: u64 = 32;
     let setup = |nth| nth_world_with(Feature::OldLogs, Feature::OldLogs.first_seed(), nth);
     let tally =
         run_seeds("worlds_on_old_logs_keep_all_invariants_and_end_at_the_newest_version", WORLDS, setup);

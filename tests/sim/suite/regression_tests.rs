@@ -98,16 +98,9 @@ fn the_budget_counts_what_the_log_takes_during_a_measurement() {
 /// The log took the last space of a full merge. Flushes went on during the pause after that failure, until no merge fit.
 #[test]
 fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
-    assert_reaches(Setup::draw(308_443), "a flush waited for the retry of a failed merge");
-}
-
-/// Beside a full member, a second one recovered. Its two notes arrived apart, and between them no quorum seemed to be left.
-#[test]
-fn a_write_waits_for_the_second_note_of_a_member_that_has_room_again() {
-    assert_reaches(
-        Setup::draw(420_003_010_235),
-        "a write waited while a member beside a full one seemed to have failed",
-    );
+    let mut setup = Setup::draw(308_443);
+    setup.tables.as_mut().expect("the world has tables").failing = 50;
+    assert_reaches(setup, "a flush waited for the retry of a failed merge");
 }
 
 /// An older snapshot arrived after a newer one was installed. Its file stayed, and left no space for any further snapshot.
@@ -132,12 +125,6 @@ fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {
 #[test]
 fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
     assert_shared_world_reaches(315_579, "an interrupted stream was dropped because its member had gone on");
-}
-
-/// The scrub's period is short, and its reads keep failing.
-#[test]
-fn a_scrub_pauses_during_a_lasting_error() {
-    assert_reaches(redrawn(313_176_615_848, 10), "a scrub paused for a lasting error");
 }
 
 /// Three followers lag, and the leader reads many ranges of its log for them within a few milliseconds.

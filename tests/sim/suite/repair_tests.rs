@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftmap::replica::tables::sizes::TableSizeLimits;
+use raftmap::storage::model::{FaultEffect, FsOperation, ScheduledFsFault};
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::rng::SimRng;
@@ -130,4 +131,23 @@ fn one_intact_voter_repairs_the_others_although_each_transfer_ends_before_its_tu
     world.links.degrade_link(LinkEnd::Node(intact), LinkEnd::Node(leader), slower);
     damage_all_but(&mut world, intact, 0);
     check_recovers(world);
+}
+
+/// The scrub's period is short, and its reads keep failing with an error that shows no damage.
+#[test]
+fn a_scrub_pauses_during_a_lasting_error() {
+    let (mut world, leader) = cluster_with_tables(3, Duration::from_millis(100));
+    world.clients.iter_mut().for_each(|client| client.stopped = true);
+    run_for(&mut world, Duration::from_secs(2));
+    let follower = (leader + 1) % 3;
+    world.allow_disk_failures(follower);
+    let fault = ScheduledFsFault {
+        on: Some(FsOperation::ReadAt),
+        after: 0,
+        effect: FaultEffect::Enospc,
+        lasting: true,
+    };
+    world.nodes[follower].disk.schedule_fault(fault);
+    run_for(&mut world, Duration::from_secs(10));
+    assert!(world.trace.marks.contains_key("a scrub paused for a lasting error"));
 }

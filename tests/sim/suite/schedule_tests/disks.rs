@@ -96,3 +96,34 @@ fn a_leader_whose_cold_read_hangs_keeps_its_term_and_answers_other_calls() {
     world.release_hanging_reads(leader);
     world.run_to_end();
 }
+
+/// A member reports its disk in two notes, and seems to have failed between them. Beside a full member no quorum then seems to be
+/// left, which must not refuse a write at once. A short crash stands for the gap between the notes.
+#[test]
+fn a_write_waits_for_the_second_note_of_a_member_that_has_room_again() {
+    let mut setup = Setup { fault_duration: LONGER_THAN_ANY_TEST, ..three_nodes_without_faults(0) };
+    setup.max_raft_state = Some(16_000);
+    setup.sizes.log.segment_bytes = 32_768;
+    setup.load.filler_bytes_max = 2_000;
+    setup.load.reads_per_mille = 0;
+    let mut world = World::new(setup);
+    run_for(&mut world, Duration::from_secs(2));
+    let leader = world.leader().expect("a leader");
+    let (full, other) = ((leader + 1) % 3, (leader + 2) % 3);
+
+    world.allow_disk_failures(full);
+    world.nodes[full].was_full = true;
+    world.nodes[full].disk.set_quota(Some(0));
+    run_for(&mut world, Duration::from_secs(5));
+    world.crash(other, Crash::Kill);
+    world.disconnect_peer(leader, world.nodes[other].id());
+    step_until(&mut world, |world| {
+        world
+            .trace
+            .marks
+            .contains_key("a write waited while a member beside a full one seemed to have failed")
+    });
+
+    world.end_faults();
+    world.run_to_end();
+}
