@@ -126,7 +126,15 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ),
     (
         "src/local.rs",
-        &["crate::local", "crate::config", "crate::node", "crate::replica::stop", "crate::server"],
+        &[
+            "crate::local",
+            "crate::admin::init_plan",
+            "crate::config",
+            "crate::node",
+            "crate::replica::stop",
+            "crate::server",
+            "crate::wire::client",
+        ],
     ),
     ("src/member.rs", &["crate::member", "crate::admin", PUBLIC_API, "raftmap_net::listen"]),
     ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net", "raftmap_storage::types"]),

@@ -15,7 +15,7 @@
 //!
 //! This module only builds the configurations. The [`change`](super::change) module appends them.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use raftmap_storage::types::{DiskId, NodeId};
 
@@ -26,7 +26,7 @@ use crate::raft::core::RaftCore;
 use crate::raft::role::leader::Leader;
 
 /// Stands for the address of a voter that was given up before it had connected.
-const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+const NO_ADDRESS: ([u8; 4], u16) = ([0; 4], 0);
 
 impl Leader {
     /// Builds the configuration that raises an outdated log to [`Version::OLDEST_RUNNING`].
@@ -61,7 +61,7 @@ impl Leader {
             };
 
             // A leader that was started with only join addresses uses the address of the connection.
-            let connected = core.hellos.get(id).map_or(NO_ADDRESS, |hello| hello.address);
+            let connected = core.hellos.get(id).map_or(SocketAddr::from(NO_ADDRESS), |hello| hello.address);
             member.address = Some(core.config.addresses.get(id).cloned().unwrap_or(connected.into()));
         }
 

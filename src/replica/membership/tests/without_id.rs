@@ -56,6 +56,16 @@ fn two_logs_of_cluster_version_1_must_have_equal_bootstrap_settings() {
 }
 
 #[test]
+fn a_peer_whose_log_has_another_origin_is_refused() {
+    let voter = |id, cluster| NodeSetup::with_snapshot(id, configuration_with_disks(cluster, THREE_VOTERS));
+    let mut node = voter(1, CLUSTER_A).start();
+    let mut handshake = voter(2, CLUSTER_B).handshake();
+    handshake.extension.cluster_id = None;
+    let refusal = node.check_and_report(node.inbound_handshake(handshake)).unwrap_err();
+    assert!(refusal.message.contains("log of another cluster"), "{refusal:?}");
+}
+
+#[test]
 fn a_restored_cluster_refuses_a_peer_with_a_log_of_cluster_version_1() {
     let ours = NodeSetup::with_snapshot(
         1,
