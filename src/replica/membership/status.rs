@@ -43,7 +43,8 @@ impl Membership {
     /// Describes the operator's step without which no leader will serve this node's clients: `init` for a new node, or
     /// the start of the other members for a restored one. Returns `None` for any other node.
     pub fn describe_wait_for_operator(&self, raft: &Raft) -> Option<String> {
-        if self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
+        // A joiner that a leader keeps waiting has no log either, but has found its cluster.
+        if self.bootstrap_state(raft) == BootstrapState::AwaitsInit && !self.is_joining() {
             return Some(format!(
                 "node {} has no log, and has found no cluster: if the cluster is new, run `admin::init` once; otherwise start \
                  its members, with their own data directories",
