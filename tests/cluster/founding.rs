@@ -1,4 +1,4 @@
-//! A node with an empty directory creates no cluster by itself: `init_cluster` and `local_cluster` do.
+//! A node with an empty directory creates no cluster by itself: `init_cluster` does.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap::admin::InitError;
 use raftmap::cluster::BootstrapState;
 use raftmap::settings::Timing;
-use raftmap::{ConnectOptions, Error, Node, NodeConfig, NodeOptions, admin, blocking};
+use raftmap::{ConnectOptions, Error, Node, NodeConfig, NodeOptions, admin};
 use support::{DEADLINE, Member, Nodes, THREE_IDS, WAIT_UNIT, eventually, free_address, node_config};
 
 /// The time that a node gets to serve although it must not. A lone node that did would need a few milliseconds.
@@ -114,31 +114,4 @@ async fn a_first_member_that_has_lost_its_directory_serves_no_empty_map_and_catc
     assert_eq!(emptied.get("key").await.unwrap().unwrap().value, "value");
     emptied.wait_ready().await;
     assert_eq!(emptied.node.node_status().await.unwrap().pairs, 1);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_local_cluster_starts_again_with_its_data() {
-    for count in [1, 3] {
-        let dir = tempfile::tempdir().unwrap();
-        for run in 1..=2 {
-            let nodes = raftmap::local_cluster(count, dir.path()).await.unwrap();
-            let map = nodes[0].with_deadline(DEADLINE);
-            assert_eq!(map.add("runs", 1).await.unwrap(), run);
-            assert_eq!(map.members().await.unwrap().voters(), nodes.len());
-            nodes.into_iter().for_each(Node::crash);
-        }
-    }
-}
-
-#[test]
-fn a_blocking_local_cluster_starts_again_with_its_data() {
-    for count in [1, 3] {
-        let dir = tempfile::tempdir().unwrap();
-        for run in 1..=2 {
-            let maps = blocking::local_cluster(count, dir.path()).unwrap();
-            let map = maps[0].with_deadline(DEADLINE);
-            assert_eq!(map.add("runs", 1).unwrap(), run);
-            assert_eq!(map.members().unwrap().voters(), maps.len());
-        }
-    }
 }

@@ -7,7 +7,7 @@
 //! | `recipes`      | what applications build with the map, by many clients at once      |
 //! | `addresses`    | members that restart at other addresses                            |
 //! | `cluster_id`   | clients whose servers turn into another cluster                    |
-//! | `founding`     | empty nodes that wait, and `init_cluster` and `local_cluster`      |
+//! | `founding`     | empty nodes that wait, and `init_cluster`                          |
 //! | `init`         | nodes that only join, and the call that bootstraps them            |
 //! | `one_call`     | members that start from one list and the secret                    |
 //! | `siblings`     | one backup that is restored on several nodes                       |

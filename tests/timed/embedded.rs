@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use raftmap::blocking::Map;
 use raftmap::storage::model::ModelFs;
 use raftmap::{Clerk, Error, Keys, Node, NodeConfig};
-use support::{Member, Nodes, assert_stays_pending, eventually, pause, pause_blocking};
+use support::{DEADLINE, Member, Nodes, assert_stays_pending, eventually, pause, pause_blocking};
 use tokio::task::JoinSet;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,4 +137,31 @@ async fn writes_resume_soon_after_a_full_disk_has_room() {
     let freed = Instant::now();
     eventually("a write to be accepted", put).await;
     assert!(freed.elapsed() < Duration::from_secs(5), "{:?}", freed.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_local_cluster_starts_again_with_its_data() {
+    for count in [1, 3] {
+        let dir = tempfile::tempdir().unwrap();
+        for run in 1..=2 {
+            let nodes = raftmap::local_cluster(count, dir.path()).await.unwrap();
+            let map = nodes[0].with_deadline(DEADLINE);
+            assert_eq!(map.add("runs", 1).await.unwrap(), run);
+            assert_eq!(map.members().await.unwrap().voters(), nodes.len());
+            nodes.into_iter().for_each(Node::crash);
+        }
+    }
+}
+
+#[test]
+fn a_blocking_local_cluster_starts_again_with_its_data() {
+    for count in [1, 3] {
+        let dir = tempfile::tempdir().unwrap();
+        for run in 1..=2 {
+            let maps = raftmap::blocking::local_cluster(count, dir.path()).unwrap();
+            let map = maps[0].with_deadline(DEADLINE);
+            assert_eq!(map.add("runs", 1).unwrap(), run);
+            assert_eq!(map.members().unwrap().voters(), maps.len());
+        }
+    }
 }
