@@ -45,24 +45,32 @@ mod stored {
     use super::{fixtures, operate, release};
 }
 
-/// The openings of the clusters whose members' logs differ, beyond the one in the suite `released`.
+/// All openings of the clusters whose members' logs differ. The suite `released` has only a few.
 #[path = "stored/diverged"]
 mod diverged {
     mod opening;
 
     use self::opening::{Majority, open_each};
+    use crate::fixtures::diverged::Diverged;
 
     #[test]
     fn all_members_serve_everything_and_rise() {
-        for version in 1..=6 {
-            open_each(version..=version, Majority::All);
-        }
+        open_all(Majority::All);
+    }
+
+    #[test]
+    fn the_old_leader_and_the_lagging_member_serve_everything_and_rise() {
+        open_all(Majority::LeaderAndLagging);
     }
 
     #[test]
     fn the_follower_and_the_lagging_member_serve_everything_and_rise() {
+        open_all(Majority::FollowerAndLagging);
+    }
+
+    fn open_all(majority: Majority) {
         for version in 1..=6 {
-            open_each(version..=version, Majority::FollowerAndLagging);
+            open_each(&Diverged::all_at(version), majority);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Members of the last release that `--max-protocol` holds at an older cluster version.
 
-use support::{Cluster, Program, SHORT_WAITS, eventually};
+use support::{Cluster, Program, eventually};
 
 use super::fixtures::v0_5::{self, IN_MEMORY};
 use super::operate::{assert_has_pairs, start_all, stop, stop_all, wait_for_newest_version};
@@ -18,7 +18,7 @@ async fn a_held_member_is_refused_and_is_admitted_once_it_follows_the_advice() {
     wait_for_newest_version(&cluster, &[1, 2]).await;
 
     stop(&mut cluster, 3).await;
-    cluster.spawn_with(3, &SHORT_WAITS);
+    cluster.spawn_as(3, &Program::current(), &[]);
     wait_for_newest_version(&cluster, &[3]).await;
     cluster.wait_equal_digests().await;
     assert_has_pairs(&cluster.clerk(), &written).await;
@@ -42,7 +42,8 @@ async fn a_member_of_this_build_refuses_a_held_cluster_which_rises_once_all_run_
 
 /// Waits until node `id` has logged a line with both versions and what to do.
 async fn wait_for_refusal(cluster: &Cluster, id: u64) {
-    let is_refusal =
-        |line: &str| ["version 5", "version 6", "--max-protocol"].iter().all(|text| line.contains(text));
+    let is_refusal = |line: &str| {
+        ["protocol 5", "protocol 6", "restart node", "without a limit"].iter().all(|text| line.contains(text))
+    };
     eventually("the refusal", async || cluster.log(id).lines().any(is_refusal)).await;
 }

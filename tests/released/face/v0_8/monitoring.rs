@@ -29,13 +29,13 @@ const SAMPLES: &str = r#"
     disk_free_bytes disk_spare_bytes disk_needed_bytes memory_limit_bytes memory_resident_bytes tables
     table_bytes table_superseded_bytes table_memory_bytes{part="tree"} table_memory_bytes{part="cache"}
     table_memory_bytes{part="ttls"} table_memory_limit_bytes{part="cache"}
-    table_memory_limit_bytes{part="ttls"} cache_hits_total{block="data"} cache_hits_total{block="index"}
+    cache_hits_total{block="data"} cache_hits_total{block="index"}
     cache_misses_total{block="data"} cache_misses_total{block="index"} cold_reads_total table_flushes_total
     table_merges_running table_merges_total table_merged_bytes_total merge_wait_seconds_total scrub_ratio
     scrub_period_seconds scrub_age_seconds scrub_passes_total scrub_bytes_total table_damaged
     table_awaits_repair table_damage_total table_repairs_total transfers_sent_total{content="whole"}
     transfers_sent_total{content="changes"} transfers_received_total{content="whole"}
-    transfers_received_total{content="changes"} transfer_received_bytes_total apply_stalled disk_short"#;
+    transfers_received_total{content="changes"} transfer_received_bytes_total apply_stalled{cause= disk_short"#;
 
 /// Of a node in `/status`, as in `status --json`.
 const NODE_FIELDS: &str = "\

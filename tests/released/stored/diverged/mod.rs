@@ -7,9 +7,12 @@ mod opening;
 mod shape;
 
 use self::opening::{Majority, open_each};
+use super::fixtures::diverged::{Diverged, Tail};
 
-/// The suite `upgrades` opens the clusters with the other majorities.
+/// These need the missing voter, old tables, and the end of a joint configuration. The suite `upgrades` opens all clusters with each
+/// majority.
 #[test]
 fn the_old_leader_and_the_lagging_member_serve_everything_and_rise() {
-    open_each(1..=6, Majority::LeaderAndLagging);
+    let fixtures = [(1, Tail::Writes), (4, Tail::Writes), (2, Tail::Joint)];
+    open_each(&fixtures.map(|(version, tail)| Diverged { version, tail }), Majority::LeaderAndLagging);
 }

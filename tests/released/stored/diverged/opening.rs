@@ -1,6 +1,5 @@
 //! Starts a [cluster whose members' logs differ](crate::fixtures::diverged) with some of its members, and later with the rest.
 
-use std::ops::RangeInclusive;
 use std::thread;
 use std::time::Duration;
 
@@ -23,10 +22,10 @@ pub(crate) enum Majority {
     FollowerAndLagging,
 }
 
-/// Opens all clusters of these versions. They mostly wait, so they run side by side.
-pub(crate) fn open_each(versions: RangeInclusive<u32>, majority: Majority) {
+/// Opens these clusters. They mostly wait, so they run side by side.
+pub(crate) fn open_each(fixtures: &[Diverged], majority: Majority) {
     thread::scope(|scope| {
-        for fixture in versions.flat_map(Diverged::all_at) {
+        for &fixture in fixtures {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             let named = thread::Builder::new().name(format!("{fixture:?}"));
             named.spawn_scoped(scope, move || runtime.block_on(open(fixture, majority))).unwrap();

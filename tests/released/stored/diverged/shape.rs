@@ -16,6 +16,7 @@ struct Log {
     /// The oldest entry in its segments, which may be older than its snapshot.
     first: u64,
     last: u64,
+    /// 0 without a snapshot.
     snapshot: u64,
     /// The entries after the snapshot.
     entries: Vec<Entry>,
@@ -26,9 +27,10 @@ struct Log {
 impl Log {
     fn read(dir: &Path) -> Self {
         let summary = raftmap::storage::verify(OsFs, dir, |_| {}).unwrap();
-        let id = summary.snapshot.unwrap();
-        let (snapshot, last) = (id.position.index.0, summary.last.index.0);
-        let in_snapshot = SnapshotFileReader::open(&OsFs, dir, &id).unwrap().roster().clone();
+        let last = summary.last.index.0;
+        let snapshot = summary.snapshot.map_or(0, |id| id.position.index.0);
+        let reader = summary.snapshot.map(|id| SnapshotFileReader::open(&OsFs, dir, &id).unwrap());
+        let in_snapshot = reader.map(|reader| reader.roster().clone()).unwrap_or_default();
 
         let mut log = raftmap::storage::salvage(OsFs, dir, CONFIGURATION).unwrap();
         let first = log.indexes().first().map_or(snapshot + 1, |index| index.0);
