@@ -6,11 +6,7 @@ use super::*;
 const TABLE_WORLDS: u64 = 12;
 /// The number of worlds with resident copies.
 const RESIDENT_COPY_WORLDS: u64 = 10;
-/// The number of worlds with tight disks.
-const TIGHT_DISK_WORLDS: u64 = 24;
 const TAKEN_DISK_WORLDS: u64 = 4;
-/// The number of worlds with TTLs in tables.
-const TTL_WORLDS: u64 = 16;
 
 /// The nth world from the seed `first` on that has tables and no operator.
 fn nth_table_world(first: u64, nth: u64) -> Setup {
@@ -84,9 +80,9 @@ fn a_resident_copy_always_equals_its_tables_and_packed_gets_are_linearizable() {
 /// The map is near its quota, members stay away for many overwrites, and memories differ.
 #[test]
 fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { 24 } else { 16 };
     let setup = |nth| nth_world_with(Feature::TightDisks, Feature::TightDisks.first_seed(), nth);
-    let tally =
-        run_seeds("on_tight_disks_every_member_catches_up_and_deletes_commit", TIGHT_DISK_WORLDS, setup);
+    let tally = run_seeds("on_tight_disks_every_member_catches_up_and_deletes_commit", count, setup);
     tally.print();
     let usual = [
         "a full member dropped its tables for the whole map",
@@ -96,7 +92,7 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
         "deletes committed beside a follower without room",
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
-    assert!(tally.worlds < TIGHT_DISK_WORLDS || missed.is_empty(), "never met: {missed:?}");
+    assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// Each share of tombstones meets values that pack well and badly, within the default quota and beyond it.
@@ -142,13 +138,14 @@ fn disks_that_hide_free_space_refuse_no_write_within_the_quota() {
 /// TTLs lie in the tables, and blocks are packed.
 #[test]
 fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks() {
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { 16 } else { 10 };
     let setup = |nth: u64| match nth % 2 {
         0 => nth_table_world(8_001_600, nth / 2),
         _ => nth_world_with(Feature::TightDisks, 8_012_000, nth / 2),
     };
     assert!(Feature::TtlsInTables.is_in(setup(0).seed) && Feature::TtlsInTables.is_in(setup(1).seed));
     let name = "worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks";
-    let tally = run_seeds(name, TTL_WORLDS, setup);
+    let tally = run_seeds(name, count, setup);
     tally.print();
     let usual = [
         "a TTL of a snapshot was loaded into a table",
@@ -156,19 +153,19 @@ fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disk
         "a packed block was read",
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
-    assert!(tally.worlds < TTL_WORLDS || missed.is_empty(), "never met: {missed:?}");
+    assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");
 }
 
 #[test]
 fn worlds_with_a_page_cache_keep_all_invariants() {
-    const WORLDS: u64 = 12;
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { 12 } else { 8 };
     let setup = |nth: u64| nth_table_world(9_601_600, nth);
-    let tally = run_seeds("worlds_with_a_page_cache_keep_all_invariants", WORLDS, setup);
+    let tally = run_seeds("worlds_with_a_page_cache_keep_all_invariants", count, setup);
     tally.print();
     let usual =
         ["a block was announced", "a block was read from the page cache in place", "cold reads shared a job"];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
-    assert!(tally.worlds < WORLDS || missed.is_empty(), "never met: {missed:?}");
+    assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");
 }
 
 #[test]
