@@ -102,8 +102,10 @@ pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizeLimits {
         lookups_max: rng.pick(&[4, 16_384]),
         log_bytes: rng.pick(&[2_000, 20_000, 1 << 20]),
         cache_bytes: rng.pick(&[0, 4_000, 20_000, 1 << 20]),
-        ttl_bytes: rng.pick(&[500, 1 << 20, 1 << 20]),
-        held_tree_bytes: rng.pick(&[1_000, 1 << 20]),
+        held_tree_bytes: {
+            let _keeps_the_worlds_of_pinned_seeds = rng.below(3);
+            rng.pick(&[1_000, 1 << 20])
+        },
         block_bytes: rng.pick(&[64, 64, 64, 512]),
         tables_max: rng.pick(&[2, 4, 8, 96]),
         slack_bytes: rng.pick(&[0, 200, 5_000]),
