@@ -248,12 +248,10 @@ impl Replica {
         ];
 
         // Add the gauges that are not always present, and the lists of the replica's parts.
-        let blocks_upgrade = self.membership.sole_member_blocking_upgrade(&self.raft);
         let own = own
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
             .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
-            .chain(blocks_upgrade.map(|id| ("raft_version_held_by_now", id.0)))
             .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
             // A file system without a limit reports `u64::MAX`, which is left out.
             .chain(disk.free_bytes().filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)))

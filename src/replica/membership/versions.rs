@@ -1,7 +1,6 @@
 //! Reports on the *cluster version*, which says what features the log may use.
 //!
-//! The leader raises the version once every member supports a later one, and the rise cannot be undone. A member that
-//! alone prevents the rise is the *version holder*.
+//! The leader raises the version once every member supports a later one, and the rise cannot be undone.
 
 use raftmap_storage::types::NodeId;
 
@@ -44,17 +43,5 @@ impl Membership {
             let contact = self.admission.peers.get(*id)?.contact.as_ref()?;
             Some((*id, contact.hello().protocol_max))
         })
-    }
-
-    /// Returns the version holder. Returns `None` if several members prevent the rise, or none does.
-    pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
-        let version = raft.configuration().cluster_version;
-        if version >= Version::NEWEST {
-            return None;
-        }
-
-        let mut holders = self.known_peer_protocols(raft).filter(|(_, protocol)| *protocol <= version);
-        let (first, _) = holders.next()?;
-        holders.next().is_none().then_some(first)
     }
 }
