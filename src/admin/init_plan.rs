@@ -63,6 +63,11 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
     // No node that answered has a log. Each must also be waiting for `init`, and know of no cluster.
     check_start_options(&answers)?;
     if let Some(id) = first_in_state(&answers, BootstrapState::AwaitsLeader) {
+        // A silent node may have that cluster's log, perhaps from this very run of `init`.
+        if let Some((silent, (address, Err(why)))) = nodes.iter().find(|(_, (_, response))| response.is_err())
+        {
+            return Ok(InitStep::AwaitNodes(describe_missing_response(*silent, address, why)));
+        }
         return Ok(InitStep::AwaitNodes(format!(
             "node {id} is empty, and has heard of a cluster: start that cluster's members; to bootstrap a new one instead, stop all \
              nodes and give each a new data directory"
@@ -203,6 +208,7 @@ mod tests {
         assert_next_step(&[empty, empty, empty], "Bootstrap(");
         assert_next_step(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
         assert_next_step(&[empty, Some((AwaitsLeader, None))], "AwaitNodes(\"node 2 is empty, and has heard");
+        assert_next_step(&[None, Some((AwaitsLeader, None))], "AwaitNodes(\"node 1 does not answer");
         assert_next_step(&[empty, Some((AwaitsPeers, None))], "start it with `NodeOptions::join`");
         assert_next_step(
             &[empty, empty, empty, empty],
