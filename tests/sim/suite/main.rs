@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::panic::catch_unwind;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use raftmap::check::run_linearizability_checkers;
@@ -58,6 +59,15 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// The nth world from the seed `first` on that has `feature`.
 fn nth_world_with(feature: Feature, first: u64, nth: u64) -> Setup {
     Setup::draw(nth_seed(first, nth, |features| features.has(feature)))
+}
+
+/// As [`assert_reaches`], for a long world that several tests name. It runs only once.
+#[track_caller]
+fn assert_shared_world_reaches(seed: u64, mark: &str) {
+    static REPORTS: Mutex<BTreeMap<u64, Arc<OnceLock<WorldReport>>>> = Mutex::new(BTreeMap::new());
+    let report = REPORTS.lock().unwrap().entry(seed).or_default().clone();
+    let marks = &report.get_or_init(|| World::run(Setup::draw(seed))).marks;
+    assert!(marks.contains_key(mark), "seed {seed} makes another world by now: find one in which {mark}");
 }
 
 /// Runs the world of `setup`, which must pass, and must reach `mark`: the event for whose sake a test keeps that world.

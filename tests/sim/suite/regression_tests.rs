@@ -1,22 +1,11 @@
 //! The seeds that once found a bug, or others that reach the same event. Each names that event by its mark.
 
-use std::sync::{Arc, Mutex, OnceLock};
-
 use super::*;
 
 /// The setup of the seed that found a bug, with the events of another seed. That reaches a rare event again far sooner than a new
 /// setup does. Seeds that differ by a multiple of 13,440 have the same features.
 fn redrawn(setup_seed: u64, seed: u64) -> Setup {
     Setup { seed, ..Setup::draw(setup_seed) }
-}
-
-/// As [`assert_reaches`], for a long world that several tests name. It runs only once.
-#[track_caller]
-fn assert_shared_world_reaches(seed: u64, mark: &str) {
-    static REPORTS: Mutex<BTreeMap<u64, Arc<OnceLock<WorldReport>>>> = Mutex::new(BTreeMap::new());
-    let report = REPORTS.lock().unwrap().entry(seed).or_default().clone();
-    let marks = &report.get_or_init(|| World::run(Setup::draw(seed))).marks;
-    assert!(marks.contains_key(mark), "seed {seed} makes another world by now: find one in which {mark}");
 }
 
 /// The log was trimmed only with the next entry, and so stayed above its limit.
