@@ -157,7 +157,13 @@ class Client:
         self._connecting = threading.RLock()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Client, (for_pickle(self.place), self.timeout, self.reads, self.read_only, self.resolve_timeout)
+        return Client, (
+            for_pickle(self.place),
+            self.timeout,
+            self.reads,
+            self.read_only,
+            self.resolve_timeout,
+        )
 
     def connection(self) -> Connection:
         """Returns the connection, which the first call in each process finds or makes."""
