@@ -54,6 +54,7 @@ where
             | Error::NotConnected { .. }
             | Error::NoLeader
             | Error::NoQuorum { .. }
+            | Error::NotReady { .. }
             | Error::LeaderUnreached { .. }
             | Error::Contended
             | Error::DeadlineExceeded { .. } => "Timeout",

@@ -275,7 +275,8 @@ pub enum Error {
     /// was waiting.
     #[error("not sent, because another put of the same call failed: put this pair again")]
     NotSent,
-    /// No node served the call, and one node has reported why: it is waiting for a repair, or for free disk space.
+    /// No node served the call, and one node has reported why. It may be waiting for `init`, for other members after a
+    /// restore or an upgrade, for a repair, or for free disk space.
     /// [`Node::wait_ready`](crate::Node::wait_ready) also returns this error for a node that does not take part in a
     /// cluster yet. Wait, or do what the message says.
     #[error("{why}")]
