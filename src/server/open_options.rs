@@ -159,8 +159,7 @@ impl OpenOptions {
     /// counts only if it fails. An open also fails if the host has been suspended for this long.
     ///
     /// A `raftmap` command that is writing to the map, such as `import --dir`, normally gives way to an open at once. The open
-    /// waits for the command, up to this timeout, if the command is suspended. So does an open by release 0.5.0 without
-    /// `shared()`.
+    /// waits for the command, up to this timeout, if the command is suspended.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -270,16 +269,15 @@ impl OpenOptions {
     /// - `shared()` creates the map if there is none. While a process that may write shares the map, an open for writing without
     ///   `shared()` is refused.
     /// - If the file system does not support sockets, or has no space for one, the first process works as usual. On Linux, processes
-    ///   in the same network namespace can still join it, unless they run release 0.6.0 or older. All other processes are refused.
+    ///   in the same network namespace can still join it. All other processes are refused.
     ///   exFAT has no sockets, and neither do some shared folders of virtual machines.
     /// - If `SOCKET` is deleted, no new guest can join until the next host starts.
     /// - While the map has a host, an open through a second FUSE or NFS mount is refused. So is an open of a copy that consists of
     ///   hard links. The exception is an idle host on the local disk, which an open through such a mount replaces.
     /// - Root can host another user's map only if the directory belongs to that user too. Root then gives that user every file
     ///   that it creates.
-    ///   A process of release 0.6.0 or older cannot join such a host.
     /// - The limit on backups in progress is the only limit that all guests share.
-    /// - The processes may run different releases, from 0.5.0 on.
+    /// - The processes may run different releases, from 0.8.0 on.
     ///
     /// # The `raftmap` command
     ///

@@ -140,8 +140,8 @@ impl Clerk {
 
     /// Creates a client like [`connect_by_name`](Self::connect_by_name) that only ever uses the cluster `cluster_id`.
     ///
-    /// The client sends no request to a server until that server has reported this id. Servers without an id, and those
-    /// of version 0.2.0 or earlier, are refused too. If every server is refused, calls fail with
+    /// The client sends no request to a server until that server has reported this id. Servers without an id are
+    /// refused too. If every server is refused, calls fail with
     /// [`Error::NotConnected`](crate::Error::NotConnected), which gives the reason.
     ///
     /// ```

@@ -1,6 +1,6 @@
 //! Connects the guards against an operator's mistakes to Raft and to the effects.
 //!
-//! The guards are `addresses`, `siblings`, `commit_mark` and `downgrade`. Each keeps its state private, reads the
+//! The guards are `addresses`, `siblings` and `commit_mark`. Each keeps its state private, reads the
 //! [admission state](super::PeerAdmission) as its view of the node, and returns a decision. This file carries the
 //! decisions out: it starts probes, sends notes, writes state files and stops the node.
 
