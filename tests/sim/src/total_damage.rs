@@ -56,7 +56,12 @@ impl World {
         let mut disks = Vec::new();
         for node in &self.nodes {
             let disk = node.disk.fork_after_process_kill();
-            for (path, offset) in frame_locations(&disk, index, crc) {
+            // An entry with several writes has one frame, at its last index.
+            let frames = frame_locations(&disk, index, crc);
+            if frames.is_empty() {
+                return None;
+            }
+            for (path, offset) in frames {
                 assert!(disk.flip(&path, offset + 41, 3));
             }
             let message = match recovery_outcome(node, &disk) {
