@@ -207,7 +207,9 @@ impl Replica {
     /// Returns whether a member with an empty log could start from a snapshot at `index`.
     pub(super) fn snapshot_can_seed(&self, index: Index) -> bool {
         let snapshot_version = self.configuration_at(index).cluster_version;
-        let cluster_version = self.raft.configuration().cluster_version;
+        // A raise that is not committed does not count. Its commit may need the member that waits for the snapshot, and no
+        // newer snapshot can be taken before that.
+        let cluster_version = self.raft.newest_irrevocable_configuration().cluster_version;
 
         // Membership is static in version 1, and dynamic from version 2 on.
         let suits_membership =

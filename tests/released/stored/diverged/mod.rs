@@ -9,10 +9,10 @@ mod shape;
 use self::opening::{Majority, open_each};
 use super::fixtures::diverged::{Diverged, Tail};
 
-/// These need the missing voter, old tables, and the end of a joint configuration. The suite `upgrades` opens all clusters with each
-/// majority.
+/// These need the missing voter, a snapshot from before an uncommitted raise, old tables, and the end of a joint configuration. The
+/// suite `upgrades` opens all clusters with each majority.
 #[test]
 fn the_old_leader_and_the_lagging_member_serve_everything_and_rise() {
-    let fixtures = [(1, Tail::Writes), (4, Tail::Writes), (2, Tail::Joint)];
+    let fixtures = [(1, Tail::Writes), (1, Tail::Raise { to: 6 }), (4, Tail::Writes), (2, Tail::Joint)];
     open_each(&fixtures.map(|(version, tail)| Diverged { version, tail }), Majority::LeaderAndLagging);
 }
