@@ -108,10 +108,7 @@ pub(super) fn dev_identity_in(dir: &Path, role: &CertificateRole) -> Result<Iden
 /// Loads the CA in `dir` and an identity for `role`, and creates whichever of them is missing.
 fn open_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     let authority_dir = dir.join(DEV_AUTHORITY_DIR_NAME);
-    populate_once(dir, &authority_dir, |new| match legacy_temp_authority() {
-        Some(authority) => authority.save(new),
-        None => Authority::new()?.save(new),
-    })?;
+    populate_once(dir, &authority_dir, |new| Authority::new()?.save(new))?;
     let authority = Authority::load(&authority_dir)?;
 
     let identity = match role {
@@ -123,14 +120,6 @@ fn open_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, Ide
         }
     };
     Ok(identity.restricted_to_loopback())
-}
-
-/// Returns the CA that version 0.1.0 created in the temporary directory when there was no home directory, if that CA
-/// exists. Reusing it lets members of both versions trust each other.
-fn legacy_temp_authority() -> Option<Authority> {
-    let dir = env::temp_dir().join(format!("raftmap-dev-{}", current_uid()));
-    check_private_dir(&dir, current_uid()).ok()?;
-    Authority::load(&dir.join(DEV_AUTHORITY_DIR_NAME)).ok()
 }
 
 /// Creates the subdirectory `place` of `dir`, unless it exists: `fill` writes a staging directory, which is then
