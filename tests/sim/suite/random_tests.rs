@@ -84,9 +84,9 @@ fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
         let report = World::run(Setup::draw_with_static_members(seed).on_slow_disks());
         assert!(report.marks.contains_key("a leader was elected"), "seed {seed}");
     }
-    // Healthy disks make no leader step down. On the slowest, more than one election may fail. A leader does step down if
-    // it waits for a new segment for longer than an election timeout, as with the tiny segments of seed 11.
-    for seed in 0..11 {
+    // Healthy disks make no leader step down. On the slowest, more than one election may fail. Seed 11 has the
+    // open fault D79 of `tests/FAULTS.md`.
+    for seed in (0..=12).filter(|seed| *seed != 11) {
         let mut setup = Setup::draw_with_static_members(seed).on_slow_disks();
         (setup.faults, setup.net.loss, setup.net.late) = (EnabledFaults::none(), 0, 0);
         let elected = World::run(setup).marks["a leader was elected"];
