@@ -122,7 +122,7 @@ pub struct Source {
 /// The state recovered from the sources. Their data directories stay locked until this value is dropped.
 pub struct Found<F: Fs = OsFs>(RecoveredState<F>, F);
 
-// `Found` was unwind-safe in release 0.3.0, and must stay so. The files and caches inside are only read, so a panic
+// `Found` is unwind-safe, which is part of the public API. The files and caches inside are only read, so a panic
 // leaves nothing half changed.
 impl<F: Fs> std::panic::UnwindSafe for Found<F> {}
 impl<F: Fs> std::panic::RefUnwindSafe for Found<F> {}

@@ -17,7 +17,7 @@
 //! - "Thesis" refers to Diego Ongaro's dissertation on Raft.
 //!
 //! Variants are encoded by their position, so a new one goes last, and needs a new version of the
-//! [client protocol](super::welcome).
+//! client protocol.
 
 use std::net::SocketAddr;
 

@@ -50,7 +50,6 @@ pub struct Monitor {
     #[cfg_attr(not(feature = "http"), expect(dead_code))]
     pub(crate) endpoint: Option<raftmap_net::ClientEndpoint>,
     /// The address on which the node listens.
-    #[cfg_attr(not(feature = "http"), expect(dead_code))]
     pub(crate) listen: Address,
     /// Whether the node's options name another node.
     #[cfg_attr(not(feature = "metrics"), expect(dead_code))]

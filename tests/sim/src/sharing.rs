@@ -315,7 +315,7 @@ impl SharingWorld {
     fn attach(&mut self, pid: u64) {
         let now = self.now;
         let is_host = self.seat == Some(pid);
-        let cluster = self.node.as_ref().unwrap().replica.membership().admission().cluster_id().into();
+        let cluster = self.node.as_ref().unwrap().replica.membership().admission().cluster_id();
         let process = self.process(pid);
         process.phase = Phase::Attached;
         process.holds_lock_file = true;

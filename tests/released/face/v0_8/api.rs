@@ -255,17 +255,17 @@ async fn other_names(
     );
     let _: Option<blocking::Node> = blocking::local_cluster(3, "")?[0].node();
     match error {
-        Error::Unknown(pending) => drop(pending.resolve(DEADLINE).await?),
+        Error::Unknown(pending) => _ = pending.resolve(DEADLINE).await?,
         Error::Busy { .. }
-        | Error::ClusterChanged { .. }
-        | Error::Contended { .. }
-        | Error::Forked { .. }
-        | Error::NoSpace { .. }
+        | Error::ClusterChanged
+        | Error::Contended
+        | Error::Forked
+        | Error::NoSpace
         | Error::NodeFailed { .. }
         | Error::NotReady { .. }
         | Error::PermissionDenied { .. }
-        | Error::SessionExpired { .. }
-        | Error::SnapshotExpired { .. }
+        | Error::SessionExpired
+        | Error::SnapshotExpired
         | Error::Unfinished { .. } => {}
         _ => {}
     }
