@@ -25,7 +25,7 @@ use crate::{aside, boots, names, node_file, segment, stop_mark};
 
 /// The bytes with which the files of a data directory begin. `BOOT`, `DROPPED`, `FORGOT`, `LOCK` and the stop mark
 /// (`end-…`) have no such magic.
-const OWN_FILE_MAGICS: [&str; 12] = [
+const OWN_FILE_MAGICS: [&str; 14] = [
     "RAFTNODE",
     "RAFTMAP\x01",
     "RAFTSNP\x01",
@@ -33,10 +33,12 @@ const OWN_FILE_MAGICS: [&str; 12] = [
     "RAFTCLCK",
     "RAFTCLUS",
     "RAFTCOMM",
+    "RAFTLEAD",
     "RAFTLEAS",
     "RAFTLINE",
     "RAFTPEER",
     "RAFTSCRB",
+    "RAFTSEEN",
     "raftmap fenced",
 ];
 

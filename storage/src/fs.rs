@@ -23,6 +23,11 @@ use crate::kind::PathKind;
 #[doc(hidden)]
 pub type Inode = (u64, u64);
 
+/// What tells a file from a copy of it: its time of creation, and its place in a tree of snapshots. A rename, a remount
+/// and a reboot change neither.
+#[doc(hidden)]
+pub type Birth = [u64; 2];
+
 /// An open file with positioned reads and writes. Offsets are absolute; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "a file's length is asked for, never whether it has one")]
 pub trait File: Send + Sync + 'static {
@@ -68,6 +73,12 @@ pub trait File: Send + Sync + 'static {
     /// Returns the file's device and inode numbers, or `None` if this file system does not report them.
     #[doc(hidden)]
     fn inode(&self) -> Option<Inode> {
+        None
+    }
+
+    /// Returns the file's birth, or `None` if this file system does not report it.
+    #[doc(hidden)]
+    fn birth(&self) -> Option<Birth> {
         None
     }
 

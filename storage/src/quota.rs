@@ -96,6 +96,10 @@ pub struct QuotaFile<T, F> {
 }
 
 impl<T: File, F: Fs> File for QuotaFile<T, F> {
+    fn birth(&self) -> Option<crate::fs::Birth> {
+        self.file.birth()
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }

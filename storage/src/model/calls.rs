@@ -72,6 +72,10 @@ fn rename_takes_effect(effect: Option<FaultEffect>, random: &mut SplitMix64) -> 
 }
 
 impl File for ModelFile {
+    fn birth(&self) -> Option<crate::fs::Birth> {
+        Some([self.inode, self.fs.state().disk.id])
+    }
+
     fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
         let has_page_cache = self.fs.state().has_page_cache;
         if !has_page_cache {
@@ -159,6 +163,10 @@ fn flip_read_bit(bytes: &mut [u8], mut random: SplitMix64) {
 }
 
 impl File for ModelTempFile {
+    fn birth(&self) -> Option<crate::fs::Birth> {
+        self.file.birth()
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }

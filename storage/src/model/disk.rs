@@ -62,6 +62,8 @@ pub(super) struct ModelDirEntry {
 /// All files, names and directories of a model disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ModelDisk {
+    /// Tells this disk's files from those of another disk. A fork keeps it, as a snapshot of a block device does.
+    pub(super) id: u64,
     pub(super) inodes: BTreeMap<InodeId, ModelInode>,
     /// The directory entries by their full paths. An unlinked name stays here as long as a power cut could bring it
     /// back.

@@ -142,7 +142,9 @@ impl std::fmt::Debug for AfterCallHook {
 impl ModelFs {
     /// Creates an empty disk. `seed` determines the entropy that it returns, and how far failing writes get.
     pub fn new(seed: u64) -> Self {
-        Self::from_disk(ModelDisk::default(), SplitMix64(seed), None)
+        let mut disk = ModelDisk::default();
+        disk.id = seed;
+        Self::from_disk(disk, SplitMix64(seed), None)
     }
 
     /// Wraps `disk` in a new file system that has no open files, no locks, no scheduled faults and no calls counted.

@@ -35,11 +35,17 @@ pub const RESTORE_LINEAGE_FILE: &str = "LINEAGE";
 pub const RESTORE_MARKER_FILE: &str = "RAFTMAP-RESTORING";
 /// The file that records what the node last knew of its peers' data directories.
 pub const PEERS: &str = "PEERS";
+/// The file that records how far each member's data directory is known to have come.
+#[doc(hidden)]
+pub const WITNESS_FILE: &str = "RAFTMAP-SEEN";
+/// The file that lists the leaderships which have written the log.
+#[doc(hidden)]
+pub const LEADERSHIPS_FILE: &str = "RAFTMAP-LEADERS";
 /// The file that records the progress of the scrub, which reads the tables in the background to find damage.
 pub const SCRUB_PROGRESS_FILE: &str = "SCRUB";
 
 /// The names of all state files.
-pub(crate) const NODE_STATE_FILE_NAMES: [&str; 8] = [
+pub(crate) const NODE_STATE_FILE_NAMES: [&str; 10] = [
     LOG_CLOCK_FILE,
     CLUSTER,
     COMMIT,
@@ -48,10 +54,13 @@ pub(crate) const NODE_STATE_FILE_NAMES: [&str; 8] = [
     RESTORE_LINEAGE_FILE,
     PEERS,
     SCRUB_PROGRESS_FILE,
+    WITNESS_FILE,
+    LEADERSHIPS_FILE,
 ];
 
 /// The state files that a node overwrites in place. It replaces the others by a rename.
-pub(crate) const OVERWRITTEN_STATE_FILE_NAMES: [&str; 3] = [LOG_CLOCK_FILE, COMMIT, SCRUB_PROGRESS_FILE];
+pub(crate) const OVERWRITTEN_STATE_FILE_NAMES: [&str; 5] =
+    [LOG_CLOCK_FILE, COMMIT, SCRUB_PROGRESS_FILE, WITNESS_FILE, LEADERSHIPS_FILE];
 
 /// The fixed names of this crate's own files, except for the lock file and the marker of a quarantine.
 pub(crate) const LOG_METADATA_FILE_NAMES: [&str; 4] =

@@ -589,6 +589,10 @@ impl<T: File> PinnedDirFile<T> {
 }
 
 impl<T: File> File for PinnedDirFile<T> {
+    fn birth(&self) -> Option<crate::fs::Birth> {
+        self.file().birth()
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.file().len()
     }

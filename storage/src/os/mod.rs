@@ -16,6 +16,7 @@
 //! Only local disks are supported. On a network file system, `flock` and `fdatasync` promise less than the log needs.
 
 mod base;
+mod birth;
 mod board;
 mod dir;
 mod file_lock;
@@ -148,6 +149,10 @@ impl File for OsFile {
         }
     }
 
+    fn birth(&self) -> Option<crate::fs::Birth> {
+        birth::birth(self.0.get().ok()?)
+    }
+
     fn inode(&self) -> Option<crate::fs::Inode> {
         map::inode(self.0.get().ok()?)
     }
@@ -163,6 +168,10 @@ impl File for OsFile {
 }
 
 impl File for OsTemp {
+    fn birth(&self) -> Option<crate::fs::Birth> {
+        self.file.birth()
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }

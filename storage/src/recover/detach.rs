@@ -8,7 +8,7 @@
 //! or unlinked, which does not affect their other names.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 
@@ -30,7 +30,7 @@ pub(super) fn detach_linked_files<F: Fs>(fs: &F, dir: &Path, walked: &WalkedLog)
         }
     }
 
-    let state_files: [PathBuf; 3] = names::OVERWRITTEN_STATE_FILE_NAMES.map(|name| dir.join(name));
+    let state_files = names::OVERWRITTEN_STATE_FILE_NAMES.map(|name| dir.join(name));
     for path in state_files.iter().filter(|path| fs.has_other_name(path)) {
         // The node can do without these files, so an unreadable file is replaced by an empty file.
         let content = read_state_file(fs, path).unwrap_or_default();
