@@ -438,6 +438,12 @@ impl RaftLog {
         self.tail_from(from).cloned().collect()
     }
 
+    /// Returns the checksum of the entry that contains `index`, if that entry is in memory.
+    pub(super) fn checksum_in_memory(&self, index: Index) -> Option<u32> {
+        let entry = self.tail.get(self.tail.partition_point(|entry| entry.position.index < index))?;
+        (super::entry::first_index(entry) <= index).then_some(entry.payload_crc)
+    }
+
     /// Reads the entry that contains index `from`, and as many of the following entries up to `through` as the limits
     /// allow. Returns `None` while the entries are being read back from disk.
     ///

@@ -92,7 +92,7 @@ use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, Snapshot
 pub use self::config::{PersistedRaftState, RaftConfig, RaftConfigError};
 pub use self::error::{ChangeError, EvictedReadError, ProposeError, ReadIndexError};
 pub use self::history::OtherHistory;
-pub use self::history::leaderships::{Leadership, Leaderships, SNAPSHOT_LEADERSHIPS_MAX};
+pub use self::history::leaderships::{LEADERSHIPS_MAX, Leadership, Leaderships, SNAPSHOT_LEADERSHIPS_MAX};
 pub use self::log::TrailingLogLimits;
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;
@@ -105,8 +105,10 @@ pub use self::ready::{
 };
 pub use self::role::tolerance::{ToleratedVoterFailures, VoterLivenessCheck};
 pub use self::stamp::ReadStamp;
-pub use self::startup_check::greeting::Greeting;
+pub use self::startup_check::greeting::{Greeting, Testimony};
 pub use self::startup_check::remembered::{DetectedDataLoss, NodeRunId, RememberedPeerProgress};
+pub use self::startup_check::suspicion::{SuspectWait, Suspicion};
+pub use self::startup_check::witness::{Witnessed, WitnessedMembers};
 pub use self::status::{PeerReplicationState, PeerStatus, RaftStatus};
 
 use self::core::RaftCore;

@@ -73,7 +73,7 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
 
 /// Returns whether the values in a greeting are in range for a sender in `term`.
 fn is_valid_greeting(greeting: &Greeting, term: Term) -> bool {
-    let Greeting { to: _, last, voters, known } = greeting;
+    let Greeting { to: _, last, voters, known, testimony: _ } = greeting;
     let RememberedPeerProgress { followed: _, term: answered_term, voted: voted_term, held: held_index } =
         known.unwrap_or_default();
 

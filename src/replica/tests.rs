@@ -504,8 +504,13 @@ fn restarted_follower() -> (Replica, RecordingEffects, impl Fn(MessageBody) -> R
     let mut raft = Raft::new(raft_config(1, None), PersistedRaftState { configurations: Vec::new(), ..log })
         .expect("valid");
     for peer in [1, 2] {
-        let greeting =
-            Greeting { to: NodeRunId::default(), last: Position::ZERO, voters: Vec::new(), known: None };
+        let greeting = Greeting {
+            to: NodeRunId::default(),
+            last: Position::ZERO,
+            voters: Vec::new(),
+            known: None,
+            testimony: None,
+        };
         raft.step(
             member_at(peer),
             Message { term: Term(1), body: MessageBody::Greeting(Box::new(greeting)) },

@@ -276,7 +276,8 @@ impl NodeOptions {
 
     /// Sets how long the startup check waits for voters that are down. In that check, a starting member asks the voters
     /// whether its data is current. After this time, it votes and acknowledges entries without their confirmation. The
-    /// default and the minimum are two of the longest election timeouts: 1 s.
+    /// default and the minimum are two of the longest election timeouts: 1 s. A member whose directory shows a sign of
+    /// being an old copy waits without a limit.
     ///
     /// If the wait is longer than the machines take to boot, a disk that lost synced writes in a cluster-wide power cut
     /// is still outvoted. The price is that a restart takes that long while a voter is dead.

@@ -34,7 +34,11 @@ use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{
     Append, AppendOutcome, Greeting, Incarnation, Message, MessageBody, NodeRunId, RememberedPeerProgress,
+    Testimony, Witnessed,
 };
+
+const SEEN: Witnessed =
+    Witnessed { run: NodeRunId { count: 6, mark: 5 }, held: Position { index: Index(8), term: Term(2) } };
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -117,10 +121,27 @@ fn raft_messages_have_their_golden_bytes() {
     let voters = vec![Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) }];
     let known =
         Some(RememberedPeerProgress { followed: true, term: Term(3), voted: Term(2), held: Index(9) });
-    let greeting = Greeting { to: NodeRunId { count: 7, mark: 5 }, last: Position::new(9, 2), voters, known };
+    let greeting = Greeting {
+        to: NodeRunId { count: 7, mark: 5 },
+        last: Position::new(9, 2),
+        voters,
+        known,
+        testimony: None,
+    };
     check_message(
-        MessageBody::Greeting(Box::new(greeting)),
+        MessageBody::Greeting(Box::new(greeting.clone())),
         "1d000000030b070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10101030209",
+    );
+    let testimony = Some(Testimony {
+        seen: SEEN,
+        is_suspect: true,
+        run: Some(NodeRunId { count: 1, mark: 2 }),
+        last_leadership: leadership,
+        last_checksum: Some(0x0a),
+    });
+    check_message(
+        MessageBody::Greeting(Box::new(Greeting { testimony, ..greeting })),
+        "2a000000030e070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d101010302090605080201010102010406010a",
     );
 }
 
@@ -394,6 +415,8 @@ fn notes_between_peers_have_their_golden_bytes() {
     check(PeerNote::Health(super::health::MemberHealth::Sound), "0400");
     check(PeerNote::Health(super::health::MemberHealth::Impaired), "0401");
     check(PeerNote::Health(super::health::MemberHealth::Full), "0402");
+    let member = Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) };
+    check(PeerNote::Witnessed(vec![(member, SEEN)]), "050101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d106050802");
     check(PeerNote::CompareMark(mark), "010902fc0d0c0b0a");
     check(PeerNote::MarkCompared { mark, is_absent: false, leader_term: None }, "020902fc0d0c0b0a0000");
     check(

@@ -18,7 +18,8 @@ use super::health::MemberHealth;
 use super::hello::{MEMBER_HELLO_BYTES_MAX, MemberHello};
 use super::table_report::MemberTableReport;
 use crate::codec;
-use crate::raft::membership::configuration::Address;
+use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
+use crate::raft::{Incarnation, Witnessed};
 
 /// A member's first message on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,6 +131,11 @@ pub enum PeerNote {
     Tables(MemberTableReport),
     /// What the sender cannot do. Sent at each change.
     Health(MemberHealth),
+    /// What the sender, a leader, knows of each member's data directory. Needs protocol 7.
+    Witnessed(
+        #[serde(deserialize_with = "codec::deserialize_at_most::<MEMBERS_MAX, _, _>")]
+        Vec<(Incarnation, Witnessed)>,
+    ),
 }
 
 impl Handshake {

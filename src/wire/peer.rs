@@ -25,7 +25,7 @@ use crate::codec;
 use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::{
     Append, AppendOutcome, Greeting, Incarnation, Leadership, Message, MessageBody, NodeRunId,
-    RememberedPeerProgress, entry,
+    RememberedPeerProgress, Testimony, entry,
 };
 
 /// The size in bytes of the length that precedes a head.
@@ -110,13 +110,7 @@ enum WireBody {
     GreetingRequest {
         start: NodeRunId,
     },
-    Greeting {
-        to: NodeRunId,
-        last: Position,
-        #[serde(deserialize_with = "codec::deserialize_at_most::<STARTUP_CHECK_GREETING_VOTERS_MAX, _, _>")]
-        voters: Vec<Incarnation>,
-        known: Option<RememberedPeerProgress>,
-    },
+    Greeting(WireGreeting),
     /// This message and its reply need protocol 6.
     CompareLog {
         nonce: u64,
@@ -127,6 +121,24 @@ enum WireBody {
         nonce: u64,
         leadership: Option<Leadership>,
     },
+    /// A greeting with a testimony, which needs protocol 7.
+    Testified(WireGreeting, Testimony),
+}
+
+#[derive(Serialize, Deserialize)]
+struct WireGreeting {
+    to: NodeRunId,
+    last: Position,
+    #[serde(deserialize_with = "codec::deserialize_at_most::<STARTUP_CHECK_GREETING_VOTERS_MAX, _, _>")]
+    voters: Vec<Incarnation>,
+    known: Option<RememberedPeerProgress>,
+}
+
+impl WireGreeting {
+    fn with(self, testimony: Option<Testimony>) -> MessageBody {
+        let Self { to, last, voters, known } = self;
+        MessageBody::Greeting(Box::new(Greeting { to, last, voters, known, testimony }))
+    }
 }
 
 /// A log entry without its payload. The index is not sent, because it follows from the preceding entry's index.
@@ -272,8 +284,12 @@ fn to_wire_body(body: &MessageBody) -> Option<(WireBody, &[Entry])> {
         MessageBody::LogCompared { nonce, leadership } => WireBody::LogCompared { nonce, leadership },
         MessageBody::GreetingRequest { start } => WireBody::GreetingRequest { start },
         MessageBody::Greeting(ref greeting) => {
-            let Greeting { to, last, voters, known } = Greeting::clone(greeting);
-            WireBody::Greeting { to, last, voters, known }
+            let Greeting { to, last, voters, known, testimony } = Greeting::clone(greeting);
+            let greeting = WireGreeting { to, last, voters, known };
+            match testimony {
+                Some(testimony) => WireBody::Testified(greeting, testimony),
+                None => WireBody::Greeting(greeting),
+            }
         }
     };
     Some((body, following))
@@ -321,9 +337,8 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
         }
         WireBody::LogCompared { nonce, leadership } => MessageBody::LogCompared { nonce, leadership },
         WireBody::GreetingRequest { start } => MessageBody::GreetingRequest { start },
-        WireBody::Greeting { to, last, voters, known } => {
-            MessageBody::Greeting(Box::new(Greeting { to, last, voters, known }))
-        }
+        WireBody::Greeting(greeting) => greeting.with(None),
+        WireBody::Testified(greeting, testimony) => greeting.with(Some(testimony)),
     };
 
     // Every byte after the head must belong to an entry.

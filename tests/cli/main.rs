@@ -24,6 +24,7 @@ mod interrupted;
 mod keys;
 mod large;
 mod mapreduce;
+mod old_copies;
 mod single_node;
 mod small_disk;
 mod sources;

@@ -406,7 +406,7 @@ async fn status_does_not_report_a_wiped_member_as_a_voter() {
     let shown = |at: usize| {
         ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
     };
-    assert_eq!([shown(0), shown(1)], [r#""voter" 2 6 1"#, r#""waiting" null 6 1"#]);
+    assert_eq!([shown(0), shown(1)], [r#""voter" 2 7 1"#, r#""waiting" null 7 1"#]);
     assert_eq!(status["cluster_version"], 6);
 }
 
@@ -418,7 +418,7 @@ async fn a_long_startup_check_saves_a_write_whose_only_holder_starts_late() {
     clerk.add("early", 1).await.unwrap();
     cluster.wait_equal_digests().await;
     cluster.kill_all();
-    cluster.copy_volume(2);
+    cluster.snapshot_volume(2);
     cluster.spawn_all().await;
     let waits = async |cluster: &Cluster, id| {
         status_json_of(cluster, cluster.addresses[&id]).await["waits_for"]

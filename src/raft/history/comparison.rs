@@ -8,13 +8,12 @@
 //! For example, both logs have leadership A from index 3 on. The follower has B from 50 to 70, and the leader has C
 //! from 40 on. The follower asks about 70, 49 and 39, and keeps its log up to 39.
 //!
-//! A leader that has forgotten the leadership has also compacted that index. It sends its whole map, which replaces
-//! the follower's.
+//! A leader that has forgotten the leadership cannot show that it has the follower's history, which is reported too.
 
 use raftmap_storage::types::{Index, NodeId};
 
 use super::OtherHistory;
-use super::leaderships::Leadership;
+use super::leaderships::{Leadership, Leaderships};
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::message::{Append, MessageBody};
@@ -55,6 +54,23 @@ impl LogComparison {
         None
     }
 
+    /// Returns whether the follower may install a snapshot with `leaderships`. One that has forgotten who wrote the
+    /// follower's committed entries needs a comparison first, for which this asks `leader`.
+    pub(in crate::raft) fn admits_snapshot(
+        &mut self,
+        core: &mut RaftCore,
+        leader: NodeId,
+        leaderships: Option<&Leaderships>,
+    ) -> bool {
+        let is_comparable = leaderships.is_none_or(|list| list.at(core.known_commit()).is_some());
+        if is_comparable || self.is_finished || !core.is_bootstrapped() {
+            return true;
+        }
+
+        self.ask(core, leader);
+        false
+    }
+
     /// Begins again, because a snapshot has replaced the log. The snapshot may have come from an earlier leader.
     pub(in crate::raft) fn restart(&mut self, core: &mut RaftCore, leader: NodeId) {
         *self = Self::default();
@@ -80,6 +96,12 @@ impl LogComparison {
     ) -> Option<Append> {
         let Question { index, .. } = self.question.take_if(|question| question.nonce == nonce)?;
 
+        if theirs.is_none() {
+            let index = index.min(core.known_commit());
+            core.ready.other_history = Some(OtherHistory { leader, index, is_proven: false });
+            return None;
+        }
+
         // Find the first index that is now known to differ.
         let difference = match (core.leaderships.at(index), theirs) {
             (Some(ours), Some(theirs)) if ours != theirs => Some(ours.first.max(theirs.first).min(index)),
@@ -88,7 +110,7 @@ impl LogComparison {
         let differs_from = difference.unwrap_or(index.next());
         if differs_from <= core.known_commit() {
             sometimes!("a follower found that its leader has another history");
-            core.ready.other_history = Some(OtherHistory { leader, index: differs_from });
+            core.ready.other_history = Some(OtherHistory { leader, index: differs_from, is_proven: true });
             return None;
         }
 

@@ -8,9 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::entry;
 
-/// The most leaderships that a snapshot keeps, at 16 bytes each. A member that has missed more elections than this is
-/// sent the whole map.
+/// The most leaderships that a snapshot keeps, at 16 bytes each.
 pub const SNAPSHOT_LEADERSHIPS_MAX: usize = 128;
+
+/// The most leaderships that a member keeps of the compacted part of its log. A member that has missed more elections
+/// than this can no longer be compared with its leader.
+pub const LEADERSHIPS_MAX: usize = 2_000;
 
 /// The consecutive entries that one leader has appended in one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,15 +94,30 @@ impl Leaderships {
         self.0.truncate(self.count_through(last));
     }
 
-    /// Forgets the leaderships that no snapshot at or after `base`, the start of the log, would keep.
+    /// Forgets all but the latest leaderships up to `base`, the start of the log.
     pub(in crate::raft) fn compact(&mut self, base: Index) {
-        self.0.drain(..self.count_through(base).saturating_sub(SNAPSHOT_LEADERSHIPS_MAX));
+        self.0.drain(..self.count_through(base).saturating_sub(LEADERSHIPS_MAX));
     }
 
-    /// Replaces the leaderships up to `index` by those of a snapshot at that index.
+    /// Replaces the leaderships up to `index` by those of a snapshot at that index, and keeps the older ones that fit.
     pub(in crate::raft) fn install(&mut self, index: Index, mut of_snapshot: Self) {
         of_snapshot.truncate(index);
+        of_snapshot.extend_backwards(&self.0);
         self.0.splice(..self.count_through(index), of_snapshot.0);
+    }
+
+    /// Adds the leaderships that precede this list's oldest in the list `other`. Logs that share a leadership are equal
+    /// up to there, so a list of another history adds nothing wrong.
+    pub(in crate::raft) fn extend_backwards(&mut self, other: &[Leadership]) {
+        if let Some(shared) = other.iter().position(|leadership| Some(leadership) == self.0.first()) {
+            self.0.splice(..0, other[..shared].iter().copied());
+        }
+    }
+
+    /// Returns the latest leaderships that begin at or before `index`.
+    pub(in crate::raft) fn latest_through(&self, index: Index) -> &[Leadership] {
+        let end = self.count_through(index);
+        &self.0[end.saturating_sub(LEADERSHIPS_MAX)..end]
     }
 
     /// Returns the number of leaderships that begin at or before `index`.

@@ -15,7 +15,8 @@
 //! | The changes since an index go only to a member that is known to have the leader's history up to there | [`snapshots`] |
 //!
 //! A node whose committed entries belong to another history reports [`OtherHistory`], and is stopped with its files
-//! intact, because it may hold the last copy of acknowledged writes.
+//! intact, because it may hold the last copy of acknowledged writes. So is a node whose leader has forgotten who wrote
+//! those entries.
 
 pub(super) mod comparison;
 pub(super) mod leaderships;
@@ -23,6 +24,7 @@ pub(super) mod snapshots;
 
 use raftmap_storage::types::{Index, NodeId};
 
+use self::leaderships::{Leadership, Leaderships};
 use super::Raft;
 use super::core::RaftCore;
 
@@ -31,8 +33,10 @@ use super::core::RaftCore;
 pub struct OtherHistory {
     /// The node whose log or snapshot differs.
     pub leader: NodeId,
-    /// An index at which the two histories differ.
+    /// An index at which the two histories differ, or may differ.
     pub index: Index,
+    /// Whether they are known to differ. Otherwise the leader has forgotten who wrote that index.
+    pub is_proven: bool,
 }
 
 impl RaftCore {
@@ -46,5 +50,20 @@ impl Raft {
     /// Records that an earlier run of this node knew its log to be committed up to `index`.
     pub fn set_earlier_commit(&mut self, index: Index) {
         self.core.earlier_commit = index.min(self.core.log.last().index);
+    }
+
+    /// Returns the latest leaderships of the committed log, oldest first.
+    pub fn committed_leaderships(&self) -> &[Leadership] {
+        self.core.leaderships.latest_through(self.core.known_commit())
+    }
+
+    /// Adds the leaderships that an earlier run has stored, as far as they precede those of the log's snapshot.
+    pub fn add_earlier_leaderships(&mut self, stored: &Leaderships) {
+        self.core.leaderships.extend_backwards(stored.as_slice());
+    }
+
+    /// Returns whether the committed log has an entry of `leadership` at `index`.
+    pub fn has_committed(&self, index: Index, leadership: Leadership) -> bool {
+        index <= self.core.committed && self.core.leaderships.at(index) == Some(leadership)
     }
 }

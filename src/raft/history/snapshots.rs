@@ -36,7 +36,7 @@ impl ArrivedHistory {
     fn find_difference(&self, origin: [u8; 32], log: &Leaderships, committed: Index) -> Option<OtherHistory> {
         let index = self.index.min(committed);
         let differs = self.origin == origin && self.leaderships.differs_at(log, index);
-        differs.then_some(OtherHistory { leader: self.sender, index })
+        differs.then_some(OtherHistory { leader: self.sender, index, is_proven: true })
     }
 }
 

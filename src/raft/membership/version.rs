@@ -29,7 +29,11 @@ impl Version {
     pub const V6: Self = Self(6);
     /// The oldest version at which a cluster takes writes, and that a peer must support.
     pub const OLDEST_RUNNING: Self = Self::V6;
-    /// The newest version that this build supports.
+    /// Adds what members have witnessed of each other to their messages. A log gains nothing, so no cluster rises to it.
+    pub const V7: Self = Self(7);
+    /// The newest protocol version that this build speaks.
+    pub const PROTOCOL: Self = Self::V7;
+    /// The newest cluster version that this build supports.
     pub const NEWEST: Self = Self::V6;
 
     /// Returns whether this version is below [`Self::OLDEST_RUNNING`].
@@ -62,6 +66,11 @@ impl Version {
     /// Returns whether each leader writes a random id into the log, by which members compare their histories.
     pub fn names_leaderships(self) -> bool {
         self >= Self::V6
+    }
+
+    /// Returns whether a peer of this protocol reads what others have witnessed.
+    pub fn has_witnesses(self) -> bool {
+        self >= Self::V7
     }
 
     /// Returns the version that clients see in

@@ -221,6 +221,9 @@ impl Follower {
         configuration: Arc<Configuration>,
     ) {
         self.restart_timer(core);
+        if !self.comparison.admits_snapshot(core, from, configuration.leaderships.as_ref()) {
+            return; // the leader sends the snapshot again
+        }
 
         // A snapshot is normally useful only beyond the commit index. To repair a damaged map, it only has to be beyond
         // the applied index.

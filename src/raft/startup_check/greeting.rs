@@ -22,6 +22,8 @@
 //!    at the tick `until`, which moves on for as long as there is a leader.
 //! 3. **Done** (`None`).
 //!
+//! A [suspect](super::suspicion) node leaves neither of the first two states by a timeout.
+//!
 //! [`wait`](super::wait) decides whose greetings are still missing. In this file, the methods of `RaftCore` need no
 //! knowledge of the node's role, and the methods of `Raft` handle the events that may read or change the role.
 //!
@@ -36,15 +38,20 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
+use serde::{Deserialize, Serialize};
 
-use super::remembered::{NodeRunId, RememberedPeerProgress, RememberedPeers, ReportedDirectoryState};
+use super::remembered::{
+    DetectedDataLoss, NodeRunId, RememberedPeerProgress, RememberedPeers, ReportedDirectoryState,
+};
+use super::suspicion::Suspicion;
 use super::wait::StartupCheck;
+use super::witness::{Witnessed, WitnessedMembers};
 use crate::raft::Version;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::message::MessageBody;
 use crate::raft::ready::StaleDirectoryReport;
-use crate::raft::{Raft, RaftRole, RoleTransition};
+use crate::raft::{Leadership, Raft, RaftRole, RoleTransition};
 
 /// The response to a `GreetingRequest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,19 +65,44 @@ pub struct Greeting {
     /// What the sender remembers of the requester's data directory. Set only if the cluster version allows a stale
     /// directory to be rebuilt.
     pub known: Option<RememberedPeerProgress>,
+    /// The part that needs protocol 7.
+    pub testimony: Option<Testimony>,
+}
+
+/// What a greeting says about old copies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Testimony {
+    /// What the members have witnessed of the requester's data directory.
+    pub seen: Witnessed,
+    /// Whether the sender is suspect.
+    pub is_suspect: bool,
+    /// The sender's run, unless its directory is suspect or has not stored the run's boot counter.
+    pub run: Option<NodeRunId>,
+    /// The leadership that wrote the sender's last entry.
+    pub last_leadership: Option<Leadership>,
+    /// The checksum of that entry, if it is in memory.
+    pub last_checksum: Option<u32>,
 }
 
 /// A node's state for sending and receiving greetings.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct StartupCheckState {
     /// This run's startup check, for as long as it restricts the node.
-    startup_check: Option<StartupCheck>,
+    pub(super) startup_check: Option<StartupCheck>,
     /// The highest term in which this node may have cast a vote that its data directory has lost.
-    lost_votes_through: Term,
+    pub(super) lost_votes_through: Term,
     /// The peers that were sent a `GreetingRequest` and have not responded yet.
     awaited_peers: BTreeSet<NodeId>,
     /// What this node remembers of its peers' data directories.
     pub(in crate::raft) others: RememberedPeers,
+    /// What the members have witnessed of each other's data directories.
+    pub(super) witnessed: WitnessedMembers,
+    /// Why this node is suspect, until it is cleared.
+    pub(super) suspicion: Option<Suspicion>,
+    /// The highest boot counter for which this run has been made suspect.
+    pub(super) forgotten_starts_through: u64,
+    /// Whether the data directory has stored this run's boot counter.
+    pub(super) is_run_counted: bool,
 }
 
 impl RaftCore {
@@ -106,6 +138,7 @@ impl RaftCore {
     /// The index is up to date only once it points to an entry of the current term, so only then does it count.
     pub(in crate::raft) fn maybe_lift_vote_restriction(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
+            && self.greetings.suspicion.is_none()
             && commit <= matched
             && self.log.term_at(commit) == Some(self.term())
         {
@@ -149,9 +182,34 @@ impl RaftCore {
     }
 
     /// Sends a `GreetingRequest` to a peer, and records that its greeting is outstanding.
-    fn send_greeting_request(&mut self, other: NodeId) {
+    pub(super) fn send_greeting_request(&mut self, other: NodeId) {
         self.greetings.awaited_peers.insert(other);
         self.send(other, MessageBody::GreetingRequest { start: self.config.start });
+    }
+
+    /// Returns the testimony for `peer`, or `None` if its protocol has none.
+    fn testimony_for(&self, peer: Incarnation) -> Option<Testimony> {
+        let is_suspect = self.greetings.suspicion.is_some();
+        let last = self.log.last().index;
+        self.hellos.get(&peer.id)?.max_protocol.has_witnesses().then(|| Testimony {
+            seen: self.greetings.witnessed.get(&peer).copied().unwrap_or_default(),
+            is_suspect,
+            run: (self.greetings.is_run_counted && !is_suspect).then_some(self.config.start),
+            last_leadership: self.leaderships.at(last),
+            last_checksum: self.log.checksum_in_memory(last),
+        })
+    }
+
+    /// Checks, as the leader, that a peer's `last` entry is not one that this leadership has written and forgotten. That
+    /// happens to a process that is resumed from a snapshot of its memory.
+    fn find_forgotten_entry(&self, last: Position, testimony: Testimony) -> Option<DetectedDataLoss> {
+        let own = self.leaderships.at(self.log.last().index);
+        let is_ours =
+            last.term == self.term() && testimony.last_leadership == own && own != Some(Leadership::UNNAMED);
+        let checksums = self.log.checksum_in_memory(last.index).zip(testimony.last_checksum);
+        let differs =
+            last.index > self.log.last().index || checksums.is_some_and(|(ours, theirs)| ours != theirs);
+        (is_ours && differs).then_some(DetectedDataLoss::OwnEntry { entry: last })
     }
 }
 
@@ -223,7 +281,8 @@ impl Raft {
         core.greetings.others.on_greeting_request(from, start, |id| configuration.disk_of(id).is_some());
 
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
-        let greeting = Greeting { to: start, last: core.log.last(), voters, known };
+        let testimony = core.testimony_for(from);
+        let greeting = Greeting { to: start, last: core.log.last(), voters, known, testimony };
         core.send(from.id, MessageBody::Greeting(Box::new(greeting)));
 
         // The peer must show again what it holds. At cluster version 1 the leader keeps the progress instead, because
@@ -259,14 +318,21 @@ impl Raft {
         // reported in `ready.forgot`, upon which the surrounding code stops the node.
         let shown =
             ReportedDirectoryState { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
-        if let Some(loss) = greeting.known.and_then(|known| known.find_loss(by.id, shown)) {
+        let as_leader = greeting.testimony.filter(|_| matches!(self.role, RaftRole::Leader(_)));
+        let forgotten = as_leader.and_then(|testimony| core.find_forgotten_entry(greeting.last, testimony));
+        if let Some(loss) = greeting.known.and_then(|known| known.find_loss(by.id, shown)).or(forgotten) {
             sometimes!("a node was told that its data directory is stale");
             core.ready.forgot = Some(StaleDirectoryReport { by: by.id, loss });
             return;
         }
 
-        if let Some(check) = &mut core.greetings.startup_check {
-            check.on_greeting(by, term, greeting.last, &greeting.voters);
+        if let Some(Testimony { seen, run, .. }) = greeting.testimony {
+            core.witness(by, Witnessed { run: run.unwrap_or_default(), ..Witnessed::default() });
+            self.compare_with_witness(by.id, seen);
+        }
+
+        if let Some(check) = &mut self.core.greetings.startup_check {
+            check.on_greeting(by, term, greeting);
         }
         self.maybe_end_startup_wait();
     }
@@ -281,6 +347,7 @@ impl Raft {
         }
 
         self.maybe_end_startup_wait();
+        self.maybe_clear_suspicion();
         self.maybe_expire_vote_restriction();
     }
 
@@ -290,7 +357,7 @@ impl Raft {
         let has_leader = self.soft_state().leader.is_some();
         let core = &mut self.core;
         let Some(check) = &mut core.greetings.startup_check else { return };
-        if check.is_open {
+        if check.is_open || core.greetings.suspicion.is_some() {
             return;
         }
 
@@ -311,6 +378,11 @@ impl Raft {
         if has_time_left && check.has_outstanding_greeting(core.incarnation(), core.configuration()) {
             return;
         }
+        if core.greetings.suspicion.is_some()
+            && !check.voters_to_clear(core.incarnation(), core.configuration(), core.log.last()).is_empty()
+        {
+            return;
+        }
 
         // Go from waiting to the vote restriction. From here on, `until` is the deadline of the restriction.
         let highest_term = check.term;
@@ -322,7 +394,7 @@ impl Raft {
 
         // A stale directory may have lost a vote in any term that a peer has reached. Until a later term begins,
         // `is_vote_certain` is false.
-        core.greetings.lost_votes_through = highest_term;
+        core.greetings.lost_votes_through = core.greetings.lost_votes_through.max(highest_term);
         if highest_term > core.term() {
             self.apply_role_transition(RoleTransition::Follow { term: highest_term, leader: None });
         }

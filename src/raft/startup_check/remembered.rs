@@ -60,6 +60,12 @@ pub enum DetectedDataLoss {
         /// The last index of the node's log.
         last: Index,
     },
+    /// The leader's process has forgotten an entry of its own.
+    #[error("the node had written entry {entry} as the leader, but its log has no such entry")]
+    OwnEntry {
+        /// The entry.
+        entry: Position,
+    },
     /// A term is missing, with any vote in it.
     #[error("the node had taken part in term {had}, but its stored term is {has}")]
     Term {

@@ -9,7 +9,7 @@ use super::harness::steady::incarnation;
 use super::units::{NoStore, drain_messages, from_leader, restored};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{
-    Append, Greeting, Leadership, Leaderships, MessageBody, PersistedRaftState, Raft,
+    Append, Greeting, LEADERSHIPS_MAX, Leadership, Leaderships, MessageBody, PersistedRaftState, Raft,
     SNAPSHOT_LEADERSHIPS_MAX, Version,
 };
 
@@ -35,8 +35,13 @@ fn follower(earlier_commit: u64) -> Raft {
 
 fn connect(raft: &mut Raft) {
     raft.on_peer_connected(incarnation(LEADER.0), Version::OLDEST_RUNNING, ([127, 0, 0, 1], 2).into());
-    let greeting =
-        Greeting { to: config(NodeId(1)).start, last: Position::ZERO, voters: Vec::new(), known: None };
+    let greeting = Greeting {
+        to: config(NodeId(1)).start,
+        last: Position::ZERO,
+        voters: Vec::new(),
+        known: None,
+        testimony: None,
+    };
     from_leader(raft, TERM, MessageBody::Greeting(greeting.into()));
     drain_messages(raft);
 }
@@ -83,8 +88,40 @@ fn a_follower_keeps_only_the_leaders_history_unless_it_has_committed_another() {
     check(3, &[(2, 20), (4, 31)], Ok(3));
     check(4, &[(2, 20), (4, 31)], Err(4));
     check(2, &[(0, 0)], Err(2));
-    // The leader has forgotten these indexes, and sends its whole map.
-    check(7, &[(900, 40)], Ok(7));
+    // The leader has forgotten who wrote these indexes.
+    check(6, &[(900, 40)], Err(6));
+}
+
+#[test]
+fn a_snapshot_that_has_forgotten_the_committed_entries_is_installed_only_after_a_comparison() {
+    let recent = &[(900, 40)];
+    let install = |raft: &mut Raft| {
+        let snapshot = SnapshotId { position: Position::new(950, TERM), length: 1, digest: [0; 32] };
+        let configuration = snapshot_configuration(recent);
+        from_leader(raft, TERM, MessageBody::InstallSnapshot { snapshot, configuration });
+    };
+
+    let mut raft = follower(7);
+    install(&mut raft);
+    assert_eq!((answer(&mut raft, recent), raft.last_index()), (Err(7), Index(7)));
+
+    // This leader remembers more than its snapshot keeps.
+    let (mut raft, remembered) = (follower(7), &[OURS, recent].concat());
+    install(&mut raft);
+    assert_eq!(answer(&mut raft, remembered), Ok(7));
+    install(&mut raft);
+    assert_eq!(answer(&mut raft, remembered), Ok(950));
+}
+
+#[test]
+fn only_a_list_of_the_same_history_extends_the_leaderships_of_a_snapshot() {
+    let extended = |stored: &[(u64, u64)]| {
+        let mut list = leaderships(&[(5, 30), (9, 50)]);
+        list.extend_backwards(leaderships(stored).as_slice());
+        list
+    };
+    assert_eq!(extended(&[(2, 20), (5, 30), (8, 77)]), leaderships(&[(2, 20), (5, 30), (9, 50)]));
+    assert_eq!(extended(TWIN), leaderships(&[(5, 30), (9, 50)]));
 }
 
 #[test]
@@ -103,7 +140,7 @@ fn a_new_connection_is_compared_again_and_a_late_answer_does_not_count() {
 #[test]
 fn a_snapshot_keeps_no_entries_that_match_it_only_by_index_and_term() {
     for (theirs, last) in [(OURS, 7), (TWIN, 6)] {
-        let mut raft = follower(0);
+        let mut raft = follower(2);
         let snapshot = SnapshotId { position: Position::new(6, TERM), length: 1, digest: [0; 32] };
         let configuration = snapshot_configuration(theirs);
         from_leader(&mut raft, TERM, MessageBody::InstallSnapshot { snapshot, configuration });
@@ -132,13 +169,14 @@ fn a_snapshot_that_has_arrived_must_agree_with_every_commit_and_every_other_snap
 }
 
 #[test]
-fn a_compaction_forgets_only_what_no_snapshot_keeps() {
-    let mut all = leaderships(&Vec::from_iter((0..300).map(|nth| (nth, nth))));
+fn a_compaction_keeps_more_leaderships_than_a_snapshot() {
+    let mut all = leaderships(&Vec::from_iter((0..3_000).map(|nth| (nth, nth))));
     assert_eq!(all.for_snapshot(Index(0)), None);
 
-    let kept = all.for_snapshot(Index(200)).unwrap();
+    let kept = all.for_snapshot(Index(2_500)).unwrap();
     assert_eq!(kept.as_slice().len(), SNAPSHOT_LEADERSHIPS_MAX);
-    all.compact(Index(200));
-    assert_eq!(all.at(kept.as_slice()[0].first.prev()), None);
-    assert_eq!(all.for_snapshot(Index(200)), Some(kept));
+    all.compact(Index(2_500));
+    let oldest = Index(2_501 - LEADERSHIPS_MAX as u64);
+    assert_eq!((all.at(oldest.prev()), all.at(oldest).is_some()), (None, true));
+    assert_eq!(all.for_snapshot(Index(2_500)), Some(kept));
 }

@@ -10,6 +10,7 @@ mod joining;
 mod limits;
 mod members;
 mod noise;
+mod old_copies;
 mod queries;
 mod random;
 mod repair;

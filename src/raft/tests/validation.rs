@@ -47,6 +47,7 @@ fn a_greeting_with_an_impossible_value_is_dropped() {
         last: Position::new(1, 2),
         voters: voters(2 * MEMBERS_MAX),
         known: Some(known),
+        testimony: None,
     };
     assert!(!is_dropped(valid()));
     assert!(is_dropped(Greeting { last: Position::new(1, 3), ..valid() }));

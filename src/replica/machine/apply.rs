@@ -310,6 +310,7 @@ impl Replica {
         self.lend_map(effects);
 
         // Respond first and drop the old map afterwards, because freeing its memory takes time.
+        self.membership.mark_acknowledged(&entries, &self.raft, effects);
         let mut unsent = UnsentResponses::new(effects);
         let Self { watches, pending, write_latencies, .. } = &mut *self;
         let mut dispatcher =
@@ -333,6 +334,7 @@ impl Replica {
         let Some(last) = entries.last() else { return Ok(()) };
         self.withdraw_loan_unless_contended(last.position.index, effects);
 
+        self.membership.mark_acknowledged(entries, &self.raft, effects);
         let mut unsent = UnsentResponses::new(effects);
         let applied = entries.iter().try_for_each(|entry| self.apply_entry(now, entry, effects, &mut unsent));
 

@@ -105,7 +105,7 @@ impl Replica {
         self.withdraw_read_stamp(effects);
 
         // Save the commit mark for the next run.
-        self.membership.sync_commit_mark(&self.raft, effects);
+        self.membership.sync_commit_mark(&mut self.raft, effects);
 
         // These requests have not entered the log, so their clients can safely retry elsewhere.
         self.compaction.refuse_all(effects);
@@ -176,6 +176,7 @@ impl Replica {
         // The *base* is the index up to which this node's tables would survive a restart.
         let tables_base = self.tables.base();
         self.on_durable(now, report);
+        self.membership.mark_acknowledged(&[], &self.raft, effects);
 
         // If the tables reach further now, tell the peers before a received snapshot is acknowledged. The leader may
         // send the next snapshot at once.

@@ -377,7 +377,15 @@ fn describe_contradiction(LeaderLacksEntries { leader, committed, shown }: Leade
 }
 
 /// Tells the operator that the cluster has two histories, and what to do.
-fn describe_other_history(OtherHistory { leader, index }: OtherHistory) -> String {
+fn describe_other_history(OtherHistory { leader, index, is_proven }: OtherHistory) -> String {
+    if !is_proven {
+        return format!(
+            "entry {index} is committed, and node {leader}, which the others have elected, no longer knows who wrote it: this \
+             member has missed too many elections to compare the two logs; if no data directory was rolled back meanwhile, \
+             start it with a new data directory, and otherwise this one may hold the last copy of acknowledged writes"
+        );
+    }
+
     format!(
         "entry {index} is committed, and node {leader}, which the others have elected, has another history there: data \
          directories were rolled back, and this one may hold the last copy of acknowledged writes; to recover them, restore \

@@ -182,6 +182,10 @@ impl Replica {
             return Some(outdated);
         }
 
+        if let Some(suspect) = self.membership.describe_suspect_wait(&self.raft) {
+            return Some(suspect);
+        }
+
         if effects.failed_handshakes().is_none() {
             if !self.raft.is_bootstrapped() && !self.membership.is_joining() {
                 return None;

@@ -5,7 +5,7 @@
 //! entry under the same index and term. That leader would overwrite the remaining copies. The mark prevents this:
 //!
 //! 1. While the node runs, it regularly writes the position and checksum of a recent committed entry to the file
-//!    `COMMIT`.
+//!    `COMMIT`. A leader also does so before it acknowledges a write, so that a kill makes it forget none.
 //! 2. After a restart, the node holds back a leader's messages, and asks the leader whether its log has that entry.
 //! 3. If the leader has the entry, the node follows it.
 //! 4. If the leader lacks the entry, this node may hold the last copy. It is then *fenced*: it stops, keeps its files,
@@ -57,6 +57,8 @@ pub(super) struct CommitMarkTracker {
     awaiting_sync: Option<CommittedEntryFingerprint>,
     /// The mark that this run last wrote to `COMMIT`.
     written: Option<CommittedEntryFingerprint>,
+    /// The index of the mark that this run last wrote as the leader.
+    acknowledged: Index,
 }
 
 impl CommitMarkTracker {
@@ -126,6 +128,24 @@ impl CommitMarkTracker {
 
         self.written = due.or(self.written);
         due
+    }
+
+    /// Returns the latest durable entry of `term` among the committed `entries` and the applied ones, unless an earlier
+    /// call has returned it. A leader whose disk hangs thus writes no mark, and does not hang with it.
+    #[inline]
+    pub(super) fn take_acknowledged(
+        &mut self,
+        entries: &[Entry],
+        term: Term,
+        durable_index: Index,
+    ) -> Option<CommittedEntryFingerprint> {
+        let latest_first = entries.iter().rev().map(CommittedEntryFingerprint::of);
+        let mark = latest_first.chain(self.applied).find(|mark| mark.position.index <= durable_index)?;
+        let is_new = mark.position.term == term && mark.position.index > self.acknowledged;
+        is_new.then(|| {
+            self.acknowledged = mark.position.index;
+            mark
+        })
     }
 
     /// Returns the mark that `peer` has yet to confirm. Returns `None` if no mark needs confirming, or if the peer has

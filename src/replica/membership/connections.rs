@@ -39,12 +39,13 @@
 //!
 //! Sends and receives *notes*: the messages that connected members exchange outside of Raft.
 //!
-//! A note carries one of three things:
+//! A note carries one of four things:
 //!
 //! - A new handshake, because the sender's state has changed. The receiver checks the connection again.
 //! - A question or an answer about a *mark*, an entry that a restarted node knows to be committed. That node follows a
 //!   leader only once the leader has confirmed that its log has the entry. The rules are in `commit_mark`.
 //! - A report on the sender's disk.
+//! - What a leader knows of each member's data directory (`records`).
 
 mod refusals;
 mod start_records;
@@ -289,6 +290,11 @@ impl Membership {
                 }
             }
             PeerNote::Tables(report) => self.record_peer_disk_space(&contact.clone(), report, effects),
+            PeerNote::Witnessed(records) => {
+                if raft.soft_state().leader == Some(id) {
+                    raft.add_witnessed(records);
+                }
+            }
             // The replica keeps these.
             PeerNote::Health(_) => {}
         }

@@ -9,6 +9,8 @@
 //! | `PEERS`   | the data directory that each peer last used                                      |
 //! | `SCRUB`   | the position of the *scrub*, which reads all tables in the background for damage |
 //!
+//! `records` describes `RAFTMAP-SEEN` and `RAFTMAP-LEADERS`.
+//!
 //! This module only converts between values and bytes. `FENCED` is text. Each other file begins with a magic and ends
 //! with a BLAKE3 hash. `storage/FORMAT.md` has the layouts.
 //!
@@ -19,13 +21,14 @@
 use std::collections::BTreeMap;
 
 use raftmap_storage::table::TableName;
-use raftmap_storage::types::{DiskId, Entry, NodeId, Position};
+use raftmap_storage::types::{DiskId, Entry, Index, NodeId, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::lineage::RestoreLineage;
 use crate::codec;
 use crate::raft::membership::configuration::ClusterUuid;
+use crate::raft::{Incarnation, Leadership, Leaderships, NodeRunId, Witnessed};
 use crate::replica::tables::damage::{ScrubResumeMark, TableFileOffset};
 use crate::wire::cluster::{ClusterInitRequest, CommittedEntryFingerprint};
 
@@ -37,6 +40,8 @@ const CLUSTER_FILE_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
 const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
 const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
 const SCRUB_FILE_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
+const WITNESS_FILE_MAGIC: &[u8] = b"RAFTSEEN\x01\0\0\0";
+const LEADERSHIPS_FILE_MAGIC: &[u8] = b"RAFTLEAD\x01\0\0\0";
 
 /// The second format of `PEERS`, which adds each peer's disk capacity. It is written only once a peer has reported its
 /// capacity, which happens at a cluster version that no earlier release runs.
@@ -45,8 +50,9 @@ const PEERS_WITH_DISK_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 /// The start of `FENCED`. The file is text, because an operator reads it and decides whether to delete it.
 const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
 
-/// The size of `COMMIT` in bytes. The file is overwritten in place, and fits within one sector.
-const COMMIT_FILE_BYTES: usize = 80;
+/// The size of a mark in `COMMIT`, in bytes. A leader puts a second mark after the first. The file is overwritten in
+/// place, and fits within one sector.
+pub const COMMIT_MARK_BYTES: usize = 80;
 
 /// The layouts of `PEERS`, each as its magic and the bytes per peer. Release 0.2.0 wrote the first layout. The second
 /// adds the memory limit (release 0.3.0), and the third adds the disk capacity.
@@ -69,6 +75,19 @@ pub enum StateFileWrite {
         /// Whether the file is synced, as it is at a graceful shutdown.
         sync: bool,
     },
+    /// The second mark of `COMMIT`, of a write that is about to be acknowledged: written at once, and not synced.
+    Acknowledged(CommittedEntryFingerprint),
+    /// `BOOT`: durable before the node goes on.
+    Boot {
+        /// The boot counter.
+        count: u64,
+        /// Whether the directory may be an old copy.
+        is_suspect: bool,
+    },
+    /// `RAFTMAP-SEEN`: written in the background.
+    Witnessed(Vec<(Incarnation, Witnessed)>),
+    /// `RAFTMAP-LEADERS`: written in the background.
+    Leaderships(Vec<Leadership>),
     /// `PEERS`: written in the background.
     Peers(PeerStartRecords),
     /// `SCRUB`: written in the background, and synced if it names a block that may be damaged.
@@ -155,7 +174,7 @@ pub fn encode_commit_file(disk: DiskId, mark: CommittedEntryFingerprint) -> Vec<
 /// corrupt.
 pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerprint)> {
     let (disk, rest) =
-        strip_magic_and_hash(bytes.get(..COMMIT_FILE_BYTES)?, COMMIT_FILE_MAGIC)?.split_first_chunk()?;
+        strip_magic_and_hash(bytes.get(..COMMIT_MARK_BYTES)?, COMMIT_FILE_MAGIC)?.split_first_chunk()?;
     let (index, rest) = rest.split_first_chunk()?;
     let (term, checksum) = rest.split_first_chunk()?;
 
@@ -164,6 +183,69 @@ pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerp
         DiskId(*disk),
         CommittedEntryFingerprint { position, checksum: u32::from_le_bytes(checksum.try_into().ok()?) },
     ))
+}
+
+/// Returns the intact marks in `COMMIT` that were written for the data directory `disk`.
+pub fn decode_commit_marks(bytes: &[u8], disk: DiskId) -> impl Iterator<Item = CommittedEntryFingerprint> {
+    let marks = bytes.chunks(COMMIT_MARK_BYTES).take(2).filter_map(decode_commit_file);
+    marks.filter(move |(named, _)| *named == disk).map(|(_, mark)| mark)
+}
+
+/// Encodes a file that is a list of records with `N` numbers each: the magic, the disk id, the count, and the records.
+fn encode_list<const N: usize>(
+    magic: &[u8],
+    disk: DiskId,
+    records: impl ExactSizeIterator<Item = [u64; N]>,
+) -> Vec<u8> {
+    let numbers = [records.len() as u64].into_iter().chain(records.flatten());
+    append_hash([magic, &disk.0, &numbers.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
+}
+
+/// Reverses [`encode_list`]. The file is overwritten in place, so the end of a longer list may follow. Returns `None`
+/// if the file is torn or corrupt, or was written for another data directory than `disk`.
+fn decode_list<const N: usize>(bytes: &[u8], magic: &[u8], disk: DiskId) -> Option<Vec<[u64; N]>> {
+    let head = magic.len() + disk.0.len();
+    let count = u16::try_from(u64::from_le_bytes(*bytes.get(head..)?.first_chunk()?)).ok()?;
+    let length = head + 8 + usize::from(count) * N * 8 + blake3::OUT_LEN;
+    let body = strip_magic_and_hash(bytes.get(..length)?, magic)?.strip_prefix(&disk.0)?;
+
+    let numbers: Vec<u64> = body.as_chunks().0.iter().skip(1).copied().map(u64::from_le_bytes).collect();
+    Some(numbers.as_chunks().0.to_vec())
+}
+
+/// Encodes `RAFTMAP-SEEN` for the data directory whose id is `disk`.
+pub fn encode_witness_file(disk: DiskId, records: &[(Incarnation, Witnessed)]) -> Vec<u8> {
+    let records = records.iter().map(|(member, Witnessed { run, held })| {
+        let of = u128::from_le_bytes(member.disk.0);
+        [member.id.0, of as u64, (of >> 64) as u64, run.count, run.mark.into(), held.index.0, held.term.0]
+    });
+    encode_list(WITNESS_FILE_MAGIC, disk, records)
+}
+
+/// Decodes the `RAFTMAP-SEEN` of the data directory `disk`.
+pub fn decode_witness_file(bytes: &[u8], disk: DiskId) -> Option<Vec<(Incarnation, Witnessed)>> {
+    let decode = |[id, low, high, count, mark, index, term]: [u64; 7]| {
+        let of = DiskId((u128::from(high) << 64 | u128::from(low)).to_le_bytes());
+        let seen =
+            Witnessed { run: NodeRunId { count, mark: mark as u16 }, held: Position::new(index, term) };
+        (Incarnation { id: NodeId(id), disk: of }, seen)
+    };
+    Some(decode_list(bytes, WITNESS_FILE_MAGIC, disk)?.into_iter().map(decode).collect())
+}
+
+/// Encodes `RAFTMAP-LEADERS` for the data directory whose id is `disk`.
+pub fn encode_leaderships_file(disk: DiskId, list: &[Leadership]) -> Vec<u8> {
+    encode_list(
+        LEADERSHIPS_FILE_MAGIC,
+        disk,
+        list.iter().map(|leadership| [leadership.first.0, leadership.id]),
+    )
+}
+
+/// Decodes the `RAFTMAP-LEADERS` of the data directory `disk`.
+pub fn decode_leaderships_file(bytes: &[u8], disk: DiskId) -> Option<Leaderships> {
+    let list = decode_list(bytes, LEADERSHIPS_FILE_MAGIC, disk)?;
+    Leaderships::new(list.into_iter().map(|[first, id]| Leadership { first: Index(first), id }).collect())
 }
 
 /// Encodes `SCRUB` for the data directory whose id is `disk`. The file holds seven numbers:
@@ -283,7 +365,6 @@ pub(crate) fn strip_magic_and_hash<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::raft::Incarnation;
     use crate::wire::cluster::InitialMember;
 
     pub(crate) const SAMPLE_DISK_ID: DiskId = DiskId([0xD1; 16]);
@@ -343,6 +424,35 @@ pub(crate) mod tests {
             decode_commit_file,
             (SAMPLE_DISK_ID, MARK),
         );
+    }
+
+    #[test]
+    fn the_files_of_records_have_their_golden_bytes_and_survive_the_end_of_a_longer_list() {
+        let disk = "d1".repeat(16);
+        let numbers =
+            |numbers: &[u8]| numbers.iter().map(|low| format!("{low:02x}{:014}", 0)).collect::<String>();
+
+        let member = Incarnation { id: NodeId(2), disk: SAMPLE_DISK_ID };
+        let records = vec![(member, Witnessed { run: NodeRunId { count: 7, mark: 5 }, held: MARK.position })];
+        let bytes = encode_witness_file(SAMPLE_DISK_ID, &records);
+        let golden =
+            format!("524146545345454e01000000{disk}{}{disk}{}", numbers(&[1, 2]), numbers(&[7, 5, 9, 3]));
+        check_golden_file(
+            &bytes,
+            &golden,
+            |bytes| decode_witness_file(bytes, SAMPLE_DISK_ID),
+            records.clone(),
+        );
+        assert_eq!(decode_witness_file(&[&bytes[..], &[9; 56]].concat(), SAMPLE_DISK_ID), Some(records));
+        assert_eq!(decode_witness_file(&bytes, DiskId([0; 16])), None);
+
+        let only = Leadership { first: Index(4), id: 6 };
+        let golden = format!("524146544c45414401000000{disk}{}", numbers(&[1, 4, 6]));
+        let decode = |bytes: &[u8]| decode_leaderships_file(bytes, SAMPLE_DISK_ID);
+        check_golden_file(&encode_leaderships_file(SAMPLE_DISK_ID, &[only]), &golden, decode, only.into());
+
+        let longest = encode_leaderships_file(SAMPLE_DISK_ID, &[only; crate::raft::LEADERSHIPS_MAX]);
+        assert!(longest.len() <= STATE_FILE_BYTES_MAX);
     }
 
     #[test]

@@ -196,9 +196,28 @@ impl Membership {
         }
     }
 
-    /// Writes and syncs `COMMIT` at a graceful shutdown.
-    pub fn sync_commit_mark(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
+    /// Marks the last of the committed `entries` that is on this node's disk, if this node is a leader with other voters.
+    /// Call this before their writes are acknowledged, and without entries after each sync.
+    #[inline]
+    pub fn mark_acknowledged(
+        &mut self,
+        entries: &[Entry],
+        raft: &Raft,
+        effects: &mut impl MembershipEffects,
+    ) {
+        let state = raft.soft_state();
+        if state.role == RoleKind::Leader
+            && raft.configuration().members.len() > 1
+            && let Some(mark) = self.commit_marks.take_acknowledged(entries, state.term, raft.durable_index())
+        {
+            let _nothing_depends_on_it = effects.store_state_file(StateFileWrite::Acknowledged(mark));
+        }
+    }
+
+    /// Writes and syncs `COMMIT` at a graceful shutdown, and writes what is known of the other members.
+    pub fn sync_commit_mark(&mut self, raft: &mut Raft, effects: &mut impl MembershipEffects) {
         self.store_commit_mark(true, raft, effects);
+        self.store_witnessed(raft, effects);
     }
 
     /// Writes the latest durable mark to `COMMIT`. Without `sync`, a mark that the file already has is skipped.

@@ -40,8 +40,8 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::NodeId;
 
-use super::Membership;
 use super::peers::HandshakeRefusalCause;
+use super::{Membership, QuarantinedFiles};
 use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::raft::{Raft, RoleKind};
 use crate::replica::effects::{MeasurementEffects, MembershipEffects};
@@ -296,7 +296,7 @@ impl Membership {
         // until the node has its role back.
         if !self.join.has_reached_role && self.has_wanted_role(own_role) {
             self.join.has_reached_role = true;
-            self.maybe_delete_quarantine(effects);
+            self.maybe_delete_quarantine(raft, effects);
         }
     }
 
@@ -584,9 +584,19 @@ impl Membership {
     }
 
     /// Deletes the files that were set aside (*quarantined*) before the leader rebuilt this node, provided that the
-    /// node has the log of the same cluster again.
-    fn maybe_delete_quarantine(&self, effects: &mut impl MembershipEffects) {
+    /// node has the log of the same cluster again, with the same history.
+    fn maybe_delete_quarantine(&self, raft: &Raft, effects: &mut impl MembershipEffects) {
         match self.quarantine {
+            Some(QuarantinedFiles { cluster_id, committed: Some((index, leadership)), .. })
+                if cluster_id == self.cluster_id() && !raft.has_committed(index, leadership) =>
+            {
+                tracing::error!(
+                    target: "raftmap::node::core::membership::join",
+                    dir = %self.dir,
+                    "the files in `damaged` stay: their committed entry {index} is not known to be in this cluster's log; after a \
+                     rollback they may hold the last copy of acknowledged writes, so export them before you delete them"
+                )
+            }
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
             // The files come from a second restore of the same lost cluster, which stopped in favour of this cluster.
             // This cluster has all their entries.

@@ -52,6 +52,7 @@ mod join;
 pub mod lineage;
 mod peer_errors;
 mod peers;
+mod records;
 mod refresh;
 mod repair;
 mod resources;
@@ -81,6 +82,7 @@ pub use self::init::NewCluster;
 use self::join::JoinState;
 pub use self::join::{LeaderResponse, RequestToLeader};
 pub use self::peers::{HandshakeRefusalCause, PeerHandshake};
+use self::records::StoredRecords;
 pub use self::repair::{MemberRecord, QuarantinedFiles, check_may_quarantine};
 use self::roster::Roster;
 use self::siblings::Siblings;
@@ -128,6 +130,8 @@ pub struct Membership {
     roster: Roster,
     /// The committed entries that this node protects from truncation after a restart.
     commit_marks: CommitMarkTracker,
+    /// What this node has stored in order to notice a rollback.
+    records: StoredRecords,
     /// What this node knows of other clusters that were restored from the same lost cluster.
     siblings: Siblings,
     /// The highest cluster version that the log has had in this run. `None` while the log is empty.

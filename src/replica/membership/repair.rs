@@ -5,10 +5,11 @@
 //! to that member. Before a repair, the startup code therefore fetches the leader's member list and calls
 //! [`check_may_quarantine`].
 
-use raftmap_storage::types::DiskId;
+use raftmap_storage::types::{DiskId, Index};
 
 use super::admission::dialling::can_be_dialled;
 use super::lineage::RestoreLineage;
+use crate::raft::Leadership;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 
 /// The files of a corrupt or stale log that were *quarantined*: moved to the folder `damaged`.
@@ -18,6 +19,8 @@ pub struct QuarantinedFiles {
     pub cluster_id: Option<ClusterUuid>,
     /// The quarantined `LINEAGE`, if the files belong to a restored cluster.
     pub lineage: Option<RestoreLineage>,
+    /// The last index that the files show to be committed, and the leadership that wrote it.
+    pub committed: Option<(Index, Leadership)>,
 }
 
 /// A member's data directory, address and cluster, as either the node itself or the leader knows them.

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use raftmap_storage::boots::Boot;
 use raftmap_storage::types::NodeId;
 
 use super::addresses::AddressProbeTracker;
@@ -19,13 +20,14 @@ use super::files::{ClusterRecord, PeerStartRecords};
 use super::join::JoinState;
 use super::lineage::RestoreLineage;
 use super::peers::PeerTable;
+use super::records::StoredRecords;
 use super::refresh::LogHistory;
 use super::repair::QuarantinedFiles;
 use super::roster::Roster;
 use super::siblings::Siblings;
 use super::{Membership, NewCluster};
-use crate::raft::Raft;
 use crate::raft::membership::request::JoinerWantedRole;
+use crate::raft::{Incarnation, Leaderships, Raft, Witnessed};
 use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// The membership settings that a node starts with.
@@ -53,6 +55,12 @@ pub struct MembershipSettings {
 /// The state that a node finds in its data directory at startup, besides the log.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveredMembership {
+    /// This start, as the file `BOOT` has counted it.
+    pub boot: Boot,
+    /// The content of `RAFTMAP-SEEN`: how far each member's data directory is known to have come.
+    pub witnessed: Vec<(Incarnation, Witnessed)>,
+    /// The content of `RAFTMAP-LEADERS`, which reaches further back than a snapshot.
+    pub leaderships: Option<Leaderships>,
     /// The content of `CLUSTER`, which exists once the node has heard of a cluster.
     pub cluster_record: Option<ClusterRecord>,
     /// The committed entry that the file `COMMIT` names, if the log has that entry.
@@ -102,6 +110,7 @@ impl Membership {
             addresses: AddressProbeTracker::new(settings.listen),
             roster: Roster::new(settings.listed, joins),
             commit_marks: CommitMarkTracker::new(found.commit_mark),
+            records: StoredRecords::new(found.boot.is_suspect, raft.highest_boot_count()),
             siblings,
             highest_version: None,
         };
@@ -118,6 +127,9 @@ impl Membership {
         membership.update_sibling_wait();
 
         raft.set_cluster_id(membership.cluster_id());
+        raft.set_start_record(found.boot.is_suspect, found.boot.is_stored);
+        raft.add_witnessed(found.witnessed);
+        raft.add_earlier_leaderships(&found.leaderships.unwrap_or_default());
         if let Some(mark) = found.commit_mark {
             raft.set_earlier_commit(mark.position.index);
         }

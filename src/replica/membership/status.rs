@@ -57,6 +57,7 @@ impl Membership {
     /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
     pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
         self.describe_second_process()
+            .or_else(|| self.describe_suspect_wait(raft))
             .or_else(|| self.siblings.wait_message().map(String::from))
             .or_else(|| self.describe_init_wait(raft))
             .or_else(|| self.describe_wait_for_raise(raft))

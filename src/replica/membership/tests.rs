@@ -407,8 +407,13 @@ impl TestNode {
 
     /// Before this, Raft hears nothing on a new connection.
     fn receive_greeting(&mut self, peer: u64) {
-        let greeting =
-            Greeting { to: NodeRunId::default(), last: Position::ZERO, voters: Vec::new(), known: None };
+        let greeting = Greeting {
+            to: NodeRunId::default(),
+            last: Position::ZERO,
+            voters: Vec::new(),
+            known: None,
+            testimony: None,
+        };
         self.raft.step(
             incarnation(peer),
             Message { term: Term(1), body: MessageBody::Greeting(Box::new(greeting)) },

@@ -48,6 +48,7 @@ impl Membership {
 
         // Note a recent committed entry on disk, so that no leader can truncate that entry after a restart.
         self.maybe_store_commit_mark(raft, effects);
+        self.store_records(raft, effects);
     }
 
     /// Forgets old evidence about peers, retries a failed write, and logs a list of members that differs from the cluster.

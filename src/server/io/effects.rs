@@ -224,8 +224,12 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
 
     fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
         match file {
-            // These files must be durable on return. All others are written in the background.
-            StateFileWrite::Cluster(_) | StateFileWrite::Fenced(_) | StateFileWrite::Lineage(_) => {
+            // These must be written on return. All others are written in the background.
+            StateFileWrite::Cluster(_)
+            | StateFileWrite::Fenced(_)
+            | StateFileWrite::Lineage(_)
+            | StateFileWrite::Boot { .. }
+            | StateFileWrite::Acknowledged(_) => {
                 return self.files.store(&file);
             }
             // `COMMIT` names an entry that is known to be committed. A private map skips the sync of that file: no
@@ -233,9 +237,11 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
             StateFileWrite::Commit { mark, .. } if self.peers.is_none() => {
                 self.jobs.store_state_file(StateFileWrite::Commit { mark, sync: false });
             }
-            StateFileWrite::Commit { .. } | StateFileWrite::Peers(_) | StateFileWrite::Scrub(_) => {
-                self.jobs.store_state_file(file)
-            }
+            StateFileWrite::Commit { .. }
+            | StateFileWrite::Peers(_)
+            | StateFileWrite::Scrub(_)
+            | StateFileWrite::Witnessed(_)
+            | StateFileWrite::Leaderships(_) => self.jobs.store_state_file(file),
         }
         Ok(())
     }

@@ -9,6 +9,8 @@
 //! | `SCRUB`   | how far the background check of the tables has come    | in place; a failure is logged |
 //! | `PEERS`   | each peer's data directory and its count of starts     | replaced; a failure is logged |
 //!
+//! A member also keeps the files that `membership::records` lists.
+//!
 //! A file is either *replaced*, by renaming a synced temporary file, or *overwritten* in place, which needs no disk
 //! space. All files but `PEERS` name the *disk id*, the random id of their data directory. A file that was copied to
 //! another directory is therefore ignored there.
@@ -20,29 +22,34 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
 use raftmap_storage::names::{
-    CLUSTER, COMMIT, FENCED, MEMBER_NOTE_FILE, PEERS, RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE,
+    CLUSTER, COMMIT, FENCED, LEADERSHIPS_FILE, MEMBER_NOTE_FILE, PEERS, RESTORE_LINEAGE_FILE,
+    SCRUB_PROGRESS_FILE, WITNESS_FILE,
 };
 use raftmap_storage::os::Interruption;
 use raftmap_storage::types::{ClusterId, DiskId};
-use raftmap_storage::{DirGuard, disk_of};
+use raftmap_storage::{DirGuard, boots, disk_of};
 
 use crate::raft::membership::configuration::ClusterUuid;
+use crate::raft::{Incarnation, Leaderships, Witnessed};
 use crate::replica::membership::files::{
-    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileError, StateFileWrite,
+    self, COMMIT_MARK_BYTES, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileError,
+    StateFileWrite,
 };
 use crate::replica::membership::lineage::RestoreLineage;
 use crate::replica::stop::chain;
 use crate::replica::tables::damage::ScrubResumeMark;
 use crate::server::directory_use::read_member_note;
+use crate::server::io::node_state::lock;
 use crate::server::member_note::MemberNote;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// The files that cannot be rebuilt after their loss. The node *holds* them: it keeps their content in memory, and
 /// writes a file again if another program deletes it. None of them is overwritten in place.
-const HELD_FILES: [&str; 3] = [raftmap_storage::boots::FILE_NAME, CLUSTER, RESTORE_LINEAGE_FILE];
+const HELD_FILES: [&str; 3] = [boots::FILE_NAME, CLUSTER, RESTORE_LINEAGE_FILE];
 
 /// Access to the state files of one open data directory. Every read and write blocks on the disk.
 #[derive(Clone)]
@@ -54,12 +61,14 @@ pub struct StateFiles<F: Fs> {
     /// Keeps the data directory locked while a file is written. Its `check` fails if another program has put a
     /// different directory at the path, and it keeps the content of the [`HELD_FILES`].
     guard: DirGuard<F>,
+    /// `COMMIT`, which a leader keeps open because it writes there before each acknowledgement.
+    open_commit: Arc<Mutex<Option<Box<dyn File>>>>,
 }
 
 impl<F: Fs> StateFiles<F> {
     /// Creates the access to the files in the data directory `dir`, whose id is `disk`.
     pub fn new(fs: F, dir: &Path, disk: DiskId, guard: DirGuard<F>) -> Self {
-        Self { fs, dir: dir.into(), disk, guard }
+        Self { fs, dir: dir.into(), disk, guard, open_commit: Arc::default() }
     }
 
     /// Starts to hold those of the [`HELD_FILES`] that exist, because a later start depends on them.
@@ -87,10 +96,16 @@ impl<F: Fs> StateFiles<F> {
         Ok((disk == self.disk).then_some(record))
     }
 
-    /// Reads `COMMIT`. Returns `None` if the file is missing, belongs to another directory, or was torn by a power cut.
-    pub(crate) fn read_commit_mark(&self) -> io::Result<Option<CommittedEntryFingerprint>> {
-        let Some(bytes) = read_state_file(&self.fs, &self.dir, COMMIT)? else { return Ok(None) };
-        Ok(content_if_of_disk(files::decode_commit_file(&bytes), self.disk))
+    /// Reads the marks in `COMMIT`, latest first. There are none if the file is missing, belongs to another directory, or
+    /// was torn by a power cut.
+    pub(crate) fn read_commit_marks(&self) -> io::Result<Vec<CommittedEntryFingerprint>> {
+        read_commit_marks(&self.fs, &self.dir, self.disk)
+    }
+
+    /// Reads `RAFTMAP-SEEN`. Returns no records if the file is missing or torn.
+    pub(crate) fn read_witnessed(&self) -> io::Result<Vec<(Incarnation, Witnessed)>> {
+        let bytes = read_state_file(&self.fs, &self.dir, WITNESS_FILE)?;
+        Ok(bytes.and_then(|bytes| files::decode_witness_file(&bytes, self.disk)).unwrap_or_default())
     }
 
     /// Reads `PEERS`. Returns no records if the file is missing or corrupt.
@@ -136,6 +151,20 @@ impl<F: Fs> StateFiles<F> {
                 let bytes = files::encode_commit_file(self.disk, *mark);
                 self.warn_unless_written(COMMIT, self.overwrite(COMMIT, &bytes, *sync));
             }
+            // A failure is not logged, as it would be for every write. The first mark follows, and reports it.
+            StateFileWrite::Acknowledged(mark) => drop(self.write_second_mark(*mark)),
+            StateFileWrite::Boot { count, is_suspect } => {
+                let content = |temp: &F::Temp| boots::encode(*count, *is_suspect, temp.birth());
+                self.sync_replaced(boots::FILE_NAME, self.replace_with(boots::FILE_NAME, content))?;
+            }
+            StateFileWrite::Witnessed(records) => {
+                let bytes = files::encode_witness_file(self.disk, records);
+                self.warn_unless_written(WITNESS_FILE, self.overwrite(WITNESS_FILE, &bytes, false));
+            }
+            StateFileWrite::Leaderships(list) => {
+                let bytes = files::encode_leaderships_file(self.disk, list);
+                self.warn_unless_written(LEADERSHIPS_FILE, self.overwrite(LEADERSHIPS_FILE, &bytes, false));
+            }
             StateFileWrite::Scrub(mark) => {
                 // Lost progress only repeats some work, but a suspicion that a table is damaged must survive a crash.
                 let sync = mark.suspect.is_some();
@@ -150,6 +179,16 @@ impl<F: Fs> StateFiles<F> {
             StateFileWrite::Peers(peers) => self.replace_or_warn(PEERS, &files::encode_peers_file(peers)),
         }
         Ok(())
+    }
+
+    /// Writes `mark` after the first mark of `COMMIT`, with a single call once the file is open.
+    fn write_second_mark(&self, mark: CommittedEntryFingerprint) -> io::Result<()> {
+        let mut open = lock(&self.open_commit);
+        let file = match &mut *open {
+            Some(file) => file,
+            None => open.insert(Box::new(self.fs.open(&self.dir.join(COMMIT), true)?)),
+        };
+        file.write_at(&files::encode_commit_file(self.disk, mark), COMMIT_MARK_BYTES as u64).map(drop)
     }
 
     /// Writes a new cluster name to `NODE`. Returns `false` if disk space or file descriptors are short at the moment.
@@ -172,7 +211,7 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
-    pub(super) fn disk_id(&self) -> DiskId {
+    pub(crate) fn disk_id(&self) -> DiskId {
         self.disk
     }
 
@@ -272,8 +311,13 @@ impl<F: Fs> StateFiles<F> {
 
     /// Replaces a file, and syncs the directory so that the new content survives a crash.
     fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
+        self.sync_replaced(name, self.replace(name, bytes))
+    }
+
+    /// Syncs the directory if the file `name` was `replaced`.
+    fn sync_replaced(&self, name: &str, replaced: io::Result<()>) -> Result<(), StateFileError> {
         let failed = |error| self.write_error(name, &error);
-        match self.replace(name, bytes) {
+        match replaced {
             Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
             replaced => replaced.and_then(|()| self.fs.sync_dir(&self.dir)).map_err(failed),
         }
@@ -281,7 +325,13 @@ impl<F: Fs> StateFiles<F> {
 
     /// Replaces a file atomically, by renaming a synced temporary file. Does not sync the directory.
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.replace_with(name, |_| bytes.to_vec())
+    }
+
+    /// Like [`Self::replace`], for `content` that depends on the new file.
+    fn replace_with(&self, name: &str, content: impl FnOnce(&F::Temp) -> Vec<u8>) -> io::Result<()> {
         let temp = self.fs.temp(&self.dir)?;
+        let bytes = &content(&temp);
         write_all_at(&temp, bytes, 0)?;
         temp.sync_data()?;
 
@@ -293,7 +343,11 @@ impl<F: Fs> StateFiles<F> {
     /// Overwrites a file of a fixed length in place, and syncs it if `sync` is set. A missing file is created.
     fn overwrite(&self, name: &str, bytes: &[u8], sync: bool) -> io::Result<()> {
         let file = match self.fs.open(&self.dir.join(name), true) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.replace(name, bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                // Another program may have deleted the file that a leader has open.
+                drop(lock(&self.open_commit).take());
+                return self.replace(name, bytes);
+            }
             file => file?,
         };
 
@@ -314,6 +368,28 @@ pub fn read_cluster_id(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
         Some(own_disk) if own_disk != named_disk => None,
         _ => Some(id),
     }
+}
+
+/// Reads the marks in the `COMMIT` of the data directory `dir`, whose id is `disk`. The latest comes first.
+pub(crate) fn read_commit_marks(
+    fs: &impl Fs,
+    dir: &Path,
+    disk: DiskId,
+) -> io::Result<Vec<CommittedEntryFingerprint>> {
+    let bytes = read_state_file(fs, dir, COMMIT)?.unwrap_or_default();
+    let mut marks: Vec<_> = files::decode_commit_marks(&bytes, disk).collect();
+    marks.sort_by_key(|mark| std::cmp::Reverse(mark.position.index));
+    Ok(marks)
+}
+
+/// Reads `RAFTMAP-LEADERS` in the data directory `dir`, whose id is `disk`. Returns `None` if the file is missing or torn.
+pub(crate) fn read_stored_leaderships(
+    fs: &impl Fs,
+    dir: &Path,
+    disk: DiskId,
+) -> io::Result<Option<Leaderships>> {
+    let bytes = read_state_file(fs, dir, LEADERSHIPS_FILE)?;
+    Ok(bytes.and_then(|bytes| files::decode_leaderships_file(&bytes, disk)))
 }
 
 /// Reads `LINEAGE` in the data directory `dir`, whose id is `disk`. Returns `None` if the file is missing, corrupt or
@@ -428,7 +504,7 @@ mod tests {
         );
         assert_eq!(read_fence_reason(&fs, Path::new(DIR)).unwrap().as_deref(), Some("why"));
         assert_eq!(
-            (files.read_commit_mark().unwrap(), files.read_peer_start_records().unwrap()),
+            (files.read_commit_marks().unwrap().pop(), files.read_peer_start_records().unwrap()),
             (Some(mark(9)), peers())
         );
     }
@@ -446,7 +522,7 @@ mod tests {
                 (fs.call_count_of(FsOperation::Persist), fs.call_count_of(FsOperation::SyncData) > syncs),
                 (renames, sync)
             );
-            assert_eq!(files.read_commit_mark().unwrap(), Some(mark(index)));
+            assert_eq!(files.read_commit_marks().unwrap(), [mark(index)]);
         }
     }
 
@@ -460,7 +536,10 @@ mod tests {
         fs.put(&dir.join(COMMIT), files::encode_commit_file(other, mark(9)));
         fs.put(&dir.join(FENCED), files::encode_fenced_file(other, "why"));
         assert_eq!((files.read_cluster_record().unwrap(), read_cluster_id(&fs, dir)), (None, None));
-        assert_eq!((files.read_commit_mark().unwrap(), read_fence_reason(&fs, dir).unwrap()), (None, None));
+        assert_eq!(
+            (files.read_commit_marks().unwrap().pop(), read_fence_reason(&fs, dir).unwrap()),
+            (None, None)
+        );
         fs.put(&dir.join(CLUSTER), b"torn".to_vec());
         assert_eq!(files.read_cluster_record().unwrap(), Some(ClusterRecord::default()));
     }

@@ -277,8 +277,6 @@ struct RecoveredDirectory<F: Fs> {
     /// What the state files say about the node's membership.
     membership: RecoveredMembership,
     files: StateFiles<F>,
-    /// How often a node has been started from this directory.
-    boot_count: u64,
     /// The cluster's configurations (its lists of members), each with its log index, oldest first. Empty at cluster
     /// version 1, the oldest protocol, in which the bootstrap entry fixes the members.
     configurations: Vec<(Index, Arc<Configuration>)>,
@@ -370,13 +368,13 @@ impl<F: Fs> NodeOpener<'_, F> {
 
         // Read the state files. The log's `guard` keeps the directory locked for as long as they can be written. `hold`
         // keeps the essential files in memory, in case another program deletes them.
-        let boot_count = self.count_boot(log.fresh).map_err(|error| self.io_error(error))?;
+        let boot = self.count_boot(log.fresh).map_err(|error| self.io_error(error))?;
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         files.hold().map_err(|error| self.io_error(error))?;
         let membership =
-            read_membership_files(fs, dir, &files, &log).map_err(|error| self.io_error(error))?;
+            read_membership_files(fs, dir, &files, &log, boot).map_err(|error| self.io_error(error))?;
 
-        Ok(RecoveredDirectory { membership, files, boot_count, configurations, log, wal })
+        Ok(RecoveredDirectory { membership, files, configurations, log, wal })
     }
 
     /// Configures the log that was just opened.
@@ -412,20 +410,20 @@ impl<F: Fs> NodeOpener<'_, F> {
         Ok(())
     }
 
-    /// Adds this start to the directory's boot counter, by which peers tell a node's runs apart. Returns the count.
-    fn count_boot(&self, is_new_directory: bool) -> io::Result<u64> {
+    /// Adds this start to the directory's boot counter, by which peers tell a node's runs apart.
+    fn count_boot(&self, is_new_directory: bool) -> io::Result<boots::Boot> {
         let dir = &self.options.config.dir;
 
         // A private map has no peers, so it saves the write.
         if self.options.private.is_some()
             && let Some(count) = boots::read_current_boot_count(self.fs, dir)
         {
-            return Ok(count);
+            return Ok(boots::Boot { count, is_stored: false, is_suspect: false });
         }
 
         // An existing directory without a counter has lost it, and starts over from a special value.
         let count_without_counter = if is_new_directory { 1 } else { boots::LOST };
-        boots::count_from(self.fs, dir, count_without_counter)
+        boots::count_boot(self.fs, dir, count_without_counter)
     }
 
     /// Logs a warning if the file system has a quota that the node cannot see in the free space.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftmap_storage::RecoveredLog;
+use raftmap_storage::boots::Boot;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Entry, Index, Position};
 
@@ -18,7 +19,7 @@ use crate::raft::{Leadership, entry};
 use crate::replica::membership::RecoveredMembership;
 use crate::replica::stop::chain;
 use crate::server::StartError;
-use crate::server::io::state_files::StateFiles;
+use crate::server::io::state_files::{StateFiles, read_stored_leaderships};
 use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// Gathers what the membership logic needs at a start, mostly from the state files. The caller fills in `lineage`.
@@ -27,24 +28,26 @@ pub(super) fn read_membership_files<F: Fs>(
     dir: &Path,
     files: &StateFiles<F>,
     log: &RecoveredLog,
+    boot: Boot,
 ) -> io::Result<RecoveredMembership> {
     // The file `CLUSTER` records the cluster's id, and the log entry that carried that id.
     let cluster_record = files.read_cluster_record()?;
 
-    // A commit mark is the fingerprint of an entry that is known to be committed. There are two candidates: the mark in
+    // A commit mark is the fingerprint of an entry that is known to be committed. The candidates are the marks in
     // the file `COMMIT`, and else the entry that carried the cluster id. A mark counts only if the log has that very
     // entry.
-    let marks = [
-        files.read_commit_mark()?,
-        cluster_record.as_ref().and_then(|cluster_record| cluster_record.id_entry),
-    ];
+    let id_entry = cluster_record.as_ref().and_then(|cluster_record| cluster_record.id_entry);
+    let mut marks = files.read_commit_marks()?.into_iter().chain(id_entry);
     let is_in_log = |mark: &CommittedEntryFingerprint| {
         read_entry(log, mark.position.index).is_ok_and(|entry| CommittedEntryFingerprint::of(&entry) == *mark)
     };
 
     Ok(RecoveredMembership {
         cluster_record,
-        commit_mark: marks.into_iter().flatten().find(is_in_log),
+        boot,
+        witnessed: files.read_witnessed()?,
+        leaderships: read_stored_leaderships(fs, dir, files.disk_id())?,
+        commit_mark: marks.find(is_in_log),
         // How often each peer had been started when this node last met it.
         last_starts: files.read_peer_start_records()?,
         // The files that an earlier repair has moved aside.

@@ -33,7 +33,9 @@ use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration
 use crate::replica::membership::{MemberRecord, QuarantinedFiles, check_may_quarantine};
 use crate::server::StartError;
 use crate::server::io::snapshot::load;
-use crate::server::io::state_files::{read_cluster_id, read_restore_lineage};
+use crate::server::io::state_files::{
+    read_cluster_id, read_commit_marks, read_restore_lineage, read_stored_leaderships,
+};
 use crate::server::options::{NodeOptions, Repair};
 use crate::wire::members::Members;
 
@@ -189,11 +191,13 @@ pub(crate) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<Qu
     }
 
     let cluster_id = quarantined_cluster_id(fs, &damaged);
-    let lineage = match disk_of(fs, &damaged) {
-        Some(disk) => read_restore_lineage(fs, &damaged, disk).ok().flatten(),
-        None => None,
-    };
-    Ok(Some(QuarantinedFiles { cluster_id, lineage }))
+    let disk = disk_of(fs, &damaged);
+    let lineage = disk.and_then(|disk| read_restore_lineage(fs, &damaged, disk).ok()?);
+    let committed = disk.and_then(|disk| {
+        let index = read_commit_marks(fs, &damaged, disk).ok()?.first()?.position.index;
+        Some((index, read_stored_leaderships(fs, &damaged, disk).ok()??.at(index)?))
+    });
+    Ok(Some(QuarantinedFiles { cluster_id, lineage, committed }))
 }
 
 /// Returns the cluster id of the files in the directory `damaged`, or `None` if that id or their disk id is unreadable.

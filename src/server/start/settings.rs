@@ -119,7 +119,7 @@ pub(super) fn initial_hello<F: Fs>(
 ) -> Result<MemberHello, StartError> {
     Ok(MemberHello {
         protocol_min: Version::V1,
-        protocol_max: Version::NEWEST,
+        protocol_max: Version::PROTOCOL,
         features: 0,
         cluster: bootstrap.cluster,
         node: NodeId(options.config.id),

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{
-    Append, AppendOutcome, Greeting, Message, MessageBody, NodeRunId, RememberedPeerProgress, entry,
+    Append, AppendOutcome, Greeting, Message, MessageBody, NodeRunId, RememberedPeerProgress, Testimony,
+    Witnessed, entry,
 };
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
@@ -59,7 +60,12 @@ fn body(input: &mut Input<'_>, term: Term) -> MessageBody {
                 held: Index(held),
             };
             let known = input.coin().then_some(known);
-            MessageBody::Greeting(Box::new(Greeting { to, last, voters: Vec::new(), known }))
+            let run = NodeRunId { count: input.number(), mark: 0 };
+            let seen = Witnessed { run, held: position(input) };
+            let testimony =
+                Testimony { seen, is_suspect: input.coin(), run: Some(run), ..Testimony::default() };
+            let testimony = input.coin().then_some(testimony);
+            MessageBody::Greeting(Box::new(Greeting { to, last, voters: Vec::new(), known, testimony }))
         }
         _ => MessageBody::TimeoutNow,
     }

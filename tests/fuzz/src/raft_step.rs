@@ -128,7 +128,13 @@ fn start(config: &RaftConfig, disk: &Disk, at_base: &Arc<Configuration>) -> Raft
 
     // Arbitrary greetings rarely end the startup check, during which the core ignores all other messages.
     for peer in [NodeId(2), NodeId(3)] {
-        let greeting = Greeting { to: config.start, last: Position::ZERO, voters: Vec::new(), known: None };
+        let greeting = Greeting {
+            to: config.start,
+            last: Position::ZERO,
+            voters: Vec::new(),
+            known: None,
+            testimony: None,
+        };
         raft.step(incarnation(peer), Message { term: Term(0), body: MessageBody::Greeting(greeting.into()) });
     }
     raft

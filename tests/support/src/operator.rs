@@ -105,6 +105,14 @@ impl Cluster {
         copy_dir(&self.node_dir(id), &self.spare_volume_dir(id));
     }
 
+    /// Copies the volume as a snapshot of its block device would: the copy does not show that it is one.
+    pub fn snapshot_volume(&self, id: u64) {
+        self.copy_volume(id);
+        let boot = self.spare_volume_dir(id).join("BOOT");
+        fs::remove_file(&boot).unwrap();
+        fs::hard_link(self.node_dir(id).join("BOOT"), boot).unwrap();
+    }
+
     /// Replaces the data directory by the unmounted or copied volume.
     pub fn mount(&self, id: u64) {
         fs::remove_dir_all(self.node_dir(id)).unwrap();

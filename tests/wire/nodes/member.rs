@@ -72,7 +72,8 @@ async fn answer_greeting_request(send: &mut SendStream, recv: &mut RecvStream) -
         if kind == FRAME_KIND_GREETING
             && let MessageBody::GreetingRequest { start } = peer::decode(&payload.into()).unwrap().body
         {
-            let greeting = Greeting { to: start, last: Position::ZERO, voters: vec![], known: None };
+            let greeting =
+                Greeting { to: start, last: Position::ZERO, voters: vec![], known: None, testimony: None };
             let message = Message { term: Term(0), body: MessageBody::Greeting(Box::new(greeting)) };
             let bytes = peer::encode(&message).unwrap().unwrap();
             return send.write_all(&frame(FRAME_KIND_GREETING, &bytes)).await.ok();

@@ -132,7 +132,7 @@ fn the_commit_mark_records_a_durable_entry_of_the_current_term_and_is_synced_at_
         let mut node = setup.start();
         node.membership.advance_commit_mark(&applied, Term(term));
         node.tick(30);
-        node.membership.sync_commit_mark(&node.raft, &mut node.effects);
+        node.membership.sync_commit_mark(&mut node.raft, &mut node.effects);
         node.effects.files.retain(|file| matches!(file, StateFileWrite::Commit { .. }));
         let both = [false, true]
             .map(|sync| StateFileWrite::Commit { mark: CommittedEntryFingerprint::of(&applied), sync });

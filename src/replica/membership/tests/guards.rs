@@ -148,7 +148,7 @@ fn an_outranked_node_stops_once_it_is_dialled_and_gives_way_only_if_nothing_is_l
     assert!(lineage.has_yielded);
     assert_eq!(lineage.no_writes_through, Some(Index(9)));
 
-    let quarantine = QuarantinedFiles { cluster_id: None, lineage: None };
+    let quarantine = QuarantinedFiles { cluster_id: None, lineage: None, committed: None };
     for (stop, why) in [
         (decide(restored_node(1, 5), Some(&quarantine)), "`damaged`"),
         (decide(restored_node(1, 7), None), "newer source"),

@@ -180,7 +180,7 @@ fn a_restored_node_yields_to_another_restore_only_if_no_data_is_lost() {
     let (one, two) = (with_own_writes(restored_node(1, 5)), restored_node(2, 5));
     check_outcomes(&restored_node(2, 6), &one, [Serves, Waits, IsFenced]);
     let with = |recovered| NodeSetup { recovered, ..two.clone() };
-    let quarantine = Some(QuarantinedFiles { cluster_id: None, lineage: None });
+    let quarantine = Some(QuarantinedFiles { cluster_id: None, lineage: None, committed: None });
     check_outcomes(
         &with(RecoveredMembership { quarantine, ..two.recovered.clone() }),
         &one,

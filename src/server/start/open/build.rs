@@ -50,14 +50,8 @@ impl<F: Fs> NodeOpener<'_, F> {
         tables: Arc<TableDir<F>>,
         loaded: LoadedSnapshot,
     ) -> Result<OpenedNode<F>, StartError> {
-        let RecoveredDirectory {
-            wal,
-            mut log,
-            configurations,
-            boot_count,
-            files,
-            membership: recovered_membership,
-        } = recovered;
+        let RecoveredDirectory { wal, mut log, configurations, files, membership: recovered_membership } =
+            recovered;
         let LoadedSnapshot { configuration, map, has_built_table } = loaded;
         let first_voters = configuration.membership();
         let sizes = self.sizes;
@@ -78,6 +72,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         // a random `mark`, for which any bits of the seed will do.
         let entropy =
             RunEntropy::new(self.fs.entropy().map_err(|error| self.io_error(error))?, options.config.id);
+        let boot_count = recovered_membership.boot.count;
         let run_id = NodeRunId { count: boot_count, mark: entropy.seed as u16 };
         let hello = initial_hello(options, &wal, boot_count, &logged_bootstrap, map.limits())?
             .with_no_lead(options.no_lead);

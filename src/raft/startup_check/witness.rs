@@ -1,0 +1,73 @@
+//! What members have witnessed of each other's data directories, in a form that outlasts their processes.
+//!
+//! Only a leader sees what its followers acknowledge, and [remembers](super::remembered) that only while it runs. So the
+//! leader shares its records, and every member stores them. A record is a lower bound on facts that its member had
+//! synced, so an intact directory never contradicts one, however late or seldom the records are stored.
+
+use std::collections::BTreeMap;
+
+use raftmap_storage::types::Position;
+use serde::{Deserialize, Serialize};
+
+use super::remembered::NodeRunId;
+use super::wait::log_rank;
+use crate::raft::Raft;
+use crate::raft::core::RaftCore;
+use crate::raft::membership::configuration::Incarnation;
+
+/// How far one data directory is known to have come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Witnessed {
+    /// The run with the highest boot counter that was started from the directory.
+    pub run: NodeRunId,
+    /// The latest committed entry that the directory has held.
+    pub held: Position,
+}
+
+/// The records of the members of one cluster.
+pub type WitnessedMembers = BTreeMap<Incarnation, Witnessed>;
+
+impl RaftCore {
+    /// Raises the record of `member` to `seen`. Of two runs with one boot counter, the first stays.
+    pub(super) fn witness(&mut self, member: Incarnation, seen: Witnessed) {
+        if self.configuration().disk_of(member.id) != Some(member.disk) {
+            return;
+        }
+
+        let record = self.greetings.witnessed.entry(member).or_default();
+        if seen.run.count > record.run.count {
+            record.run = seen.run;
+        }
+        if log_rank(seen.held) > log_rank(record.held) {
+            record.held = seen.held;
+        }
+    }
+}
+
+impl Raft {
+    /// Adds the records that an earlier run has stored, or that the leader has sent.
+    pub fn add_witnessed(&mut self, records: impl IntoIterator<Item = (Incarnation, Witnessed)>) {
+        for (member, seen) in records {
+            self.core.witness(member, seen);
+        }
+    }
+
+    /// Brings the records up to date with what this run knows, and returns them.
+    pub fn witnessed(&mut self) -> &WitnessedMembers {
+        self.remember_progress();
+        let core = &mut self.core;
+        let configuration = core.configurations.newest().1.clone();
+        core.greetings.witnessed.retain(|member, _| configuration.disk_of(member.id) == Some(member.disk));
+
+        for (id, member) in &configuration.members {
+            let member = Incarnation { id: *id, disk: member.disk };
+            let is_own = member == core.incarnation();
+            let index =
+                if is_own { core.disk.durable_index() } else { core.greetings.others.held_by(member) };
+            if let Some(held) = core.log.position_at(index.min(core.committed)) {
+                core.witness(member, Witnessed { held, ..Witnessed::default() });
+            }
+        }
+        &core.greetings.witnessed
+    }
+}
