@@ -7,6 +7,7 @@ use std::time::Duration;
 use raftmap::raft::EvictedReadError;
 use raftmap::replica::machine::ReplicaInput;
 use raftmap::server::start::open;
+use raftmap::storage::boots;
 use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 
 use crate::atlas::{
@@ -302,14 +303,14 @@ impl World {
         let seed = self.rngs.disk.draw();
         let node = &mut self.nodes[node_index];
         let disk = match (swap, &node.damage) {
-            (DirectorySwap::Restored, DiskDamage::Unopenable(sound)) => copy_disk(sound, seed),
+            (DirectorySwap::Restored, DiskDamage::Unopenable(sound)) => copy_disk_without_trace(sound, seed),
             (DirectorySwap::Restored, DiskDamage::None | DiskDamage::Latent) => return true,
             (DirectorySwap::RolledBack, _) => match node.directory_copies.first() {
-                Some(backup) => copy_disk(backup, seed),
+                Some(backup) => copy_disk_without_trace(backup, seed),
                 None => return true,
             },
             (DirectorySwap::Emptied, _) => ModelFs::new(seed),
-            (DirectorySwap::Copied, _) => copy_disk(&node.disk, seed),
+            (DirectorySwap::Copied, _) => copy_disk_without_trace(&node.disk, seed),
         };
         let found = recovery_outcome(node, &disk);
         if matches!(found, RecoveryOutcome::Refused(_)) || !self.is_damage_allowed(node_index, &found) {
@@ -368,6 +369,18 @@ pub fn copy_disk(disk: &ModelFs, seed: u64) -> ModelFs {
     for path in disk.files() {
         if let Some(bytes) = disk.peek(&path) {
             copy.put(&path, bytes);
+        }
+    }
+    copy
+}
+
+/// Like [`copy_disk`], onto a file system that records no times of creation. The node would otherwise wait for all voters, which
+/// only an operator's world allows for.
+pub fn copy_disk_without_trace(disk: &ModelFs, seed: u64) -> ModelFs {
+    let copy = copy_disk(disk, seed);
+    for path in disk.files().into_iter().filter(|path| path.ends_with(boots::FILE_NAME)) {
+        if let Some(count) = path.parent().and_then(|dir| boots::read_current_boot_count(&copy, dir)) {
+            copy.put(&path, boots::encode(count, false, None));
         }
     }
     copy

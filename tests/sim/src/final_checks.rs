@@ -11,7 +11,7 @@ use raftmap::storage::model::PowerCutEffect;
 use raftmap::storage::types::NodeId;
 
 use crate::atlas::{DiskDamage, unopenable_nodes};
-use crate::damage::copy_disk;
+use crate::damage::copy_disk_without_trace;
 use crate::history;
 use crate::net::LinkEnd;
 use crate::node::SimNode;
@@ -204,7 +204,7 @@ impl World {
         let node = &mut self.nodes[node_index];
         (node.is_held_down, node.crash_loop_crashes_left) = (false, 0);
         if let DiskDamage::Unopenable(sound) = &node.damage {
-            node.disk = copy_disk(sound, seed);
+            node.disk = copy_disk_without_trace(sound, seed);
             node.damage = DiskDamage::None;
         }
         let process_number = node.process_number;

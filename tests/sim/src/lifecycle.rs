@@ -226,6 +226,7 @@ impl World {
             Crash::Power(PowerCutEffect::Torn(_)) if tears => "the power was cut and sectors torn",
             Crash::Power(_) => "the power was cut",
         });
+        self.nodes[node_index].volume.acknowledged.take_if(|_| matches!(crash, Crash::Power(_)));
         self.mark_triggered_disk_faults(node_index);
         self.mark_crash_on_old_log(process.replica.raft());
         self.checker.election_budget += 1;

@@ -1,10 +1,11 @@
 //! Worlds in which two of three volumes are rolled back, and the *third* member returns with the history that they lost.
 
+use raftmap::raft::SNAPSHOT_LEADERSHIPS_MAX;
 use raftmap::replica::machine::Replica;
 use raftmap::replica::tables::sizes::TableSizeLimits;
 use raftmap::storage::fs::Fs;
 use raftmap_sim::net::LinkEnd;
-use raftmap_sim::operator::{BootstrapLayout, Mistake, Operator};
+use raftmap_sim::operator::{BootstrapLayout, CopyKind, Mistake, Operator};
 use raftmap_sim::tables::TableFaultRates;
 
 use super::schedule_tests::{run_for, setup_without_faults};
@@ -123,13 +124,14 @@ fn roll_back_majority(world: &mut World, absence: Absence, [first_terms, second_
         stop(world, &[THIRD]);
     }
     if absence == Absence::StoppedWithoutCommitMark {
-        let node = &world.nodes[THIRD];
+        let node = &mut world.nodes[THIRD];
+        node.volume.acknowledged = None;
         node.disk.remove(&node.dir().join("COMMIT")).unwrap();
     }
 
     stop(world, &MAJORITY);
     for at in MAJORITY {
-        world.mount_volume_snapshot(at);
+        world.mount_volume_snapshot(at, CopyKind::Blocks);
     }
     for _ in 0..second_terms {
         restart_and_write(world, &MAJORITY, 200);
@@ -214,6 +216,112 @@ fn a_member_that_was_merely_away_is_sent_only_the_changes() {
     assert!(has_third_caught_up(&world) && has_met(&world, CHANGES) && !has_met(&world, WHOLE_MAP));
 }
 
+/// The first member goes back to an old copy while the second, which has their latest writes, is down.
+#[test]
+fn an_old_copy_that_shows_any_sign_waits_for_the_member_with_the_latest_writes() {
+    for (kind, sign) in
+        [(CopyKind::Files, "birth"), (CopyKind::Blocks, "start"), (CopyKind::Blocks, "entries")]
+    {
+        let mut world = cluster(false);
+        if sign == "start" {
+            world.clients.iter_mut().for_each(|client| client.stopped = true);
+            run_for(&mut world, Duration::from_secs(3));
+        }
+        world.snapshot_volume(0);
+        match sign {
+            "start" => {
+                // Nothing is written, so the third member hears only of the start.
+                stop(&mut world, &[0, 1]);
+                start(&mut world, &[0]);
+                run_for(&mut world, Duration::from_millis(100));
+                stop(&mut world, &[0]);
+                run_for(&mut world, Duration::from_secs(1));
+            }
+            "entries" => run_for(&mut world, Duration::from_secs(3)),
+            _ => {}
+        }
+
+        stop(&mut world, &[THIRD]);
+        start(&mut world, &MAJORITY);
+        run_for(&mut world, Duration::from_secs(3));
+        stop(&mut world, &MAJORITY);
+        world.mount_volume_snapshot(0, kind);
+        start(&mut world, &[0, THIRD]);
+        run_for(&mut world, Duration::from_secs(10));
+        assert_eq!(world.leader(), None, "{sign}");
+
+        // A restart neither forgets the sign, nor overtakes the witness's count.
+        for _ in 0..3 {
+            stop(&mut world, &[0]);
+            start(&mut world, &[0]);
+            run_for(&mut world, Duration::from_secs(2));
+        }
+        assert_eq!(world.leader(), None, "{sign}");
+
+        start(&mut world, &[1]);
+        run_for(&mut world, Duration::from_secs(5));
+        assert!(has_third_caught_up(&world) && world.leader().is_some(), "{sign}");
+
+        // The cleared member is an ordinary one again.
+        stop(&mut world, &ALL);
+        start(&mut world, &[0, THIRD]);
+        run_for(&mut world, Duration::from_secs(5));
+        assert!(world.leader().is_some(), "{sign}");
+    }
+}
+
+#[test]
+fn a_member_that_has_missed_more_elections_than_a_snapshot_keeps_is_still_compared() {
+    for is_rolled_back in [false, true] {
+        let mut world = cluster(true);
+        stop(&mut world, &ALL);
+        world.maybe_snapshot_volumes();
+        restart_and_write(&mut world, &ALL, 50);
+        stop(&mut world, &ALL);
+        if is_rolled_back {
+            MAJORITY.into_iter().for_each(|at| world.mount_volume_snapshot(at, CopyKind::Blocks));
+        }
+
+        for _ in 0..SNAPSHOT_LEADERSHIPS_MAX + 10 {
+            restart_and_write(&mut world, &MAJORITY, 1);
+        }
+        write(&mut world, 300);
+        restart_and_write(&mut world, &MAJORITY, 1);
+        let_third_return(&mut world);
+        assert_eq!((has_met(&world, FOUND), has_third_caught_up(&world)), (is_rolled_back, !is_rolled_back));
+    }
+}
+
+/// All three go back to their snapshots and go on. The third then gets its later directory again, which the others take for stale.
+#[test]
+fn a_rebuilt_member_keeps_its_old_files_only_if_they_are_of_another_history() {
+    for has_other_history in [false, true] {
+        let mut world = cluster(false);
+        stop(&mut world, &ALL);
+        world.maybe_snapshot_volumes();
+        restart_and_write(&mut world, &ALL, 50);
+        run_for(&mut world, Duration::from_millis(200));
+        stop(&mut world, &ALL);
+
+        let third = &world.nodes[THIRD];
+        let later = (third.disk.fork_after_process_kill(), third.volume.clone());
+        if has_other_history {
+            ALL.into_iter().for_each(|at| world.mount_volume_snapshot(at, CopyKind::Blocks));
+        }
+        restart_and_write(&mut world, &ALL, 500);
+        stop(&mut world, &[THIRD]);
+        world.nodes[THIRD].volume_snapshot = Some(later);
+        world.mount_volume_snapshot(THIRD, CopyKind::Blocks);
+
+        start(&mut world, &[THIRD]);
+        run_for(&mut world, Duration::from_secs(30));
+        assert!(has_met(&world, "a damaged directory was quarantined for a rebuild"));
+        let third = &world.nodes[THIRD];
+        assert!(replica(&world, 0).unwrap().raft().configuration().has_vote(third.incarnation()));
+        assert_eq!(third.disk.peek(&third.dir().join("damaged/NODE")).is_some(), has_other_history);
+    }
+}
+
 /// A copy's branch has used a term again, and sends its changes to a member of the other branch.
 #[test]
 fn the_worlds_that_once_mixed_two_histories_still_pass() {
@@ -228,7 +336,7 @@ fn no_member_mixes_two_histories_when_volumes_are_rolled_back_and_cloned_at_rand
     let setup = |seed: u64| {
         let mut setup = Setup::with_operator(seed);
         setup.operator.as_mut().expect("the world has an operator").mistakes =
-            vec![Mistake::RollBack, Mistake::RollBackAfterOutage, Mistake::Clone];
+            vec![Mistake::RollBack, Mistake::RollBackAfterOutage, Mistake::RollBackMajority, Mistake::Clone];
         if seed.is_multiple_of(2) { setup.with_tables_for_operator() } else { setup }
     };
     run_seeds("no_member_mixes_two_histories_when_volumes_are_rolled_back_and_cloned_at_random", 12, setup)

@@ -52,7 +52,7 @@ impl World {
     pub fn operator_step(&mut self, step: OperatorStep) {
         match step {
             OperatorStep::Remount { at, shelved } => self.remount(at, shelved),
-            OperatorStep::EndOutage { at, behind } => self.end_outage(at, &behind),
+            OperatorStep::EndOutage { reverted, behind } => self.end_outage(&reverted, &behind),
             OperatorStep::Replace { at, leader } => self.replace_disk(at, leader),
             OperatorStep::CheckLiveness => self.check_clusters_serve(),
             OperatorStep::Command(OperatorCommand::Inspect { machines: places, killed }) => {

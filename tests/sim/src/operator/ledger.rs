@@ -9,8 +9,8 @@
 //!
 //! One schedule exempts a cluster from the first two rules, and the world detects it itself: a data directory that lacks state
 //! which its disk id has acknowledged takes part, and not all others have answered its startup check. That covers a directory
-//! that was rolled back, and a copy while each side has a quorum. Even then, no node follows a leader that lacks its commit
-//! mark, and each has the map of the leader that it follows.
+//! that was rolled back without a trace, and a copy while each side has a quorum; `rollbacks` has the limits. Even then, no node
+//! follows a leader that lacks its commit mark, and each has the map of the leader that it follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,6 +25,7 @@ use raftmap::wire::client::{Response, ResponseBody};
 
 use super::commands::OperatorInit;
 use super::liveness::LivenessPhase;
+use super::rollbacks::CopySign;
 use crate::history::{self, RecordedCall, RecordedOutcome};
 use crate::shadow::EntryFingerprint;
 use crate::world::World;
@@ -52,6 +53,9 @@ pub struct Volume {
     pub has_log: bool,
     /// Whether the directory is a copy of one that may have advanced since.
     pub is_copy: bool,
+    pub sign: CopySign,
+    /// The latest write that the node has acknowledged as the leader, and must keep.
+    pub acknowledged: Option<(Index, EntryFingerprint)>,
     pub is_damaged: bool,
     pub is_restored: bool,
     /// Whether the directory is a trial: restored on a machine that no member lists.
@@ -94,6 +98,8 @@ pub struct ClusterLedger {
     participation_count: BTreeMap<DiskId, u64>,
     /// Disk ids of which a copy was made and started.
     pub(super) copied_disks: BTreeSet<DiskId>,
+    /// Disk ids whose files were moved to another disk.
+    pub(super) moved_disks: BTreeSet<DiskId>,
     /// The unmounted volumes, each with its node id; `None` for a volume that was mounted again.
     pub(super) unmounted: Vec<Option<(NodeId, ModelFs, Volume)>>,
     /// Which cluster gave each response that is on its way, by connection and request.
@@ -146,6 +152,7 @@ impl World {
         let marked = marked.map(|mark| (mark.position.index, (mark.position.term, mark.checksum)));
         let log = &node.shadow.durable;
         let marked = marked.filter(|(index, mark)| *index > log.base.index && log.holds(*index, *mark));
+        let marked = marked.max(node.volume.acknowledged.filter(|(index, _)| *index > log.base.index));
         node.process.iter_mut().for_each(|process| process.fencing.commit_mark = marked);
         self.check_after_replica_step(node_index);
     }
@@ -171,6 +178,7 @@ impl World {
         }
         self.check_map_is_the_leaders(node_index);
         self.check_fenced_in_time(node_index);
+        self.check_suspicion_is_justified(node_index);
         self.record_unwritten_log(node_index);
         let node = &mut self.nodes[node_index];
         node.configuration =
@@ -266,6 +274,7 @@ impl World {
     /// Checks that a batch that the node submits truncates no acknowledged write, and adds the batch to the shadow log.
     pub fn check_batch_keeps_acknowledged_writes(&mut self, node_index: usize, number: u64, batch: &Batch) {
         self.record_participation(node_index);
+        self.check_last_copy_is_kept(node_index, batch);
         let node = &self.nodes[node_index];
         let log = &node.shadow.log;
         let reset = batch.snapshot.filter(|mark| mark.reset).map(|mark| mark.snapshot.position.index);
@@ -379,8 +388,9 @@ impl World {
             return;
         };
         let progress = self.ledger.participation_count.entry(disk).or_default();
-        *progress += 1;
         let volume = &mut self.nodes[node_index].volume;
+        volume.sign = volume.sign.after_participation(*progress > volume.participation_count);
+        *progress += 1;
         (volume.participation_count, volume.is_stale) = (*progress, is_stale);
         if !is_stale {
             return;
@@ -398,7 +408,7 @@ impl World {
             Some(id) => vec![id],
             None => self.ledger.clusters.keys().copied().collect(),
         };
-        if !self.was_startup_checked_by_all_voters(node_index) {
+        if !self.was_startup_checked_by_all_voters(node_index) && !self.must_have_been_cleared(node_index) {
             clusters.iter().for_each(|id| self.allow_cluster_divergence(*id));
         }
         if cluster.is_some_and(|id| self.has_caught_up(node_index, id)) {
@@ -464,7 +474,9 @@ impl World {
         if self.cluster_record(id).acknowledged.is_empty() {
             self.check_first_write(id);
         }
-        self.cluster_record(id).acknowledged.insert(*index);
+        if self.cluster_record(id).acknowledged.insert(*index) {
+            self.record_own_acknowledgement(node_index, *index);
+        }
     }
 
     /// Checks the first write of a cluster created by `init`: each listed machine must have held its log, and none may have had

@@ -174,7 +174,13 @@ impl World {
                     .is_none_or(|configuration| configuration.voters().count() == 1)
         };
         let (_, committed) = cluster.configuration.as_ref()?;
+        // A copy of a directory waits for all voters.
+        let is_sound_voter = |voter| sound.iter().any(|at| self.nodes[*at].is_incarnation(voter));
+        let has_all_voters = |of: &Configuration| of.voters().chain(of.outgoing()).all(is_sound_voter);
+        let can_be_cleared =
+            sound.iter().all(|at| self.nodes[*at].configuration.as_deref().is_some_and(has_all_voters));
         let must_serve = !cluster.may_diverge
+            && (can_be_cleared || !sound.iter().any(|at| self.is_suspect(*at)))
             && are_connected
             && !sound.iter().any(awaits_init)
             && !sound.iter().any(|at| self.lists_restored_cluster(*at))

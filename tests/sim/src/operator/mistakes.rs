@@ -10,6 +10,7 @@ use raftmap::replica::machine::ReplicaInput;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 
+use super::rollbacks::CopySign;
 use super::{BootstrapLayout, Operator, OperatorStep, Volume};
 use crate::atlas::{RecoveryOutcome, recovery_outcome};
 use crate::damage::{copy_disk, damage_random_file};
@@ -33,6 +34,9 @@ pub enum Mistake {
     /// A volume is rolled back after an outage. The members that missed the latest writes start with it, and the others start
     /// late.
     RollBackAfterOutage,
+    /// All machines are stopped. A majority of the volumes is rolled back and started, and the others start late. Every operator who
+    /// rolls volumes back may do this.
+    RollBackMajority,
     /// A copy of one volume, or of all, is started at other addresses.
     Clone,
     /// A copy of a volume is started while the original is paused or cut off from a voter.
@@ -85,6 +89,15 @@ impl Mistake {
         Self::WipeAll,
         Self::GrowByPeers,
     ];
+}
+
+/// How a volume is copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopyKind {
+    /// File by file, which the new files show.
+    Files,
+    /// Block by block, which leaves no trace.
+    Blocks,
 }
 
 /// How a command line names the other members.
@@ -149,6 +162,7 @@ impl World {
             Mistake::UnmountVolumes => self.restart_with_change(&some, Self::unmount_temporarily),
             Mistake::RollBack => self.roll_back_volume(one),
             Mistake::RollBackAfterOutage => self.begin_outage(one),
+            Mistake::RollBackMajority => self.snapshot_majority(),
             Mistake::Clone if self.rngs.fault.below(2) == 0 => self.clone_to_new_machines(&homes),
             Mistake::Clone => self.clone_to_new_machines(&[one]),
             Mistake::CloneWhileOriginalIsSilent => self.clone_while_original_is_silent(one),
@@ -289,22 +303,47 @@ impl World {
         }
     }
 
+    fn draw_copy_kind(&mut self) -> CopyKind {
+        self.rngs.disk.pick(&[CopyKind::Files, CopyKind::Blocks])
+    }
+
     /// Copies a node's volume: from its earlier snapshot if `older` is set and there is one, or else as it is now.
-    fn copy_volume(&mut self, node_index: usize, older: bool) -> (ModelFs, Volume) {
+    fn copy_volume(&mut self, node_index: usize, older: bool, kind: CopyKind) -> (ModelFs, Volume) {
         let node = &self.nodes[node_index];
         let now = || (node.disk.fork_after_process_kill(), node.volume.clone());
         let (disk, volume) = node.volume_snapshot.clone().filter(|_| older).unwrap_or_else(now);
-        (copy_disk(&disk, self.rngs.disk.draw()), Volume { is_copy: true, ..volume })
+        let (disk, sign) = match kind {
+            CopyKind::Files => (copy_disk(&disk, self.rngs.disk.draw()), CopySign::Fresh),
+            CopyKind::Blocks => (disk.fork_after_process_kill(), CopySign::None),
+        };
+        (disk, Volume { is_copy: true, sign, ..volume })
     }
 
     fn roll_back_volume(&mut self, node_index: usize) {
-        self.restart_with_change(&[node_index], Self::mount_volume_snapshot);
+        let kind = self.draw_copy_kind();
+        self.restart_with_change(&[node_index], |world, at| world.mount_volume_snapshot(at, kind));
     }
 
     /// Puts the volume of a stopped machine back to its snapshot.
-    pub fn mount_volume_snapshot(&mut self, node_index: usize) {
-        let (disk, volume) = self.copy_volume(node_index, true);
+    pub fn mount_volume_snapshot(&mut self, node_index: usize, kind: CopyKind) {
+        let (disk, volume) = self.copy_volume(node_index, true, kind);
         self.mount_volume(node_index, disk, volume);
+    }
+
+    /// Takes a snapshot of the node's volume.
+    pub fn snapshot_volume(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        node.volume_snapshot = Some((node.disk.fork_after_process_kill(), node.volume.clone()));
+    }
+
+    /// Takes snapshots of a majority, without the leader if possible, to which their volumes go back a little later.
+    fn snapshot_majority(&mut self) {
+        let mut reverted = self.member_machines();
+        reverted.sort_by_key(|at| self.is_leader(*at));
+        reverted.truncate(reverted.len() / 2 + 1);
+        reverted.iter().for_each(|at| self.snapshot_volume(*at));
+        let time = Duration::from_millis(self.rngs.fault.pick(&[50, 90, 500, 2_000]));
+        self.schedule_after(time, Event::Operator(OperatorStep::EndOutage { reverted, behind: Vec::new() }));
     }
 
     /// Takes a snapshot of the node's volume, and stops as many other machines as the cluster tolerates, the leader first.
@@ -314,26 +353,26 @@ impl World {
         behind.retain(|other| *other != node_index);
         behind.sort_by_key(|other| !self.is_leader(*other));
         behind.truncate(tolerated);
-        self.nodes[node_index].volume_snapshot = Some((
-            self.nodes[node_index].disk.fork_after_process_kill(),
-            self.nodes[node_index].volume.clone(),
-        ));
+        self.snapshot_volume(node_index);
         behind.iter().for_each(|other| self.stop_machine(*other));
         let time = self.rngs.fault.duration_between(Duration::from_secs(1), Duration::from_secs(3));
-        self.schedule_after(time, Event::Operator(OperatorStep::EndOutage { at: node_index, behind }));
+        self.schedule_after(
+            time,
+            Event::Operator(OperatorStep::EndOutage { reverted: vec![node_index], behind }),
+        );
     }
 
-    pub(super) fn end_outage(&mut self, node_index: usize, behind: &[usize]) {
+    pub(super) fn end_outage(&mut self, reverted: &[usize], behind: &[usize]) {
         let homes = self.member_machines();
-        if self.fault_schedule.is_running() && homes.contains(&node_index) {
+        if self.fault_schedule.is_running() && reverted.iter().all(|at| homes.contains(at)) {
             self.ledger.liveness.is_untouched = false;
             homes.iter().for_each(|home| self.stop_machine(*home));
-            let (disk, volume) = self.copy_volume(node_index, true);
-            self.mount_volume(node_index, disk, volume);
+            let kind = self.draw_copy_kind();
+            reverted.iter().for_each(|at| self.mount_volume_snapshot(*at, kind));
         }
         let late = Duration::from_secs(self.rngs.fault.pick(&[1, 5, 8]));
         for home in homes {
-            let is_late = home != node_index && !behind.contains(&home);
+            let is_late = !reverted.contains(&home) && !behind.contains(&home);
             self.schedule_after(if is_late { late } else { Duration::from_millis(10) }, Event::Start(home));
         }
     }
@@ -380,8 +419,9 @@ impl World {
 
     fn clone_to_new_machines(&mut self, originals: &[usize]) {
         let (older, skew) = (self.rngs.fault.below(2) == 0, self.operator().start_skew);
+        let kind = self.draw_copy_kind();
         for (original, at) in self.create_machines_like(originals) {
-            let (disk, volume) = self.copy_volume(original, older);
+            let (disk, volume) = self.copy_volume(original, older, kind);
             self.mount_volume(at, disk, volume);
             self.schedule_start_within(at, skew);
         }
@@ -407,9 +447,12 @@ impl World {
         // The machines stop one after another, so some lack the last writes.
         moved.iter().for_each(|at| self.stop_machine(*at));
         let (pairs, skew) = (self.create_machines_like(moved), self.operator().start_skew);
+        let kind = self.draw_copy_kind();
         for (old, new) in pairs.iter().copied() {
-            let (disk, volume) =
-                (self.nodes[old].disk.fork_after_process_kill(), self.nodes[old].volume.clone());
+            // The original is gone, so the moved directory is the only one.
+            let (disk, volume) = self.copy_volume(old, false, kind);
+            let volume = Volume { is_copy: self.nodes[old].volume.is_copy, ..volume };
+            self.ledger.moved_disks.extend(volume.disk.filter(|_| kind == CopyKind::Files));
             self.mount_empty(old);
             self.mount_volume(new, disk, volume);
             self.nodes[old].is_retired = true;

@@ -10,6 +10,7 @@
 //! | `addresses` | wrong addresses, and where clients may be sent                |
 //! | `restores`  | a restore on every machine, trials, and their invariants      |
 //! | `ledger`    | each cluster's committed and acknowledged entries: safety     |
+//! | `rollbacks` | which old copy must be noticed, and which write must be kept  |
 //! | `stops`     | which node must stop, and which must not                      |
 //! | `liveness`  | which clusters must serve once the mistakes have ended        |
 
@@ -19,6 +20,7 @@ mod ledger;
 mod liveness;
 mod mistakes;
 mod restores;
+mod rollbacks;
 mod stops;
 
 use std::time::Duration;
@@ -27,7 +29,7 @@ use raftmap::settings::Timing;
 
 pub use self::commands::{OperatorCommand, OperatorInit};
 pub use self::ledger::{ClusterLedger, Volume};
-pub use self::mistakes::Mistake;
+pub use self::mistakes::{CopyKind, Mistake};
 pub use self::restores::RestoreSource;
 pub use self::stops::FencingState;
 use crate::rng::SimRng;
@@ -61,8 +63,8 @@ pub struct Operator {
 pub enum OperatorStep {
     /// An unmounted volume is mounted on its machine again.
     Remount { at: usize, shelved: usize },
-    /// The machine's volume is rolled back, and the machine starts together with those that were down (`behind`).
-    EndOutage { at: usize, behind: Vec<usize> },
+    /// Some volumes are rolled back, and their machines start together with those that were down (`behind`).
+    EndOutage { reverted: Vec<usize>, behind: Vec<usize> },
     /// The disk replacement script replaces this machine's disk, and polls `leader` again.
     Replace { at: usize, leader: usize },
     /// The next step of a command.
@@ -85,7 +87,10 @@ impl Setup {
         ]);
         let nodes = rng.pick(&[2, 3, 3, 3, 3, 3, 5]);
         let kinds = rng.permutation(Mistake::ALL.len()).into_iter().map(|at| Mistake::ALL[at]);
-        let mistakes = kinds.take(rng.between(1, 4) as usize).collect();
+        let mut mistakes: Vec<_> = kinds.take(rng.between(1, 4) as usize).collect();
+        if mistakes.contains(&Mistake::RollBack) || mistakes.contains(&Mistake::RollBackAfterOutage) {
+            mistakes.push(Mistake::RollBackMajority);
+        }
         let (skew, late_from) =
             (millis(rng.pick(&[10, 500, 3_000, 8_000])), rng.between(1, nodes as u64 + 1) as usize);
         // A lost disk stays in the configuration for 20 times the longest election timeout.

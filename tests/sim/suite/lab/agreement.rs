@@ -16,7 +16,7 @@ const APPEND_TIME: std::time::Duration = millis(20);
 /// The bytes allowed for a message, without its entries. While indexes are small, a heartbeat has 8 and an append 18.
 const MESSAGE_OVERHEAD_BYTES: u64 = 16;
 /// The further bytes allowed for the startup check of one member by another: a request and a greeting, with their random ids.
-const STARTUP_CHECK_BYTES: u64 = 64;
+const STARTUP_CHECK_BYTES: u64 = 96;
 /// The bytes of an entry on the wire besides its key and value: position, checksum, log time, session, sequence
 /// number, kinds and lengths.
 const ENTRY_OVERHEAD_BYTES: u64 = 36;
