@@ -117,6 +117,7 @@ def start(
     members: Mapping[int, str],
     identity: _Path,
     listen: str | None = None,
+    allow_ephemeral_storage: bool = False,
     values: ValuesName | Codec[V] = "json",
     memory: int = _MEMORY,
     timeout: Seconds | None = 5,
@@ -132,11 +133,16 @@ def start(
     `members` has each member's "host:port", and `identity` is the directory from `new_secret`. Behind a NAT,
     `listen` is the machine's own "IP:PORT", or ":PORT" for every interface.
 
+    A member that listens beyond loopback refuses a `path` in memory (tmpfs) or in a container's writable
+    layer, where a reboot or the container's removal deletes it. `allow_ephemeral_storage` accepts that loss.
+
     This works under gunicorn with or without `--preload`, under `uvicorn --workers`, and with reloaders. A
     forked child can take over once it has made its first call. A map that was pickled is only a client.
     Equal calls in one process share a connection.
     """
-    place = Member(_absolute(path), id, dict(members), _absolute(identity), memory, listen)
+    place = Member(
+        _absolute(path), id, dict(members), _absolute(identity), memory, listen, allow_ephemeral_storage
+    )
     return _connected(Map(Client(place, timeout, reads, read_only, resolve_timeout), values))
 
 

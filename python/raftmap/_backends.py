@@ -22,7 +22,7 @@ log = logging.getLogger("raftmap")
 _SERVERS = re.compile(r"[^/,]+:\d+(,[^/,]+:\d+)*/?")
 _URL = re.compile(r"([a-z][a-z0-9+.-]*)://|(unix):/", re.IGNORECASE)
 # The options of `start` that `connect` lacks.
-_MEMBER_OPTIONS = "id", "members", "listen", "memory"
+_MEMBER_OPTIONS = "id", "members", "listen", "memory", "allow_ephemeral_storage"
 # A map's keys have up to 4,096 bytes, with their prefix.
 _KEY_BYTES_MAX = 2048
 # The seconds that a call may spend on making space, if the map has no timeout.

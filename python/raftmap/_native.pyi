@@ -41,7 +41,14 @@ class Connector:
     def __new__(cls, shared_dir: str | None) -> Connector: ...
     def open(self, dir: str, memory: int, may_create: bool, timeout: Seconds | None) -> Call[Connection]: ...
     def start(
-        self, dir: str, id: int, members: dict[int, str], secret: str, memory: int, listen: str | None
+        self,
+        dir: str,
+        id: int,
+        members: dict[int, str],
+        secret: str,
+        memory: int,
+        listen: str | None,
+        allow_ephemeral_storage: bool,
     ) -> Call[Connection]: ...
     def connect(self, servers: list[str], identity: str | None) -> Call[Connection]: ...
     def init(

@@ -49,16 +49,16 @@ class Member:
     identity: str
     memory: int
     listen: str | None
+    allow_ephemeral_storage: bool
 
     def connect(self, connector: _native.Connector) -> _native.Connection:
-        return connector.start(
-            self.path, self.id, self.members, self.identity, self.memory, self.listen
-        ).wait()
+        settings = self.memory, self.listen, self.allow_ephemeral_storage
+        return connector.start(self.path, self.id, self.members, self.identity, *settings).wait()
 
     def sharing_key(self) -> Hashable | None:
         directory = _directory_at(self.path)
         options = self.id, frozenset(self.members.items()), self.identity, self.memory, self.listen
-        return directory and (directory, options)
+        return directory and (directory, options, self.allow_ephemeral_storage)
 
     def as_servers(self) -> Servers:
         """Returns the cluster for a mere client. Weaker reads go to the first server that it reaches."""

@@ -26,6 +26,7 @@ _PYTHON_NAMES = {
     ", and with `NodeOptions::join`": "",
     "`NodeOptions::advertise`, or its own entry in `NodeConfig::peers`": "own entry in `members`",
     "`NodeOptions::advertise`": "its own entry in `members`",
+    "`NodeOptions::allow_ephemeral_storage`": "`allow_ephemeral_storage=True`",
     "`NodeOptions::join`": "`members`",
     "the option `join`": "`members`",
     "`NodeConfig::peers`": "`members`",

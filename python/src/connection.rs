@@ -59,6 +59,7 @@ impl Connector {
         })
     }
 
+    #[expect(clippy::too_many_arguments, reason = "these are the options of `raftmap.start`")]
     fn start(
         &self,
         dir: PathBuf,
@@ -67,12 +68,16 @@ impl Connector {
         secret: PathBuf,
         memory: u64,
         listen: Option<String>,
+        allow_ephemeral_storage: bool,
     ) -> PyResult<Call> {
         let listen = listen.as_deref().map(parse_listen_address).transpose()?;
         Ok(self.connect_with(CLUSTER_RESOLVE_TIME, move || {
             let mut options = NodeOptions::for_member(dir, id, members, secret)?.memory(memory).shared();
             if let Some(listen) = listen {
                 options = options.listen(listen.into_socket());
+            }
+            if allow_ephemeral_storage {
+                options = options.allow_ephemeral_storage();
             }
             Ok(Map::start(options)?)
         }))

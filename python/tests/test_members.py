@@ -1,7 +1,11 @@
 """What a program sees of its member. The tests with several processes are in slow/test_workers.py."""
 
+import functools
 import gc
+import os
 import shutil
+import tempfile
+from pathlib import Path
 
 import pytest
 from conftest import PATIENCE, free_ports, in_threads, started_members, wait_until
@@ -89,3 +93,19 @@ def test_a_wrong_listen_address_is_refused_before_anything_is_made(tmp_path):
     with pytest.raises(ValueError, match="IP:PORT"):
         raftmap.start(tmp_path / "data", id=1, members={1: "a:1"}, identity=tmp_path, listen="7001")
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.skipif(not os.path.ismount("/dev/shm"), reason="needs a tmpfs at /dev/shm")
+def test_a_member_for_other_machines_refuses_memory_unless_that_is_allowed(tmp_path: Path) -> None:
+    raftmap.new_secret(tmp_path / "secret")
+    [port] = free_ports(1)
+    members = {1: f"127.0.0.1:{port}"}
+
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        start = functools.partial(
+            raftmap.start, memory, id=1, members=members, identity=tmp_path / "secret", listen=f":{port}"
+        )
+        with pytest.raises(raftmap.NotDone, match=r"tmpfs.*allow_ephemeral_storage=True"):
+            start()
+        assert not os.listdir(memory)
+        start(allow_ephemeral_storage=True).close()

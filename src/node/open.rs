@@ -25,6 +25,9 @@ impl Node {
     /// [`init_cluster`](Self::init_cluster), even if it lists no other node. For tests, [`local_cluster`](crate::local_cluster)
     /// takes both steps.
     ///
+    /// A node that listens beyond loopback refuses a directory in memory or in a container's writable layer, unless that is
+    /// [allowed](NodeOptions::allow_ephemeral_storage).
+    ///
     /// The start may have to wait:
     ///
     /// - If the address or the directory is still in use, it waits up to ten seconds for each.

@@ -224,6 +224,22 @@ pub enum StartError {
         /// The cause, and what to do.
         why: String,
     },
+    /// The node would serve other machines from a directory that a reboot or the removal of its container deletes.
+    /// Nothing was touched.
+    #[error(
+        "{} is {place}, and this node serves other machines at {listen}: put the directory on a disk, in a container on a \
+         volume; if its data may be lost, set `NodeOptions::allow_ephemeral_storage`",
+        dir.display()
+    )]
+    #[non_exhaustive]
+    EphemeralStorage {
+        /// The data directory.
+        dir: PathBuf,
+        /// The kind of file system, and what deletes its files.
+        place: String,
+        /// The address beyond loopback on which the node would listen.
+        listen: SocketAddr,
+    },
 }
 
 /// Returns the advice of [`StartError::OtherCluster`]. That released variant has no field for what runs in `dir`, so
@@ -268,6 +284,7 @@ impl StartError {
             | Self::NoMap { .. }
             | Self::NoHost { .. }
             | Self::NotShared { .. }
+            | Self::EphemeralStorage { .. }
             | Self::Panicked(_) => true,
             Self::Config(_)
             | Self::Options(_)

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftmap_storage::os::ephemeral_storage;
 use raftmap_storage::types::NodeId;
 
 use super::error::{OptionsError, StartError};
@@ -66,6 +67,8 @@ pub struct NodeOptions {
     /// Whether the node passes leadership on whenever another voter can take it.
     pub(crate) no_lead: bool,
     pub(crate) scrub_period: Duration,
+    /// Whether the node may serve other machines from a directory in memory or in a container's writable layer.
+    allows_ephemeral_storage: bool,
     /// Whether the node creates a cluster of one if its directory is new.
     pub(crate) is_standalone: bool,
     /// Whether several processes may start this member at once.
@@ -117,6 +120,7 @@ impl NodeOptions {
             memory: None,
             no_lead: false,
             scrub_period: DEFAULT_SCRUB_PERIOD,
+            allows_ephemeral_storage: false,
             is_standalone: false,
             is_shared: false,
             private: None,
@@ -259,6 +263,34 @@ impl NodeOptions {
     #[must_use]
     pub fn keep_log_bound(self) -> Self {
         Self { log_growth: LogGrowthPolicy::Fixed, ..self }
+    }
+
+    /// Lets a node that listens beyond loopback keep its data directory in memory (tmpfs, ramfs) or in a container's
+    /// writable layer (overlay). Without this call, its start fails with [`StartError::EphemeralStorage`].
+    ///
+    /// A reboot, or the removal of the container, then deletes the node's data. If that happens to most members at once,
+    /// **acknowledged writes are lost**. So use this only for data that you can lose, as in a test, or for an overlay
+    /// that you know to be permanent.
+    #[must_use]
+    pub fn allow_ephemeral_storage(self) -> Self {
+        Self { allows_ephemeral_storage: true, ..self }
+    }
+
+    /// Checks that the data directory may hold the writes that arrive at the address `listen`. Creates nothing.
+    ///
+    /// # Errors
+    /// [`StartError::EphemeralStorage`].
+    #[doc(hidden)]
+    pub fn check_storage_for(&self, listen: SocketAddr) -> Result<(), StartError> {
+        if self.allows_ephemeral_storage || raftmap_net::is_loopback(listen) {
+            return Ok(());
+        }
+
+        let dir = &self.config.dir;
+        match ephemeral_storage(dir) {
+            Some(place) => Err(StartError::EphemeralStorage { dir: dir.clone(), place, listen }),
+            None => Ok(()),
+        }
     }
 
     /// Sets what the node does if its data directory is damaged.

@@ -140,7 +140,8 @@ fn a_node_on_every_interface_waits_for_init_with_or_without_an_id_and_need_not_a
     machines.run("cert new-cluster --out secret").expect_code(0);
     for (at, id) in [(1, "--id 1 "), (2, "")] {
         let port = machines.addresses[&at].port();
-        let _node = machines.serve(&format!("{id}--dir {at} --listen :{port} --identity secret"));
+        let place = format!("--dir {at} --allow-ephemeral-storage");
+        let _node = machines.serve(&format!("{id}{place} --listen :{port} --identity secret"));
         let reach = format!("--servers @{at} --identity secret");
         machines.assert_awaits_init(&reach);
         machines.call(&format!("init --peers 1=@{at} --identity secret"));

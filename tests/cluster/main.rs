@@ -31,6 +31,8 @@ mod cluster_id;
 mod contention;
 mod damage;
 mod embedded;
+#[cfg(target_os = "linux")]
+mod ephemeral;
 mod faults;
 mod founding;
 mod init;

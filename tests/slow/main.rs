@@ -26,6 +26,8 @@ mod demo;
 mod descriptors;
 mod directories;
 mod duplicate_ids;
+#[cfg(target_os = "linux")]
+mod ephemeral_mounts;
 mod failing;
 mod heap;
 mod init;

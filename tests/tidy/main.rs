@@ -14,7 +14,7 @@ mod logging;
 mod messages;
 mod pages;
 mod platforms;
-#[allow(unreachable_pub, reason = "the crate `support` exports it")]
+#[allow(unreachable_pub, dead_code, reason = "the crate `support` exports it")]
 #[path = "../support/src/prerequisites.rs"]
 mod prerequisites;
 mod rules;

@@ -20,12 +20,14 @@ def enter(hosts=""):
 
 
 def start(id, members, **options):
-    return raftmap.start(f"data/{id}", id=id, members=members, identity="secret", timeout=PATIENCE, **options)
+    options.update(identity="secret", timeout=PATIENCE, allow_ephemeral_storage=True)
+    return raftmap.start(f"data/{id}", id=id, members=members, **options)
 
 
 def serve(programs, id, *flags):
+    place = "--dir", f"data/{id}", "--allow-ephemeral-storage"
     return programs.start(
-        path_in("RAFTMAP"), "serve", "--id", str(id), "--dir", f"data/{id}", "--identity", "secret", *flags
+        path_in("RAFTMAP"), "serve", "--id", str(id), *place, "--identity", "secret", *flags
     )
 
 

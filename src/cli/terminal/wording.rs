@@ -21,6 +21,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`NodeConfig::peers`", "--peers"),
     ("address with `NodeOptions::advertise`", "address with --advertise HOST:PORT"),
     ("`NodeOptions::advertise`", "--advertise"),
+    ("`NodeOptions::allow_ephemeral_storage`", "--allow-ephemeral-storage"),
     ("`NodeOptions::join`", "--join"),
     (
         "`NodeOptions::listen`, and keep that address as the one that others call",

@@ -56,6 +56,7 @@ pub(crate) fn start(mut options: NodeOptions) -> StartFuture<FollowedNode> {
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let identity = preflight::load_identity(&options)?;
+        options.check_storage_for(options.config.listen)?;
         let cluster = ClusterId(identity.cluster().0);
 
         // The client gets a runtime of its own, so that it outlives any one run of the node.

@@ -75,6 +75,7 @@ impl RestartPauses {
             | StartError::NoMap { .. }
             | StartError::Memory(_)
             | StartError::NoHost { .. }
+            | StartError::EphemeralStorage { .. }
             | StartError::NotShared { .. } => false,
         };
         may_pass.then(|| self.take_pause())

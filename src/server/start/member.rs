@@ -38,6 +38,7 @@ impl RunningNode {
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
 
         let identity = preflight::load_identity(&options)?;
+        options.check_storage_for(options.config.listen)?;
         let port = preflight::bind_port(&fs, &options.config).await?;
         if let Ok(listen) = port.local_addr() {
             // With port 0, advertise the port that was actually bound.

@@ -61,7 +61,7 @@ pub use interruption::Interruption;
 pub use lock::LOCK_WAIT_MIN;
 pub use lock::{OsLock, is_dir_held_by_running_node_in_process, lock_holder};
 #[doc(hidden)]
-pub use mounts::copies_on_write;
+pub use mounts::{copies_on_write, ephemeral_storage};
 #[doc(hidden)]
 pub use occupant::Occupant;
 #[doc(hidden)]

@@ -1,13 +1,14 @@
 //! Detects file systems that give weaker guarantees than a data directory needs.
 //!
-//! The module reads Linux's list of mounts (`/proc/self/mountinfo`, see proc(5)) to answer three questions:
+//! The module reads Linux's list of mounts (`/proc/self/mountinfo`, see proc(5)) to answer four questions:
 //!
 //! 1. Are file locks known to reach every process that can reach the files ([`are_locks_trusted`])? If not, a writer
 //!    also needs a [token](super::tenure).
 //! 2. Does synced data survive a power cut? If not, [`volatile_storage_reason`] gives the text for a warning.
 //! 3. Might a quota stop writes although free space is reported? If so, [`hidden_quota`] describes the quota.
+//! 4. Do the files end with the machine's run or with a container? If so, [`ephemeral_storage`] names the file system.
 //!
-//! Where the list is unavailable, as on other systems, the last two report no problem.
+//! On other systems, which have no such list, the last three report no problem.
 
 use std::fs::{self, File};
 use std::io;
@@ -165,6 +166,42 @@ pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
     non_durability_reason(&mounts, id)
 }
 
+/// Describes the file system of `dir` if a reboot or the removal of a container deletes its files. If `dir` does not
+/// exist, this judges the file system on which it would be created. Changes nothing.
+#[cfg(target_os = "linux")]
+pub fn ephemeral_storage(dir: &Path) -> Option<String> {
+    use rustix::fs::{Mode, OFlags};
+
+    const TMPFS: u32 = 0x0102_1994;
+    const RAMFS: u32 = 0x8584_58F6;
+    const OVERLAY: u32 = 0x794C_7630;
+
+    // `O_PATH` needs no permission to read the directory.
+    let open = |path| BaseDir::CURRENT.open_with(path, OFlags::PATH, Mode::empty()).ok();
+    let nearest = Path::new(".").join(dir);
+    let nearest = nearest.ancestors().find_map(open)?;
+
+    let list = read_mount_list().unwrap_or_default();
+    if let Some(mount) = mount_id_of(&nearest).ok().and_then(|id| find_mount(&list, id)) {
+        return mount.describe_if_ephemeral();
+    }
+
+    // There may be no `/proc`, and after a `chroot` the list lacks the mount of the root.
+    let kind = match rustix::fs::fstatfs(&nearest).ok()?.f_type as u32 {
+        TMPFS => "tmpfs",
+        RAMFS => "ramfs",
+        OVERLAY => "overlay",
+        _ => return None,
+    };
+    Mount { id: 0, at: "", kind, source: "", options: "" }.describe_if_ephemeral()
+}
+
+/// Returns `None`, because other systems do not tell a RAM disk from any other.
+#[cfg(not(target_os = "linux"))]
+pub fn ephemeral_storage(_dir: &Path) -> Option<String> {
+    None
+}
+
 /// Describes a quota that may limit `dir` although `statvfs` does not show it. Project quotas need no mention, because
 /// `statvfs` does show them.
 pub(super) fn hidden_quota(dir: &File) -> Option<String> {
@@ -252,6 +289,19 @@ impl<'a> Mount<'a> {
         matches!(self.kind, "tmpfs" | "ramfs" | "rootfs" | "devtmpfs")
             || ["/dev/ram", "/dev/zram"].iter().any(|device| self.source.starts_with(device))
     }
+
+    /// Names the file system and what deletes its files, if it is in memory or is of a kind that containers run on.
+    #[cfg(any(target_os = "linux", test))]
+    fn describe_if_ephemeral(&self) -> Option<String> {
+        if self.is_memory() {
+            return Some(format!("in memory ({}), where a reboot deletes it", self.kind));
+        }
+
+        let is_layer = matches!(self.kind, "overlay" | "fuse.fuse-overlayfs" | "aufs");
+        is_layer.then(|| {
+            format!("in a container's writable layer ({}), which is deleted with the container", self.kind)
+        })
+    }
 }
 
 /// Returns the reason why the mount `id` among `mounts` may lose synced data, if a reason is known.
@@ -330,6 +380,24 @@ garbage
         check(36, Some("in memory"));
         check(37, Some("ramfs"));
         check(99, None);
+    }
+
+    #[test]
+    fn memory_and_the_layers_of_containers_are_ephemeral_and_disks_are_not() {
+        let check = |file_system: &str, expected: Option<&str>| {
+            let line = format!("1 1 8:1 / /mnt rw - {file_system} rw");
+            match (Mount::parse(&line).unwrap().describe_if_ephemeral(), expected) {
+                (Some(found), Some(expected)) => assert!(found.contains(expected), "{found}"),
+                (found, expected) => assert_eq!(found.as_deref(), expected, "{file_system}"),
+            }
+        };
+        check("tmpfs none", Some("in memory (tmpfs)"));
+        check("ramfs none", Some("in memory (ramfs)"));
+        check("ext4 /dev/zram1", Some("in memory (ext4)"));
+        check("overlay overlay", Some("writable layer (overlay)"));
+        check("fuse.fuse-overlayfs fuse-overlayfs", Some("writable layer (fuse.fuse-overlayfs)"));
+        check("ext4 /dev/sda", None);
+        check("fuse.bindfs /volume", None);
     }
 
     #[test]

@@ -7,7 +7,8 @@ from dataclasses import asdict
 import raftmap
 
 MEMBERS = {int(id): address for id, address in json.loads(os.environ["MEMBERS"]).items()}
-m = raftmap.start("data", id=int(os.environ["MEMBER_ID"]), members=MEMBERS, identity="secret")
+ID = int(os.environ["MEMBER_ID"])
+m = raftmap.start("data", id=ID, members=MEMBERS, identity="secret", allow_ephemeral_storage=True)
 
 ROUTES = {
     "count": lambda _: m.incr("hits"),

@@ -151,7 +151,7 @@ fn create_network_and_identities(scratch: &Path) -> Result<MemberLayout> {
             .insert(id, SocketAddr::from((Ipv4Addr::new(10, 77, 0, u8::try_from(id).unwrap_or(0)), PORT)));
     }
     Ok(MemberLayout {
-        serve_flags: &[],
+        serve_flags: &["--allow-ephemeral-storage"],
         dirs,
         addresses,
         identities: Some(scratch.into()),

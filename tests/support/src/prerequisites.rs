@@ -16,6 +16,18 @@ pub fn skips_without(program: &str) -> bool {
     true
 }
 
+/// Returns `true` if no tmpfs is mounted at `path`, and then reports the calling test as skipped. The test must return.
+#[must_use]
+pub fn skips_without_tmpfs(path: &str) -> bool {
+    let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
+    if mounts.contains(&format!(" {path} tmpfs ")) {
+        return false;
+    }
+
+    report_skipped(std::thread::current().name().unwrap_or("a test"), &format!("a tmpfs at {path}"));
+    true
+}
+
 /// Prints the line by which the scripts know that `test` has not run, because it lacks `need`.
 pub(crate) fn report_skipped(test: &str, need: &str) {
     // The test harness would capture `eprintln!`, and hide it for a test that passes.

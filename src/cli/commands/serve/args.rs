@@ -145,6 +145,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_size_with_unit::<{ 1 << 20 }>)]
     #[arg(help_heading = RESOURCES_FLAGS)]
     pub(super) disk_quota: Option<u64>,
+    /// Serve other machines although the data directory is in memory (tmpfs) or in a container's writable layer, where a
+    /// reboot or the container's removal deletes it
+    #[arg(long, env = "RAFTMAP_ALLOW_EPHEMERAL_STORAGE")]
+    #[arg(help_heading = RESOURCES_FLAGS)]
+    allow_ephemeral_storage: bool,
     /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.
     /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
     #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_size_limit)]
@@ -455,6 +460,9 @@ impl ServeArgs {
         }
         if let Some(bytes) = self.memory {
             options = options.memory(bytes);
+        }
+        if self.allow_ephemeral_storage {
+            options = options.allow_ephemeral_storage();
         }
 
         options.validate().map_err(|error| CliFailure::usage(chain(&error)))?;

@@ -73,6 +73,11 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
     let options = args.options(config.clone())?;
     warn_of_small_sizes(&config);
 
+    // The node checks its own address, but other machines may also write through the Redis listener.
+    if let Some(redis) = &redis {
+        options.check_storage_for(redis.address).map_err(to_failure)?;
+    }
+
     let id = config.id;
     let listen = config.listen;
     let startup_hint = is_standalone.then(|| standalone::standalone_startup_hint(&config));

@@ -63,7 +63,8 @@ async fn open(arguments: &[String]) -> Result<Node> {
             let connect = ConnectOptions { identity: identity.first().map(Into::into) };
             config.identity = connect.identity.clone();
             let addresses = Vec::from_iter(addresses.into_iter().map(Address::from));
-            let node = Node::start(NodeOptions::of(config).join(addresses.clone())).await?;
+            let options = NodeOptions::of(config).join(addresses.clone()).allow_ephemeral_storage();
+            let node = Node::start(options).await?;
             if id == 1 {
                 admin::init(&Vec::from_iter((1..).zip(addresses)), &connect, Duration::from_secs(60)).await?;
             }
