@@ -190,7 +190,7 @@ impl OpenOptions {
     /// A new read-only open can also take the directory between two hosts. The takeover then waits until that reader closes the map.
     ///
     /// A read-only open excludes a writer by file locks alone. Where those do not reach, as across two FUSE or NFS mounts of one
-    /// volume, it does not exclude a writer on the other mount.
+    /// volume, its calls fail once a writer has opened the map through the other mount.
     ///
     /// A read-only open never moves a map to tables. With too little `memory` for a map that has no tables, the open fails with
     /// `StartError::Memory`.

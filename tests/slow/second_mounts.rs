@@ -98,24 +98,114 @@ fn gets_lock(dir: &Path, options: OpenOptions) -> bool {
 }
 
 #[test]
-fn no_later_open_ends_the_lock_of_a_process_that_was_replaced_while_it_was_idle() {
-    // Any other map with a TTL keeps writing the time into its log, and so is not idle.
-    let kinds = [OpenOptions::new(), OpenOptions::new().shared()].map(OpenOptions::wall_clock_ttls);
+fn an_idle_map_on_the_local_disk_keeps_every_open_on_another_mount_out_until_it_is_closed() {
+    let kinds = [OpenOptions::new(), OpenOptions::new().shared()];
     for first in &kinds {
         let volume = Volume::mount_twice(&[]);
+        let there = &volume.mounts[0];
+        Map::open(&volume.folder).unwrap().close().unwrap();
         let idle = Map::open_with(&volume.folder, first.clone()).unwrap();
-        let _lock = idle.lease(LONG_TTL).unwrap().lock("job").unwrap();
+
+        for options in kinds.iter().cloned().chain([OpenOptions::new().read_only()]) {
+            let refusal = refusal(there, options);
+            assert!(refusal.contains("is in use") && refusal.contains("close it there"), "{refusal}");
+        }
+        let get = CommandOutput::run(raftmap_command(&["get", "key", "--timeout", "1s", "--dir"]).arg(there));
+        assert!(get.code != Some(0) && get.stderr.contains("close it there"), "{get:?}");
+
+        idle.put("key", "value").unwrap();
+        idle.close().unwrap();
+        assert_eq!(Map::open(there).unwrap().len().unwrap(), 1);
+    }
+}
+
+#[test]
+fn a_member_that_has_written_nothing_since_its_start_keeps_another_mount_out() {
+    let volume = Volume::mount_twice(&[]);
+    let config = raftmap::NodeConfig::new(1, &volume.folder, free_address());
+    Map::start(config.clone()).unwrap().close().unwrap();
+
+    let _awaits_init = Map::start(config).unwrap();
+    let refusal = refusal(&volume.mounts[0], OpenOptions::new());
+    assert!(refusal.contains("is in use"), "{refusal}");
+}
+
+#[test]
+fn after_a_crash_on_the_local_disk_each_remedy_lets_another_mount_in() {
+    for is_promised in [false, true] {
+        let volume = Volume::mount_twice(&[]);
+        let there = &volume.mounts[0];
+        let map = Map::open(&volume.folder).unwrap();
+        map.put("key", "value").unwrap();
+        map.crash();
+        assert!(refusal(there, OpenOptions::new()).contains("RAFTMAP_SINGLE_MOUNT=1"));
+
+        if is_promised {
+            let mut put = raftmap_command(&["put", "key", "value", "--dir"]);
+            CommandOutput::run(put.arg(there).env("RAFTMAP_SINGLE_MOUNT", "1")).expect_code(0);
+        } else {
+            Map::open(&volume.folder).unwrap().close().unwrap();
+        }
+        assert_eq!(Map::open(there).unwrap().len().unwrap(), 1);
+    }
+}
+
+#[test]
+fn a_read_only_open_gives_no_old_value_after_a_write_on_another_mount() {
+    for (reading, writing) in [(0, 1), (1, 0), (1, 2)] {
+        let volume = Volume::mount_twice(&[]);
+        let paths = [&volume.folder, &volume.mounts[0], &volume.mounts[1]];
+        let put = |path, value| {
+            let map = Map::open(path).unwrap();
+            map.put("key", value).unwrap();
+            map.close().unwrap();
+        };
+
+        put(paths[0], "old");
+        let reader = Map::open_with(paths[reading], OpenOptions::new().read_only()).unwrap();
+        assert_eq!(reader.get("key").unwrap().unwrap().value, "old");
+        put(paths[writing], "new");
+        let failure = raftmap::chain(&reader.get("key").unwrap_err());
+        assert!(failure.contains("another mount"), "{failure}");
+    }
+}
+
+/// Returns a guest on the local disk, whose host has closed the map, and a lock that the guest holds.
+fn guest_without_host(volume: &Volume) -> (Map, raftmap::blocking::Lock) {
+    let host = Map::open_with(&volume.folder, OpenOptions::new().shared()).unwrap();
+    let guest = Map::open_with(&volume.folder, OpenOptions::new().guest()).unwrap();
+    let lock = guest.lease(LONG_TTL).unwrap().lock("job").unwrap();
+    host.close().unwrap();
+    (guest, lock)
+}
+
+#[test]
+fn no_later_open_ends_the_lock_of_a_guest_whose_map_has_gone_to_another_mount() {
+    let kinds = [OpenOptions::new(), OpenOptions::new().shared()];
+    for first in kinds.iter().map(Some).chain([None]) {
+        let volume = Volume::mount_twice(&[]);
+        let (_guest, lock) = guest_without_host(&volume);
 
         let reader = Map::open_with(&volume.mounts[0], OpenOptions::new().read_only()).unwrap();
         assert_eq!(reader.len().unwrap(), 1, "a reader must see the lock");
         reader.close().unwrap();
 
-        Map::open_with(&volume.mounts[0], first.clone()).unwrap().crash();
+        if let Some(first) = first {
+            Map::open_with(&volume.mounts[0], first.clone()).unwrap().crash();
+        } else {
+            let config = raftmap::NodeConfig::new(1, &volume.mounts[0], free_address());
+            let served = Map::start(config).unwrap().with_deadline(DEADLINE);
+            served.put("key", "value").unwrap();
+            served.close().unwrap();
+        }
         for mount in &volume.mounts {
             for options in &kinds {
                 assert!(!gets_lock(mount, options.clone()));
             }
         }
+
+        let _host_for_the_release = Map::open_with(&volume.folder, OpenOptions::new().shared()).unwrap();
+        drop(lock);
     }
 }
 
@@ -143,12 +233,16 @@ fn the_processes_of_a_mount_that_has_lost_the_map_are_told_why() {
     let host = Map::open_with(&volume.folder, shared()).unwrap();
     let guest = Map::open_with(&volume.folder, shared().lock_timeout(LONG_TTL)).unwrap();
 
-    // The host keeps the command out until it is idle.
-    support::eventually_blocking("the command to replace the host", || {
-        let put =
-            CommandOutput::run(raftmap_command(&["put", "key", "value", "--dir"]).arg(&volume.mounts[0]));
-        if put.code == Some(0) { Ok(()) } else { Err(put) }
+    // Only a paused host is replaced. A token that appears while the host is idle has the same effect.
+    let record = volume.folder.join("RAFTMAP-OWNER");
+    let challenge = record.join("token-1-00000000000000ab-challenge");
+    support::eventually_blocking("the host to leave a challenge unanswered", || {
+        std::fs::create_dir_all(&record).and_then(|()| std::fs::write(&challenge, ""))?;
+        support::pause_blocking(Duration::from_secs(3));
+        std::fs::rename(&challenge, record.join("token-1-00000000000000ab-0000000000000007-free"))
     });
+    CommandOutput::run(raftmap_command(&["put", "key", "value", "--dir"]).arg(&volume.mounts[0]))
+        .expect_code(0);
 
     // The command has ended, and is not the process that keeps a further open out.
     let refusal = refusal(&volume.folder, shared());

@@ -98,7 +98,12 @@ impl Replica {
 
     /// Returns whether the log may still have leases that [`Self::spare_earlier_leases`] is to spare.
     pub(crate) fn has_leases_to_spare(&self) -> bool {
-        self.cleanup.is_some_and(|cleanup| cleanup.spares_leases)
+        if self.private_time.is_some() {
+            return self.cleanup.is_some_and(|cleanup| cleanup.spares_leases);
+        }
+
+        // A node with a network has no cleanup. The leases stay until their TTLs end, or a later private map spares them.
+        self.map.applied_index() < self.raft.last_index() || self.map.leased_keys().next().is_some()
     }
 
     /// Returns whether no client can outlive this node: the map is private, and not shared. Only such a map's sessions

@@ -138,6 +138,17 @@ fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
 }
 
 #[test]
+fn a_node_with_a_network_leaves_the_duty_to_spare_a_lease_until_its_ttl_ends() {
+    let mut cluster = sole_voter(Limits::default());
+    let session = cluster.open_session(0);
+    cluster.commit(session, Transaction::new().put_for("lock", "", TICK * 5).with_lease_mark());
+    assert!(cluster.nodes[0].0.has_leases_to_spare());
+
+    cluster.run_ticks(200);
+    assert!(!cluster.nodes[0].0.has_leases_to_spare());
+}
+
+#[test]
 fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
     let mut cluster = sole_voter(Limits::default());
     let before = cluster.map().applied();

@@ -195,6 +195,7 @@ impl<E: ReplicaEnvironment> ReplicaDriverState<E> {
             shared.clients.set_why_leaderless(self.replica.why_leaderless(&self.effects));
 
             if let Some(tenure) = shared.shelf.tenure.get()
+                && !tenure.is_settled()
                 && !self.replica.has_leases_to_spare()
             {
                 tenure.settle();

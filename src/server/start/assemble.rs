@@ -23,6 +23,7 @@ use raftmap_net::{
 };
 use raftmap_process::runtime::boxed;
 use raftmap_storage::DirGuard;
+use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{Tenure, copies_on_write};
 use raftmap_storage::types::NodeId;
@@ -65,7 +66,7 @@ use crate::server::shutdown::{
     NodeThreads, fall_silent_after_fault, stop_node_with_runtime, supervise_threads,
 };
 
-/// How often a node without a token looks for a challenge, whose author waits five seconds for the answer.
+/// How often a node without a token looks for a challenge. Release 0.8.0 takes over if it has no answer in five seconds.
 const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The bound port and the identity of a node that does not accept connections yet.
@@ -138,6 +139,13 @@ pub(crate) fn start_node<F: Fs>(
 
     let dir_guard = opened.wal.guard();
     let tenure = fs.tenure();
+    if let Some(tenure) = &tenure {
+        tenure.announce().map_err(|source| OpenError::Io {
+            op: "lock",
+            path: options.config.dir.clone(),
+            source,
+        })?;
+    }
     if let Some(tenure) = tenure.clone().filter(Tenure::can_lapse) {
         shared.shelf.tenure.get_or_init(|| tenure);
     } else if options.private.as_ref().is_some_and(|private| private.is_shared) {
@@ -154,7 +162,7 @@ pub(crate) fn start_node<F: Fs>(
     Ok(node)
 }
 
-/// Shows a process on another mount of a local disk that this node runs, even while it writes nothing.
+/// Shows a process of release 0.8.0 on another mount of a local disk that this node runs, even while it writes nothing.
 async fn answer_challenges(tenure: Tenure, shared: Arc<SharedNodeState>) {
     loop {
         tokio::time::sleep(CHALLENGE_POLL_INTERVAL).await;

@@ -58,7 +58,7 @@ pub struct PinnedDirFs {
     /// directory. It is set by [`Self::refuse_local_lockers_while`], and shared by all clones.
     stays: Arc<Mutex<Option<Stays>>>,
     locking: Locking,
-    /// The tenure of the latest claim for writing. Clones share it.
+    /// The tenure of the latest claim that has one. Clones share it.
     tenure: Arc<Mutex<Option<Tenure>>>,
     /// The switch that cancels a recovery by making calls fail. `Some` only for the host of a shared map.
     interruption: Option<Interruption>,

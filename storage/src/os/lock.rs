@@ -66,7 +66,7 @@ use super::base::{self, BaseDir};
 use super::file_lock::{FileLock, LockMode};
 use super::holders::{self, LocalLockState, LockHolderRegistration, Stays};
 use super::shared::HostLock;
-use super::tenure::{self, Tenure, TenureGuard};
+use super::tenure::{Tenure, TenureGuard};
 use super::{mounts, occupant, socket};
 use crate::fs::{DirectoryLockMode, LOCK, LockError};
 use crate::lock_file::{self, LockFileContent};
@@ -92,7 +92,7 @@ const KNOCK_INTERVAL: Duration = Duration::from_millis(200);
 /// The held locks of a directory. They are released when the value is dropped, or when the process exits in any way.
 #[derive(Debug)]
 pub struct OsLock {
-    /// A writer's tenure, which ends before its locks.
+    /// The tenure of a writer or of a read-only open, which ends before its locks.
     tenure: Option<TenureGuard>,
     /// The lock file. It is released before the directory, so that the next holder of the directory
     /// finds the file free.
@@ -122,7 +122,7 @@ impl OsLock {
         Self { taken_ahead: Some(lock), ..Self::NONE }
     }
 
-    /// Returns the tenure of a writer, or `None` for a reader.
+    /// Returns the tenure of a writer or of a read-only open, or `None` for any other reader.
     pub(super) fn tenure(&self) -> Option<&Tenure> {
         match (&self.host, &self.taken_ahead) {
             (Some(host), _) => Some(host.tenure.tenure()),
@@ -258,8 +258,9 @@ pub(super) fn lock_directory(
             Some(tenure)
         }
         Some(_) | None => {
-            tenure::await_no_writer(base, dir, &request)?;
-            None
+            // Only a read-only open goes on to answer calls.
+            let reading = TenureGuard::begin_reading(base, dir, &request)?;
+            (request.mode == LockMode::Shared).then_some(reading)
         }
     };
 

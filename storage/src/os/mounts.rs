@@ -22,13 +22,14 @@ use raftmap_process::{read_proc_file, without_forks};
 use super::base::BaseDir;
 
 /// The environment variable by which an operator promises that a volume is reached through one mount only.
-const SINGLE_MOUNT_VARIABLE: &str = "RAFTMAP_SINGLE_MOUNT";
+pub(super) const SINGLE_MOUNT_VARIABLE: &str = "RAFTMAP_SINGLE_MOUNT";
 
 /// The file systems whose files only one kernel reaches, and which has one lock for each of them.
-const LOCAL_KINDS: [&str; 22] = [
+const LOCAL_KINDS: [&str; 25] = [
     "apfs",
     "bcachefs",
     "btrfs",
+    "erofs",
     "exfat",
     "ext2",
     "ext3",
@@ -37,12 +38,14 @@ const LOCAL_KINDS: [&str; 22] = [
     "fuse.fuse-overlayfs",
     "fuseblk",
     "hfs",
+    "iso9660",
     "jfs",
     "msdos",
     "ntfs3",
     "overlay",
     "ramfs",
     "rootfs",
+    "squashfs",
     "tmpfs",
     "ubifs",
     "vfat",

@@ -24,7 +24,7 @@ use rustix::fs::{AtFlags, statat};
 use super::base::BaseDir;
 use super::lock::LockRequest;
 use super::occupant::{self, Occupant};
-use super::tenure;
+use super::tenure::{self, TenureGuard};
 use crate::fs::LockError;
 use crate::names;
 
@@ -47,8 +47,8 @@ impl UnlockedReading {
             let mut state = DirectoryState::of(base, dir).ok();
             if !Occupant::of(base, dir).writes() {
                 // Waiting for a writer on another mount also renews what this mount has cached of the state.
-                if tenure::is_recorded(base, dir) {
-                    tenure::await_no_writer(base, dir, request)?;
+                if tenure::is_recorded(base, dir) || !tenure::are_locks_trusted(base, dir) {
+                    drop(TenureGuard::begin_reading(base, dir, request)?);
                     state = DirectoryState::of(base, dir).ok();
                     if Occupant::of(base, dir).writes() {
                         continue;

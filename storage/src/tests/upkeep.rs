@@ -49,6 +49,31 @@ fn a_log_that_ends_before_its_stop_mark_is_refused() {
     assert!(crate::salvage(fs.clone(), Path::new(DIR), KEEP).unwrap().may_have_lost_tail_entries());
 }
 
+/// The rounds fill several segments, and end at every kind of place in them.
+#[test]
+fn the_log_ends_at_its_stop_mark_from_a_close_until_the_next_write() {
+    let fs = ModelFs::new(1);
+    let is_closed = || {
+        let names = fs.list(Path::new(DIR)).unwrap();
+        let open = |name: &str| fs.open(&Path::new(DIR).join(name), false);
+        let mut marks = names.iter().filter_map(|name| crate::stop_mark::parse_file_name(name));
+        marks.any(|(disk, end)| crate::stop_mark::is_at_end(disk, end, open).unwrap())
+    };
+
+    for term in 1..100 {
+        let mut log = open_model(&fs).unwrap();
+        log.hard_state(term, None);
+        log.sync_all();
+        assert!(!is_closed(), "{term}");
+
+        if term % 2 == 0 {
+            log.wal.waive_last_witness();
+        }
+        log.wal.close().unwrap();
+        assert!(is_closed(), "{term}");
+    }
+}
+
 #[test]
 fn a_later_stop_moves_the_mark_without_a_sync_and_any_power_cut_leaves_the_log_whole() {
     let fs = ModelFs::new(1);

@@ -18,15 +18,19 @@ const COPY_CHUNK_BYTES: u64 = 1 << 20;
 /// Asks this mount to forget what it has cached of the files in `dir`. Changes nothing.
 pub(super) fn forget_cached_files(base: &BaseDir, dir: &Path) -> io::Result<()> {
     for name in base.list(dir)?.iter().filter(|name| names::is_data_dir_file_name(name)) {
-        // The kernel looks up the target of a link anew, with its attributes, before it refuses the link.
-        let path = dir.join(name);
-        let _always_refused = base.link(&path, base, &path);
-
-        if let Ok(file) = base.open(&path, false) {
-            file.evict_from_page_cache(0..file.len()?);
-        }
+        let _left_to_recovery = open_uncached(base, &dir.join(name));
     }
     Ok(())
+}
+
+/// Opens a file for reading, and asks this mount to forget what it has cached of that file.
+pub(super) fn open_uncached(base: &BaseDir, path: &Path) -> io::Result<OsFile> {
+    // The kernel looks up the target of a link anew, with its attributes, before it refuses the link.
+    let _always_refused = base.link(path, base, path);
+
+    let file = base.open(path, false)?;
+    file.evict_from_page_cache(0..file.len()?);
+    Ok(file)
 }
 
 /// Takes away every file that the last writer could still change. That writer may be paused between the check of its

@@ -8,18 +8,27 @@
 //! compare-and-swap. No cache can answer a rename, and no two clocks are compared.
 //!
 //! 1. The writer renews the token twice a second.
-//! 2. A newcomer takes the token at once if it is released, or if its holder was of the newcomer's *lock domain* (the
-//!    same mount of the same kernel). Otherwise the name must stay the same for five seconds.
+//! 2. A newcomer takes the token at once if it is released. Otherwise the name must stay the same for five seconds. Only
+//!    trusted locks spare that wait, if the holder was of the newcomer's *lock domain* (the same mount of the same kernel).
 //! 3. A holder that has not released the token may still run, so the newcomer
 //!    [takes its files away](handover::cut_off_predecessor).
 //! 4. The writer also renews the token after each sync. If that succeeds, any successor reads the log later, and finds
 //!    the write. If the token is gone, the sync fails, and the write is not acknowledged.
 //!
-//! A writer on a local file system takes part if the folder exists, since a sandbox may use the same volume. Otherwise
-//! it has no token and no thread. So a newcomer that finds a log without a token first leaves a *challenge* in its place,
-//! and treats that as a held token. The local writer looks for the folder before each write and in step 4, and answers by
-//! removing the challenge. If it finds a real token, it has been replaced. Beside a log, a first token therefore only
-//! ever replaces a challenge that has stood for five seconds. An empty record is no vacancy: it is what an answer leaves.
+//! # Writers without a token
+//!
+//! A writer on a local file system takes part if the folder has a token, since a sandbox may use the same volume.
+//! Otherwise it has no token and no thread, so a missing token proves nothing. A newcomer whose locks are not trusted
+//! therefore refuses a log without a token, unless the log ends at the [mark](crate::stop_mark) of an orderly close.
+//!
+//! A local writer may open the log just after that look. So the newcomer first leaves a *challenge*, then looks, and then
+//! renames the challenge to its token. The local writer looks for the folder before each write and in step 4, and removes
+//! a challenge. If it finds a real token, it has been replaced.
+//!
+//! # Readers
+//!
+//! A read-only open changes no file, so a writer on another mount cannot know of it. Its tenure lasts while the
+//! [last writer](LastWriter) stays the same, which it checks before it answers.
 //!
 //! # Leases
 //!
@@ -39,7 +48,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftmap_process::fork::Origin;
 use rustix::time::{ClockId, clock_gettime};
@@ -50,15 +59,18 @@ use super::{OsFs, mounts};
 use crate::error::{AdvisedIoError, is_no_space};
 use crate::fs::{Fs, LockError};
 use crate::names::OWNER_RECORD_DIR;
-use record::OwnerRecord;
-use token::{LockDomain, Predecessor, STALE_AFTER, Token};
+use record::{LastWriter, OwnerRecord};
+use token::{BEQUEATHED, LockReach, Predecessor, STALE_AFTER, Token};
 
 /// The pause between two renewals of the token. Nine in a row may be late.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The milliseconds after a renewal in which no other process can take the token, even if its clock is twice as fast.
 const CERTAIN_MILLIS: u64 = STALE_AFTER.as_millis() as u64 / 2;
+/// The milliseconds for which a reader with trusted locks relies on a check. A writer whom those locks do not reach waits
+/// twice as long after it has taken the token.
+const READER_CERTAIN_MILLIS: u64 = 10;
 
-/// A handle by which a writer checks that it is still the only one. Clones share the state.
+/// A handle by which a writer checks that it is still the only one, and a reader that there is none. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Tenure(Arc<TenureState>);
 
@@ -67,33 +79,21 @@ struct TenureState {
     /// Belongs to the [`TenureGuard`], so that a handle that outlives the tenure keeps no descriptor open.
     record: Weak<OwnerRecord>,
     origin: Origin,
-    /// The domain that the token names once the tenure is settled.
-    domain: Option<LockDomain>,
+    /// Has the domain that the token names once the tenure is settled.
+    locks: LockReach,
     /// Whether the files are safe to use, and the map has no lease of another domain that an open would end.
     is_settled: AtomicBool,
-    /// Set if the tenure has begun as [`Standing::AwaitsSpace`].
-    found: OnceLock<FoundWithoutToken>,
+    /// Whom a process without a token has found: a reader, or one that has begun as [`Standing::AwaitsSpace`]. No other
+    /// writer knows of that process.
+    found_writer: OnceLock<LastWriter>,
+    /// The [`handover::log_digest`], if the tenure has begun as [`Standing::AwaitsSpace`]. On a full disk, the token's
+    /// holder writes without renewing it.
+    found_log: OnceLock<blake3::Hash>,
     standing: Mutex<Standing>,
     /// Wakes the renewing thread at the end of the tenure.
     ended: Condvar,
     /// The [`uptime_millis`] before which the token cannot have been taken. `u64::MAX` if there is no token to renew.
     certain_until: AtomicU64,
-}
-
-/// What a process has found that could not take the token. No other writer knows of that process.
-#[derive(Debug)]
-struct FoundWithoutToken {
-    tokens: Vec<String>,
-    /// The [`handover::log_digest`].
-    log: blake3::Hash,
-    /// If there were no tokens: the name of the challenge that the process has left since, and when.
-    challenge: OnceLock<(String, Instant)>,
-}
-
-impl FoundWithoutToken {
-    fn has_same_log(&self, record: &OwnerRecord) -> bool {
-        handover::log_digest(&record.base, &record.dir).is_ok_and(|log| log == self.log)
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,19 +103,22 @@ enum Standing {
     /// The disk is too full to put this token into the record. Until that succeeds, nothing may be written.
     AwaitsSpace(Token),
     Holds(Token),
+    /// The directory is open read-only.
+    Reads,
     /// Another process has taken the directory.
     Lost,
     Ended,
 }
 
 impl Tenure {
-    fn new(record: Weak<OwnerRecord>, standing: Standing, domain: Option<LockDomain>) -> Self {
+    fn new(record: Weak<OwnerRecord>, standing: Standing, locks: LockReach) -> Self {
         Self(Arc::new(TenureState {
             record,
             origin: Origin::current(),
-            domain,
-            is_settled: AtomicBool::new(standing == Standing::LocksOnly),
-            found: OnceLock::new(),
+            locks,
+            is_settled: AtomicBool::new(matches!(standing, Standing::LocksOnly | Standing::Reads)),
+            found_writer: OnceLock::new(),
+            found_log: OnceLock::new(),
             standing: Mutex::new(standing),
             ended: Condvar::new(),
             certain_until: AtomicU64::new(if standing == Standing::LocksOnly { u64::MAX } else { 0 }),
@@ -127,9 +130,16 @@ impl Tenure {
         self.0.certain_until.load(Ordering::Acquire) != u64::MAX
     }
 
-    /// Returns whether the last renewal is so recent that no other process can have taken over. Never waits.
+    /// Returns whether the last renewal is so recent that no other process can have taken over. Never waits for a mount
+    /// that is not local.
     pub fn is_certain(&self) -> bool {
-        !self.can_lapse() || uptime_millis() < self.0.certain_until.load(Ordering::Acquire)
+        if !self.can_lapse() || uptime_millis() < self.0.certain_until.load(Ordering::Acquire) {
+            return true;
+        }
+
+        // No thread renews the tenure of a reader, and on a local disk its check is a single lookup.
+        let is_reader = self.0.found_writer.get().is_some() && self.0.found_log.get().is_none();
+        is_reader && self.0.locks.is_trusted && self.confirm().is_ok()
     }
 
     /// Returns whether the directory's locks reach every process whose leases an open would end. If not, such a process
@@ -146,6 +156,22 @@ impl Tenure {
         if !was_settled {
             let _repeated_by_the_next_renewal = self.renew();
         }
+    }
+
+    /// Shows processes on other mounts that a writer without a token has the log open, even if it never writes there.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    #[doc(hidden)]
+    pub fn announce(&self) -> io::Result<()> {
+        if let Some(record) = self.0.record.upgrade()
+            && !self.can_lapse()
+        {
+            // A full disk must not prevent a start. The first write to the log has the same effect.
+            let _may_lack_space = record.withdraw_stop_marks();
+            self.confirm()?;
+        }
+        Ok(())
     }
 
     /// Checks that this process has the newest data. Asks the file system only if a renewal is overdue.
@@ -203,17 +229,19 @@ impl Tenure {
         }
         if *standing != current {
             self.0.certain_until.store(began + CERTAIN_MILLIS, Ordering::Release);
+        } else if *standing == Standing::Reads && self.0.locks.is_trusted {
+            self.0.certain_until.store(began + READER_CERTAIN_MILLIS, Ordering::Release);
         }
         Ok(*standing)
     }
 
     /// Makes the renewal in `record`, and returns the standing that follows `current`.
     fn next_standing(&self, record: &OwnerRecord, current: Standing) -> io::Result<Standing> {
-        let domain = if self.is_settled() { self.0.domain } else { None };
+        let domain = if self.is_settled() { self.0.locks.domain } else { None };
         let exchange = |names: &[String], token: Token| {
             let renewals = token.renewals.map(|count| count + 1);
             let next = Token { renewals, domain, ..token };
-            match record.exchange(names, &next) {
+            match record.try_take(names, &next) {
                 Ok(true) => Ok(Standing::Holds(next)),
                 Ok(false) => Ok(Standing::Lost),
                 // A rename that lacks space has found its source, so the token is still there.
@@ -223,54 +251,52 @@ impl Tenure {
         };
         match current {
             Standing::LocksOnly if record.exists() && !record.answer_challenge()? => Ok(Standing::Lost),
-            Standing::AwaitsSpace(token) => self.take_late(record, current, |names| exchange(names, token)),
+            Standing::AwaitsSpace(token) => self.take_late(record, |names| exchange(names, token)),
             Standing::Holds(token) => exchange(&[token.name()], token),
+            Standing::Reads => {
+                // The lookup needs no descriptor, of which the process may have none left.
+                let is_absent = self.0.locks.is_trusted && !record.exists();
+                let tokens = if is_absent { Vec::new() } else { record.tokens()? };
+                Ok(if self.has_same_writer(record, &tokens)? { current } else { Standing::Lost })
+            }
             Standing::LocksOnly | Standing::Lost | Standing::Ended => Ok(current),
         }
     }
 
     /// Tries again to `take` the token, for which the disk had no space. The tenure is lost if another process has
-    /// written meanwhile, because this process would continue the log from where it has read it. Returns `waiting` until
-    /// a challenge is old enough.
+    /// written meanwhile, because this process would continue the log from where it has read it.
     fn take_late(
         &self,
         record: &OwnerRecord,
-        waiting: Standing,
         take: impl FnOnce(&[String]) -> io::Result<Standing>,
     ) -> io::Result<Standing> {
-        let Some(found) = self.0.found.get() else { return Ok(Standing::Lost) };
-        let challenge = found.challenge.get();
-        let names = challenge.map_or(&found.tokens[..], |(name, _)| std::slice::from_ref(name));
-        if record.tokens()? != names {
+        let names = record.tokens()?;
+        if !self.has_same_writer(record, &names)? {
             return Ok(Standing::Lost);
         }
 
-        // The disk had no space for a challenge either, so a writer without a token is yet to be asked.
-        if names.is_empty() && record.may_have_log() {
-            match record.challenge() {
-                Ok(Some(name)) => _ = found.challenge.set((name, Instant::now())),
-                Ok(None) => return Ok(Standing::Lost),
-                Err(error) if is_no_space(&error) => {}
-                Err(error) => return Err(error),
-            }
-            return Ok(waiting);
-        }
-        if challenge.is_some_and(|(_, left_at)| left_at.elapsed() < STALE_AFTER) {
-            return Ok(waiting);
-        }
-
-        match take(names)? {
-            Standing::Holds(_) if !found.has_same_log(record) => Ok(Standing::Lost),
+        match take(&names)? {
+            Standing::Holds(_) if !self.has_same_log(record) => Ok(Standing::Lost),
             standing => Ok(standing),
         }
+    }
+
+    /// Returns whether no writer has come since this process, which has no token, has begun. The record has `tokens`.
+    fn has_same_writer(&self, record: &OwnerRecord, tokens: &[String]) -> io::Result<bool> {
+        let writer = record.last_writer_beyond(self.0.locks, tokens)?;
+        Ok(writer != LastWriter::Unclosed && self.0.found_writer.get() == Some(&writer))
+    }
+
+    fn has_same_log(&self, record: &OwnerRecord) -> bool {
+        handover::log_digest(&record.base, &record.dir).is_ok_and(|log| self.0.found_log.get() == Some(&log))
     }
 
     /// Ends a tenure that awaits space if the log has changed. The other writer cannot know of this process, which would
     /// go on serving old data.
     fn notice_other_writer(&self) {
-        let (Some(found), Some(record)) = (self.0.found.get(), self.0.record.upgrade()) else { return };
+        let Some(record) = self.0.record.upgrade() else { return };
         let awaits_space = |standing: &Standing| matches!(standing, Standing::AwaitsSpace(_));
-        if !awaits_space(&self.standing()) || found.has_same_log(&record) {
+        if !awaits_space(&self.standing()) || self.has_same_log(&record) {
             return;
         }
 
@@ -304,6 +330,8 @@ pub(super) struct TenureGuard {
     renewer: Option<JoinHandle<()>>,
     /// Whether the drop releases the token. If not, the token stays as a kill would leave it.
     releases: bool,
+    /// Whether only processes of this lock domain may take the released token at once.
+    has_heirs: bool,
     follows_silent_writer: bool,
 }
 
@@ -320,33 +348,67 @@ impl TenureGuard {
         request: &LockRequest,
     ) -> Result<Self, LockError> {
         let record = OwnerRecord::of(base, dir);
-        if is_trusted && !record.exists() {
-            return Ok(Self::new(record, Standing::LocksOnly, None));
-        }
 
         // The last writer may have ended before it could answer a challenge. Its successor answers in its place.
-        if is_trusted && record.is_challenged() && record.answer_challenge().map_err(LockError::Io)? {
-            return Ok(Self::new(record, Standing::LocksOnly, None));
+        if is_trusted && (!record.exists() || record.answer_challenge().map_err(LockError::Io)?) {
+            return Ok(Self::new(record, Standing::LocksOnly, LockReach { domain: None, is_trusted }));
         }
-        Self::take_token(record, mounts::lock_domain(base, dir), request)
+        Self::take_token(record, LockReach { domain: mounts::lock_domain(base, dir), is_trusted }, request)
     }
 
-    fn new(record: OwnerRecord, standing: Standing, domain: Option<LockDomain>) -> Self {
+    /// Waits until no process beyond the reach of the locks writes to `dir`, and begins the tenure of a reader. The caller
+    /// has found the locks free of writers. Changes nothing.
+    pub(super) fn begin_reading(
+        base: &BaseDir,
+        dir: &Path,
+        request: &LockRequest,
+    ) -> Result<Self, LockError> {
+        Self::begin_reading_with(OwnerRecord::of(base, dir), are_locks_trusted(base, dir), request)
+    }
+
+    fn begin_reading_with(
+        record: OwnerRecord,
+        is_trusted: bool,
+        request: &LockRequest,
+    ) -> Result<Self, LockError> {
+        let OwnerRecord { base, dir, .. } = &record;
+        let mut locks = LockReach { domain: None, is_trusted };
+        let mut tokens = Vec::new();
+
+        if !locks.is_trusted || record.exists() {
+            locks.domain = mounts::lock_domain(base, dir);
+            record.await_vacancy(locks, request, |names| {
+                tokens = names.to_vec();
+                Ok(true)
+            })?;
+        }
+
+        // Note the writer before the log is read, so that no write goes unnoticed.
+        let writer = record.last_writer_beyond(locks, &tokens).map_err(LockError::Io)?;
+        let is_cache_current =
+            Predecessor::of(&tokens, Duration::ZERO, locks) == Some(Predecessor::EndedHere);
+        if writer != LastWriter::Nobody && !is_cache_current {
+            handover::forget_cached_files(base, dir).map_err(LockError::Io)?;
+        }
+
+        let guard = Self::new(record, Standing::Reads, locks);
+        guard.tenure.0.found_writer.get_or_init(|| writer);
+        Ok(guard)
+    }
+
+    fn new(record: OwnerRecord, standing: Standing, locks: LockReach) -> Self {
         let record = Arc::new(record);
         Self {
-            tenure: Tenure::new(Arc::downgrade(&record), standing, domain),
+            tenure: Tenure::new(Arc::downgrade(&record), standing, locks),
             record,
             renewer: None,
             releases: false,
+            has_heirs: false,
             follows_silent_writer: false,
         }
     }
 
-    fn take_token(
-        record: OwnerRecord,
-        domain: Option<LockDomain>,
-        request: &LockRequest,
-    ) -> Result<Self, LockError> {
+    fn take_token(record: OwnerRecord, locks: LockReach, request: &LockRequest) -> Result<Self, LockError> {
         let holder = u128::from_le_bytes(OsFs.entropy().map_err(LockError::Io)?) as u64;
         let token = Token { holder, domain: None, renewals: Some(0) };
 
@@ -358,16 +420,11 @@ impl TenureGuard {
             }
             taken => taken,
         };
-
-        // Ask before the wait begins, in which an empty record counts as an answer.
-        if record.may_have_log() && record.tokens().map_err(LockError::Io)?.is_empty() {
-            let _repeated_by_take = record.challenge();
-        }
-        let predecessor = record.await_vacancy(domain, request, take)?;
+        let predecessor = record.await_vacancy(locks, request, take)?;
 
         let mut guard = match not_taken {
-            Some(tokens) => Self::awaiting_space(record, token, domain, tokens).map_err(LockError::Io)?,
-            None => Self::new(record, Standing::Holds(token), domain),
+            Some(tokens) => Self::awaiting_space(record, token, locks, &tokens).map_err(LockError::Io)?,
+            None => Self::new(record, Standing::Holds(token), locks),
         };
         guard.take_over_from(predecessor).map_err(LockError::Io)?;
         Ok(guard)
@@ -377,12 +434,15 @@ impl TenureGuard {
     fn awaiting_space(
         record: OwnerRecord,
         token: Token,
-        domain: Option<LockDomain>,
-        tokens: Vec<String>,
+        locks: LockReach,
+        tokens: &[String],
     ) -> io::Result<Self> {
+        let writer = record.last_writer_beyond(locks, tokens)?;
         let log = handover::log_digest(&record.base, &record.dir)?;
-        let guard = Self::new(record, Standing::AwaitsSpace(token), domain);
-        guard.tenure.0.found.get_or_init(|| FoundWithoutToken { tokens, log, challenge: OnceLock::new() });
+
+        let guard = Self::new(record, Standing::AwaitsSpace(token), locks);
+        guard.tenure.0.found_writer.get_or_init(|| writer);
+        guard.tenure.0.found_log.get_or_init(|| log);
         Ok(guard)
     }
 
@@ -399,6 +459,10 @@ impl TenureGuard {
         }
         if has_token && !matches!(predecessor, Predecessor::EndedHere | Predecessor::EndedElsewhere) {
             handover::cut_off_predecessor(base, dir, &self.tenure)?;
+        }
+
+        if !self.tenure.0.locks.is_trusted {
+            std::thread::sleep(Duration::from_millis(2 * READER_CERTAIN_MILLIS));
         }
 
         let is_settled = match predecessor {
@@ -423,16 +487,14 @@ impl TenureGuard {
         self.follows_silent_writer
     }
 
-    /// Lets the drop leave the token held if `has_heirs` returns `true`, so that a process of this lock domain gets it
+    /// Lets the drop bequeath the token if `has_heirs` returns `true`, so that a process of this lock domain gets it
     /// before any other.
     pub(super) fn bequeath_if(&mut self, has_heirs: impl FnOnce() -> bool) {
         if self.tenure.0.origin.is_ancestor() {
             return;
         }
         let names_domain = matches!(*self.tenure.standing(), Standing::Holds(Token { domain: Some(_), .. }));
-        if names_domain && has_heirs() {
-            self.releases = false;
-        }
+        self.has_heirs = names_domain && has_heirs();
     }
 }
 
@@ -449,7 +511,8 @@ impl Drop for TenureGuard {
         if let Standing::Holds(token) = *standing
             && self.releases
         {
-            let _goes_stale = self.record.exchange(&[token.name()], &Token { renewals: None, ..token });
+            let renewals = self.has_heirs.then_some(BEQUEATHED);
+            let _goes_stale = self.record.exchange(&[token.name()], &Token { renewals, ..token });
         }
         if *standing != Standing::Lost {
             *standing = Standing::Ended;
@@ -468,15 +531,22 @@ pub(super) fn is_recorded(base: &BaseDir, dir: &Path) -> bool {
     OwnerRecord::of(base, dir).exists()
 }
 
+/// Returns whether the locks of `dir` are known to keep out every writer that has no token.
+pub(super) fn are_locks_trusted(base: &BaseDir, dir: &Path) -> bool {
+    base.open_dir(dir).is_ok_and(|opened| mounts::are_locks_trusted(&opened))
+}
+
 /// Returns whether leases in the map in `dir` may be held by processes whom this mount's locks do not reach. A writer
 /// would then begin a tenure that is not [settled](Tenure::is_settled). Changes nothing.
 pub(super) fn may_have_clients_elsewhere(base: &BaseDir, dir: &Path) -> bool {
     let Ok(names) = OwnerRecord::of(base, dir).tokens() else { return true };
-    if names.iter().all(|name| token::is_challenge(name)) {
-        return !base.open_dir(dir).is_ok_and(|opened| mounts::are_locks_trusted(&opened));
+    let is_trusted = are_locks_trusted(base, dir);
+    if token::is_tokenless(&names) {
+        return !is_trusted;
     }
 
-    let predecessor = Predecessor::of(&names, Duration::ZERO, mounts::lock_domain(base, dir));
+    let locks = LockReach { domain: mounts::lock_domain(base, dir), is_trusted };
+    let predecessor = Predecessor::of(&names, Duration::ZERO, locks);
     !matches!(predecessor, Some(Predecessor::EndedHere | Predecessor::GoneHere))
 }
 
@@ -495,21 +565,6 @@ pub(super) fn was_written_elsewhere(base: &BaseDir, dir: &Path) -> bool {
 /// Returns whether a process on another mount has the token of `dir`. That process may have been killed.
 pub(super) fn is_held_elsewhere(base: &BaseDir, dir: &Path) -> bool {
     token_of_other_domain(base, dir).is_some_and(|token| token.renewals.is_some())
-}
-
-/// Waits until no process beyond the reach of the locks writes to `dir`. The caller only reads, and has found the locks
-/// free of writers. Changes nothing.
-pub(super) fn await_no_writer(base: &BaseDir, dir: &Path, request: &LockRequest) -> Result<(), LockError> {
-    let record = OwnerRecord::of(base, dir);
-    if !record.exists() {
-        return Ok(());
-    }
-
-    let predecessor = record.await_vacancy(mounts::lock_domain(base, dir), request, |_| Ok(true))?;
-    if predecessor != Predecessor::EndedHere {
-        handover::forget_cached_files(base, dir).map_err(LockError::Io)?;
-    }
-    Ok(())
 }
 
 /// Returns the milliseconds since the system's start, including its sleep.

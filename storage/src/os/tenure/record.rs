@@ -10,19 +10,37 @@ use raftmap_process::fork::PerProcess;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, mkdirat, renameat, statat};
 use rustix::io::Errno;
 
-use super::token::{self, LockDomain, Predecessor, STALE_AFTER, Token};
+use super::handover::open_uncached;
+use super::token::{self, LockReach, Predecessor, STALE_AFTER, Token};
+use crate::error::AdvisedIoError;
 use crate::fs::{Fs, LOCK, LockError};
+use crate::lsn::Lsn;
 use crate::names::OWNER_RECORD_DIR;
 use crate::node_file::NODE_FILE_NAME;
 use crate::os::base::BaseDir;
 use crate::os::lock::{LockRequest, read_holder_pid};
+use crate::os::mounts::SINGLE_MOUNT_VARIABLE;
 use crate::os::{OsFs, owner};
+use crate::stop_mark;
 
 /// The pause between two looks at a token that is held.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The tokens that this process has last found stale. A command may read a directory in several steps, and waits once.
 static KNOWN_STALE: PerProcess<Mutex<Vec<String>>> = PerProcess::new();
+
+/// What the last writer of a directory has left. This changes before a later writer acknowledges anything.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum LastWriter {
+    /// There is no token, and either no log or no writer beyond the reach of the locks.
+    Nobody,
+    /// It had no token, and has closed the log at this LSN.
+    Closed(Lsn),
+    /// It has no token, and has not closed the log: it runs, or was killed.
+    Unclosed,
+    /// It has left these tokens.
+    Tokens(Vec<String>),
+}
 
 /// The record of one data directory, which need not exist.
 #[derive(Debug)]
@@ -59,11 +77,11 @@ impl OwnerRecord {
 
     /// Waits until no writer seems to run, and `take` has returned `true` for the tokens that are there.
     ///
-    /// The timeout of `request` applies only once a writer has shown itself. So however short the timeout is, an open
-    /// succeeds after a kill.
+    /// The timeout of `request` applies only once a writer has shown itself, or may run without a token. So however
+    /// short the timeout is, an open succeeds after the kill of a token's holder.
     pub(super) fn await_vacancy(
         &self,
-        domain: Option<LockDomain>,
+        locks: LockReach,
         request: &LockRequest,
         mut take: impl FnMut(&[String]) -> io::Result<bool>,
     ) -> Result<Predecessor, LockError> {
@@ -71,15 +89,18 @@ impl OwnerRecord {
         let mut names = self.tokens().map_err(LockError::Io)?;
         let mut seen_since = Instant::now();
         let mut has_met_writer = false;
+        let mut has_logged = false;
 
         loop {
             let unchanged_for = if *known_stale() == names { STALE_AFTER } else { seen_since.elapsed() };
             let current = self.tokens().map_err(LockError::Io)?;
-            if current != names {
+            let is_unclosed =
+                self.last_writer_beyond(locks, &current).map_err(LockError::Io)? == LastWriter::Unclosed;
+            if current != names || is_unclosed {
                 names = current;
                 seen_since = Instant::now();
                 has_met_writer = true;
-            } else if let Some(predecessor) = Predecessor::of(&names, unchanged_for, domain) {
+            } else if let Some(predecessor) = Predecessor::of(&names, unchanged_for, locks) {
                 if predecessor == Predecessor::Silent {
                     known_stale().clone_from(&names);
                 }
@@ -90,14 +111,63 @@ impl OwnerRecord {
             }
 
             if request.is_cancelled() || (has_met_writer && request.is_overdue()) {
-                let pid = read_holder_pid(&self.base, &self.dir.join(LOCK));
-                return Err(LockError::Held { pid: pid.filter(|pid| *pid != std::process::id()) });
+                return Err(if is_unclosed { unclosed_error() } else { self.held_error() });
+            }
+            if !has_logged {
+                has_logged = true;
+                tracing::info!(
+                    target: "raftmap_storage::os::tenure::record",
+                    "the last writer has not closed the directory, and this mount's locks cannot show that it has ended; \
+                     waiting for it"
+                );
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Returns whether the directory may have a log, and so perhaps a writer that relies on its locks alone.
+    fn held_error(&self) -> LockError {
+        let pid = read_holder_pid(&self.base, &self.dir.join(LOCK));
+        LockError::Held { pid: pid.filter(|pid| *pid != std::process::id()) }
+    }
+
+    /// Returns what the last writer has left, given the record's `tokens`. Without a token, this reads the log's end.
+    fn last_writer(&self, tokens: &[String]) -> io::Result<LastWriter> {
+        if !token::is_tokenless(tokens) {
+            return Ok(LastWriter::Tokens(tokens.to_vec()));
+        }
+        let names = self.base.list(&self.dir)?;
+        if !names.iter().any(|name| name == NODE_FILE_NAME) {
+            return Ok(LastWriter::Nobody);
+        }
+
+        let open = |name: &str| open_uncached(&self.base, &self.dir.join(name));
+        for (disk, end) in names.iter().filter_map(|name| stop_mark::parse_file_name(name)) {
+            if stop_mark::is_at_end(disk, end, open)? {
+                return Ok(LastWriter::Closed(end));
+            }
+        }
+        Ok(LastWriter::Unclosed)
+    }
+
+    /// Does the work of [`Self::last_writer`], but ignores the writers whom `locks` keep out.
+    pub(super) fn last_writer_beyond(&self, locks: LockReach, tokens: &[String]) -> io::Result<LastWriter> {
+        if locks.is_trusted && token::is_tokenless(tokens) {
+            return Ok(LastWriter::Nobody);
+        }
+        self.last_writer(tokens)
+    }
+
+    /// Makes the last writer count as [`LastWriter::Unclosed`] until the next close.
+    pub(super) fn withdraw_stop_marks(&self) -> io::Result<()> {
+        for name in self.base.list(&self.dir)? {
+            if let Some(withdrawn) = stop_mark::withdrawn(&name) {
+                renameat(self.base.fd(), self.dir.join(name), self.base.fd(), self.dir.join(withdrawn))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the directory may have a log, and so perhaps leases.
     pub(super) fn may_have_log(&self) -> bool {
         let found = statat(self.base.fd(), self.dir.join(NODE_FILE_NAME), AtFlags::empty());
         !matches!(found, Err(Errno::NOENT))
@@ -109,11 +179,6 @@ impl OwnerRecord {
         let number = u128::from_le_bytes(OsFs.entropy()?) as u64;
         let name = token::challenge_name(number);
         Ok(self.create(number, &name)?.then_some(name))
-    }
-
-    /// Returns whether the record holds a challenge, and nothing else.
-    pub(super) fn is_challenged(&self) -> bool {
-        matches!(self.tokens().as_deref(), Ok([name]) if token::is_challenge(name))
     }
 
     /// Removes a challenge, which shows its author that this writer runs. Returns `false` if the record has a real token.
@@ -130,9 +195,13 @@ impl OwnerRecord {
 
     /// Replaces the tokens `names` by a newcomer's `token`. Returns `false` if a writer has shown itself.
     pub(super) fn try_take(&self, names: &[String], token: &Token) -> io::Result<bool> {
-        // The record is empty again whenever a local writer has answered a challenge, whoever has left it.
-        if names.is_empty() && self.may_have_log() {
-            self.challenge()?;
+        if names.is_empty() {
+            let Some(challenge) = self.challenge()? else { return Ok(false) };
+            return self.try_take(&[challenge], token);
+        }
+
+        // A writer without a token has either written before this look, or removes the challenge after its write.
+        if self.last_writer(names)? == LastWriter::Unclosed {
             return Ok(false);
         }
         self.exchange(names, token)
@@ -140,9 +209,7 @@ impl OwnerRecord {
 
     /// Replaces the tokens `names` by `token`. Returns `false` if they are no longer what the record holds.
     pub(super) fn exchange(&self, names: &[String], token: &Token) -> io::Result<bool> {
-        let Some((first, others)) = names.split_first() else {
-            return self.create(token.holder, &token.name());
-        };
+        let Some((first, others)) = names.split_first() else { return Ok(false) };
         for other in others {
             match self.base.remove(&self.folder.join(other)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -193,4 +260,13 @@ impl OwnerRecord {
         }
         published
     }
+}
+
+/// Returns the refusal of a directory whose last writer is [`LastWriter::Unclosed`].
+fn unclosed_error() -> LockError {
+    LockError::Io(io::Error::other(AdvisedIoError(format!(
+        "it is in use by a process on another mount of the volume, or that process has ended without closing it, and the \
+         locks of this mount cannot tell which; close it there, or after a crash open it there for writing and close it; \
+         if you are sure that no process has it open, you can instead do that here with {SINGLE_MOUNT_VARIABLE}=1"
+    ))))
 }

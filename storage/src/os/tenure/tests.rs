@@ -5,6 +5,8 @@ use std::fs;
 use super::*;
 use crate::fs::{DirectoryLockMode, File};
 use crate::os::PinnedDirFs;
+use crate::types::{ClusterId, NodeId};
+use crate::{DataDirIdentity, Wal, WalOptions};
 
 const SEGMENT: &str = "seg-0000000000000001.wal";
 
@@ -12,14 +14,38 @@ fn request() -> LockRequest {
     LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO))
 }
 
-fn take(dir: &Path, domain: u64) -> Result<TenureGuard, LockError> {
-    TenureGuard::take_token(OwnerRecord::of(&BaseDir::CURRENT, dir), LockDomain::new(domain), &request())
+fn untrusted(domain: u64) -> LockReach {
+    LockReach { domain: token::LockDomain::new(domain), is_trusted: false }
 }
 
-fn directory_with_log() -> tempfile::TempDir {
+fn take(dir: &Path, domain: u64) -> Result<TenureGuard, LockError> {
+    TenureGuard::take_token(OwnerRecord::of(&BaseDir::CURRENT, dir), untrusted(domain), &request())
+}
+
+/// Opens the log in `dir` as a writer on the local disk.
+fn open_log(dir: &Path) -> (Wal<PinnedDirFs>, Tenure) {
+    let fs = PinnedDirFs::new(dir);
+    let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+    let options = WalOptions { segment_bytes: 8192, payload_max: 1024, spares: 1, batch_bytes: 1 << 20 };
+    let (wal, _) = crate::open(fs.clone(), dir, identity, options).unwrap();
+    (wal, fs.tenure().unwrap())
+}
+
+fn directory_with_closed_log() -> tempfile::TempDir {
     let temp = tempfile::tempdir().unwrap();
-    fs::write(temp.path().join(crate::node_file::NODE_FILE_NAME), "").unwrap();
+    open_log(temp.path()).0.close().unwrap();
     temp
+}
+
+/// Begins the tenure of a read-only open on a mount whose locks are not trusted.
+fn read_elsewhere(dir: &Path) -> Result<TenureGuard, LockError> {
+    TenureGuard::begin_reading_with(OwnerRecord::of(&BaseDir::CURRENT, dir), false, &request())
+}
+
+#[track_caller]
+fn assert_unclosed(attempt: Result<TenureGuard, LockError>) {
+    let Err(LockError::Io(error)) = attempt else { panic!("{attempt:?}") };
+    assert!(error.to_string().contains("RAFTMAP_SINGLE_MOUNT=1"), "{error}");
 }
 
 fn tokens(dir: &Path) -> Vec<String> {
@@ -107,7 +133,7 @@ fn a_copy_with_no_token_or_with_several_is_read_and_taken() {
         for name in names {
             fs::write(folder.join(name), "").unwrap();
         }
-        await_no_writer(&BaseDir::CURRENT, temp.path(), &request()).unwrap();
+        TenureGuard::begin_reading(&BaseDir::CURRENT, temp.path(), &request()).unwrap();
         assert_eq!(tokens(temp.path()), names);
         drop(take(temp.path(), 1).unwrap());
         assert_eq!(tokens(temp.path()).len(), 1);
@@ -126,7 +152,7 @@ fn a_process_that_found_no_space_for_its_token_writes_only_if_no_other_has_writt
         let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
         let found = record.tokens().unwrap();
         let token = Token { holder: 1, domain: None, renewals: Some(0) };
-        let late = TenureGuard::awaiting_space(record, token, None, found).unwrap();
+        let late = TenureGuard::awaiting_space(record, token, untrusted(0), &found).unwrap();
 
         if was_written {
             fs::write(dir.join(SEGMENT), "new").unwrap();
@@ -141,7 +167,7 @@ fn a_process_without_space_for_its_token_stops_once_another_writes() {
     fs::write(temp.path().join(SEGMENT), "old").unwrap();
     let record = OwnerRecord::of(&BaseDir::CURRENT, temp.path());
     let token = Token { holder: 1, domain: None, renewals: Some(0) };
-    let late = TenureGuard::awaiting_space(record, token, None, Vec::new()).unwrap();
+    let late = TenureGuard::awaiting_space(record, token, untrusted(0), &[]).unwrap();
 
     late.tenure.notice_other_writer();
     assert_eq!(*late.tenure.standing(), Standing::AwaitsSpace(token));
@@ -151,30 +177,36 @@ fn a_process_without_space_for_its_token_stops_once_another_writes() {
 }
 
 #[test]
-fn a_writer_without_a_token_keeps_a_newcomer_out_by_answering_its_challenge() {
-    let temp = directory_with_log();
+fn a_log_without_a_token_is_refused_elsewhere_until_its_writer_has_closed_it() {
+    let temp = directory_with_closed_log();
     let dir = temp.path();
-    let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
+    let assert_refused = || {
+        assert_unclosed(take(dir, 2));
+        assert_unclosed(read_elsewhere(dir));
+        assert!(!is_recorded(&BaseDir::CURRENT, dir));
+    };
 
-    std::thread::scope(|scope| {
-        let second = scope.spawn(|| take(dir, 2));
-        while !second.is_finished() {
-            first.tenure.confirm().unwrap();
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        assert!(matches!(second.join().unwrap(), Err(LockError::Held { .. })));
-    });
-    first.tenure.check_write().unwrap();
-    assert!(!is_recorded(&BaseDir::CURRENT, dir));
+    let (idle, tenure) = open_log(dir);
+    tenure.announce().unwrap();
+    assert_refused();
+    tenure.check_write().unwrap();
+
+    // After a kill, only the local disk can tell that the writer is gone.
+    drop(idle);
+    assert_refused();
+    open_log(dir).0.close().unwrap();
+    read_elsewhere(dir).unwrap();
+    assert!(!take(dir, 2).unwrap().follows_silent_writer());
 }
 
 #[test]
-fn a_writer_that_answers_keeps_any_number_of_newcomers_out() {
-    let temp = directory_with_log();
+fn a_writer_that_opens_after_the_look_of_any_number_of_newcomers_keeps_them_out() {
+    let temp = directory_with_closed_log();
     let dir = temp.path();
-    let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
+    let (_open, tenure) = open_log(dir);
+    tenure.announce().unwrap();
 
-    // Each newcomer has seen an empty record, into which the others' challenges come and go.
+    // Each newcomer has seen a closed log and an empty record, into which the others' challenges come and go.
     let is_taken_by = |holder| {
         let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
         let token = Token { holder, domain: None, renewals: Some(0) };
@@ -183,35 +215,55 @@ fn a_writer_that_answers_keeps_any_number_of_newcomers_out() {
     std::thread::scope(|scope| {
         let newcomers = [1, 2, 3, 4].map(|holder| scope.spawn(move || is_taken_by(holder)));
         while !newcomers.iter().all(|newcomer| newcomer.is_finished()) {
-            first.tenure.confirm().unwrap();
+            tenure.confirm().unwrap();
         }
         assert_eq!(newcomers.map(|newcomer| newcomer.join().unwrap()), [false; 4]);
     });
-    first.tenure.check_write().unwrap();
+    tenure.check_write().unwrap();
 }
 
 #[test]
-fn a_process_that_found_no_space_for_a_challenge_leaves_one_before_it_writes() {
-    let temp = directory_with_log();
-    let dir = temp.path();
-    let first = TenureGuard::begin(&BaseDir::CURRENT, dir, true, &request()).unwrap();
+fn a_process_that_found_no_space_for_its_token_yields_to_a_local_writer() {
+    let temp = directory_with_closed_log();
     let token = Token { holder: 1, domain: None, renewals: Some(0) };
-    let record = OwnerRecord::of(&BaseDir::CURRENT, dir);
-    let late = TenureGuard::awaiting_space(record, token, None, Vec::new()).unwrap();
+    let record = OwnerRecord::of(&BaseDir::CURRENT, temp.path());
+    let late = TenureGuard::awaiting_space(record, token, untrusted(0), &[]).unwrap();
 
-    for _before_and_after_the_challenge in 0..2 {
-        assert_eq!(late.tenure.check_write().unwrap_err().kind(), io::ErrorKind::StorageFull);
-    }
-    first.tenure.check_write().unwrap();
-    assert_eq!(late.tenure.check_write().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+    let (_open, tenure) = open_log(temp.path());
+    tenure.announce().unwrap();
+    assert_eq!(late.tenure.check().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+    tenure.check_write().unwrap();
 }
 
 #[test]
 fn a_local_writer_answers_the_challenge_to_its_predecessor() {
-    let temp = directory_with_log();
+    let temp = tempfile::tempdir().unwrap();
+    drop(open_log(temp.path()));
     OwnerRecord::of(&BaseDir::CURRENT, temp.path()).challenge().unwrap();
     let _next = TenureGuard::begin(&BaseDir::CURRENT, temp.path(), true, &request()).unwrap();
     assert!(!is_recorded(&BaseDir::CURRENT, temp.path()));
+}
+
+#[test]
+fn a_reader_stops_once_a_writer_that_its_locks_do_not_reach_has_opened_the_log() {
+    let temp = directory_with_closed_log();
+    let dir = temp.path();
+    let read_locally = || TenureGuard::begin_reading(&BaseDir::CURRENT, dir, &request()).unwrap();
+
+    let reader = read_elsewhere(dir).unwrap();
+    reader.tenure.check().unwrap();
+    let (mut wal, tenure) = open_log(dir);
+    tenure.announce().unwrap();
+    assert!(reader.tenure.check().is_err());
+    wal.close().unwrap();
+    drop(wal);
+
+    for _without_and_with_a_token in 0..2 {
+        let readers = [read_locally(), read_elsewhere(dir).unwrap()];
+        assert!(readers.iter().all(|reader| reader.tenure.check().is_ok()));
+        drop(take(dir, 2).unwrap());
+        assert!(readers.iter().all(|reader| !reader.tenure.is_certain() && reader.tenure.check().is_err()));
+    }
 }
 
 /// On a full disk, its successor cannot copy the files away.
@@ -224,8 +276,25 @@ fn a_writer_without_a_token_notices_its_successor_before_it_writes() {
     assert!(first.tenure.check_write().is_err());
 }
 
+/// A clone of the machine has the same domain, and a mount that only pretends to lock leaves the locks free.
 #[test]
-fn a_running_writer_of_the_same_domain_loses_its_files_where_the_locks_only_pretend() {
+fn a_running_writer_of_the_same_domain_keeps_a_newcomer_out() {
+    let temp = tempfile::tempdir().unwrap();
+    let first = take(temp.path(), 1).unwrap();
+
+    std::thread::scope(|scope| {
+        let second = scope.spawn(|| take(temp.path(), 1));
+        while !second.is_finished() {
+            first.tenure.confirm().unwrap();
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        assert!(matches!(second.join().unwrap(), Err(LockError::Held { .. })));
+    });
+    first.tenure.confirm().unwrap();
+}
+
+#[test]
+fn a_running_writer_of_the_same_domain_loses_its_files_where_the_locks_are_wrongly_trusted() {
     let temp = tempfile::tempdir().unwrap();
     let segment = temp.path().join(SEGMENT);
     fs::write(&segment, "old").unwrap();
@@ -233,7 +302,9 @@ fn a_running_writer_of_the_same_domain_loses_its_files_where_the_locks_only_pret
     let file = OsFs.open(&segment, true).unwrap();
 
     let _between_two_renewals = first.tenure.standing();
-    let _second = take(temp.path(), 1).unwrap();
+    let record = OwnerRecord::of(&BaseDir::CURRENT, temp.path());
+    let trusted = LockReach { is_trusted: true, ..untrusted(1) };
+    let _second = TenureGuard::take_token(record, trusted, &request()).unwrap();
     file.write_at(b"bad", 0).unwrap();
     assert_eq!(fs::read(&segment).unwrap(), b"old");
 }
