@@ -129,6 +129,7 @@ fn spawn_writer(clerk: Clerk, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<
 async fn check_renewal_during_writes(running: u64) -> TestResult {
     let (cluster, other) = (CertifiedCluster::new(2)?, 3 - running);
     let (member, old) = (cluster.start_follower(running).await, cluster.start(other).await);
+    old.node.init_cluster(DEADLINE).await?;
     member.wait_ready().await;
     let stop = Arc::new(AtomicBool::new(false));
     let writes = spawn_writer(member.clone(), stop.clone());
@@ -169,6 +170,7 @@ async fn a_member_accepts_with_its_renewed_certificate_while_writes_go_on() -> T
 async fn reloading_an_unsuitable_certificate_changes_nothing() -> TestResult {
     let cluster = CertifiedCluster::new(2)?;
     let (one, two) = (cluster.start(1).await, cluster.start(2).await);
+    one.node.init_cluster(DEADLINE).await?;
     one.wait_ready().await;
     cluster.copy_secrets(&["cert.pem"], "node-2", "node-1")?;
     let refused = one.node.reload_identity().await.expect_err("its key is another's");
@@ -185,6 +187,7 @@ async fn reloading_an_unsuitable_certificate_changes_nothing() -> TestResult {
 async fn the_certificate_authority_is_rotated_during_writes() -> TestResult {
     let cluster = CertifiedCluster::new(3)?;
     let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start(3).await];
+    nodes[0].node.init_cluster(DEADLINE).await?;
     nodes[0].wait_ready().await;
     let (stop, old_app) = (Arc::new(AtomicBool::new(false)), cluster.client("app")?);
     old_app.put("client", "old").await?;
@@ -241,6 +244,7 @@ async fn the_certificate_authority_is_rotated_during_writes() -> TestResult {
 async fn a_revoked_key_opens_no_connection_and_its_open_connections_are_closed() -> TestResult {
     let cluster = CertifiedCluster::new(3)?;
     let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start_follower(3).await];
+    nodes[0].node.init_cluster(DEADLINE).await?;
     for node in &nodes {
         node.wait_ready().await;
     }
@@ -336,6 +340,7 @@ async fn waiting_calls_end_when_their_certificate_is_refused() -> TestResult {
 async fn a_member_with_a_renewed_certificate_calls_the_leader_on_a_new_connection() -> TestResult {
     let cluster = CertifiedCluster::new(2)?;
     let (leader, follower) = (cluster.start(1).await, cluster.start_follower(2).await);
+    leader.node.init_cluster(DEADLINE).await?;
     let connections = async || {
         eventually("node 1 to lead", async || leader.node.leader() == Some(1)).await;
         follower.put("connected", "yes").await.unwrap();
@@ -353,6 +358,7 @@ async fn a_member_with_a_renewed_certificate_calls_the_leader_on_a_new_connectio
 async fn a_revoked_key_is_still_refused_after_a_restart() -> TestResult {
     let cluster = CertifiedCluster::new(2)?;
     let nodes = [cluster.start(1).await, cluster.start(2).await];
+    nodes[0].node.init_cluster(DEADLINE).await?;
     cluster.client("app")?.put("connected", "app").await?;
     let leaked = raftmap::net::identity::show(&cluster.secret_path("app"))?;
     nodes[0].revoke_key(leaked.fingerprint.0).await?;
@@ -421,6 +427,7 @@ fn change_over(cluster: &CertifiedCluster, id: u64, to_secret: bool) -> TestResu
 async fn members_change_to_the_secret_rotate_it_and_change_back_during_writes() -> TestResult {
     let cluster = CertifiedCluster::new(3)?;
     let members = [cluster.start_follower(1).await, cluster.start(2).await, cluster.start(3).await];
+    members[1].node.init_cluster(DEADLINE).await?;
     members[0].wait_ready().await;
     let stop = Arc::new(AtomicBool::new(false));
     let writes = spawn_writer(members[0].clone(), stop.clone());
