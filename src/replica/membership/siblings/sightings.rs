@@ -181,8 +181,11 @@ impl Siblings {
         let is_obsolete = |earlier: &Sighting| is_sighting || their_cluster != Some(earlier.cluster);
         self.sightings.forget_process_if(contact, is_obsolete);
 
-        // Only a cluster that was restored independently of this one is recorded.
-        let Some(cluster) = admission.separately_restored_cluster_id(contact) else { return };
+        // Only a cluster that was restored independently of this one is recorded, and an unrelated one at a listed address.
+        let unrelated = || admission.unrelated_cluster_id(contact).filter(|_| is_sighting);
+        let Some(cluster) = admission.separately_restored_cluster_id(contact).or_else(unrelated) else {
+            return;
+        };
         match &contact.dialled_address {
             Some(address) if is_sighting => self.record_sighting(address, cluster, contact, admission, now),
             // This node has dialled, so the peer is no caller. But an answer at this address does not count.
@@ -278,7 +281,12 @@ impl Siblings {
         }
 
         let cluster = sighting.cluster;
-        let description = format!("node {id} at {address} was restored too, as cluster {cluster}");
+        let description = match sighting.relation {
+            Relation::NeverRestored => format!("node {id} at {address} runs another cluster, {cluster}"),
+            Relation::Sibling(_) | Relation::OtherParent => {
+                format!("node {id} at {address} was restored too, as cluster {cluster}")
+            }
+        };
         Some(Conflict { verdict, description })
     }
 }

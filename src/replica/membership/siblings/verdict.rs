@@ -92,6 +92,9 @@ pub(super) fn judge(ours: RestoredNode, other: Relation, dials_us: DialsUs) -> V
         // Clusters that were restored from different originals cannot be ranked.
         Relation::OtherParent if dials_us == DialsUs::Now && !ours.has_writes() => Verdict::AwaitOperator,
         Relation::OtherParent => Verdict::Serve,
+        // Clients that list the same addresses would reach both clusters.
+        Relation::NeverRestored if ours.has_writes() => Verdict::Serve,
+        Relation::NeverRestored => Verdict::AwaitOperator,
     }
 }
 
@@ -131,13 +134,15 @@ fn judge_higher_sibling(ours: RestoredNode, theirs: RestoredNode, dials_us: Dial
     Verdict::Stop(Stop::GiveWay)
 }
 
-/// What a separately restored cluster is to this node's cluster.
+/// What another cluster is to this node's cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Relation {
     /// The cluster is a sibling, and this node of it has described its restore.
     Sibling(RestoredNode),
     /// The cluster has another parent or era.
     OtherParent,
+    /// The cluster was not restored, and is not the one that this cluster was restored from.
+    NeverRestored,
 }
 
 impl Relation {
@@ -145,7 +150,7 @@ impl Relation {
     pub(super) fn is_sibling_that_may_have_acknowledged_writes(&self) -> bool {
         match self {
             Self::Sibling(node) => node.may_have_acknowledged_writes(),
-            Self::OtherParent => false,
+            Self::OtherParent | Self::NeverRestored => false,
         }
     }
 }
@@ -177,12 +182,22 @@ impl PeerAdmission {
         if is_our_cluster || is_our_parent || is_our_child { None } else { Some(their_id) }
     }
 
-    /// Returns the relation to a peer whose cluster was restored separately.
+    /// Returns the peer's cluster id if that cluster was never restored, and is not the original of this node's restore.
+    pub(super) fn unrelated_cluster_id(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
+        let ours = &self.log.newest;
+        let is_peer_restored =
+            contact.extension().parent_id.is_some() || contact.hello().restored_info().is_some();
+        let is_related = |id| [ours.cluster_id(), ours.restored_from_cluster_id()].contains(&Some(id));
+        contact.handshake.cluster_id().filter(|id| ours.era > 0 && !is_peer_restored && !is_related(*id))
+    }
+
+    /// Returns the relation to a peer whose cluster was restored separately, or is unrelated.
     pub(super) fn relation_to(&self, contact: &PeerHandshake) -> Relation {
         match contact.hello().restored_info() {
             Some(info) if self.has_same_parent(contact) => {
                 Relation::Sibling(RestoredNode { id: contact.id, info })
             }
+            None if self.unrelated_cluster_id(contact).is_some() => Relation::NeverRestored,
             Some(_) | None => Relation::OtherParent,
         }
     }

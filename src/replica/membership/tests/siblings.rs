@@ -226,6 +226,14 @@ fn a_restored_node_keeps_waiting_for_a_sibling_that_has_fallen_silent() {
 }
 
 #[test]
+fn a_restored_node_without_writes_does_not_serve_while_an_unrelated_cluster_runs_at_its_addresses() {
+    let of = |cluster| NodeSetup::with_snapshot(1, configuration_with_disks(cluster, &[(1, 1)]));
+    check_outcomes(&restored_node(2, 5), &of(CLUSTER_B), [Serves, Waits, Waits]);
+    check_outcomes(&with_own_writes(restored_node(2, 5)), &of(CLUSTER_B), [Serves, Serves, Serves]);
+    check_outcomes(&restored_node(2, 5), &of(CLUSTER_A), [Serves, Serves, Serves]);
+}
+
+#[test]
 fn a_restored_node_with_writes_keeps_serving_beside_an_unrelated_restored_cluster() {
     let of = |parent, era| {
         let mut setup = with_own_writes(restored_node(1, 5));

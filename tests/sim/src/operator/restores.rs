@@ -321,13 +321,16 @@ impl World {
             && dialled.keys().any(|other| callers.contains(other) && self.are_siblings(id, *other))
     }
 
-    /// Whether the node is a restored sole voter with another restored cluster at a listed address. Such a node may wait for
+    /// Whether the node is a restored sole voter with another cluster than its parent at a listed address. Such a node may wait for
     /// ever.
     pub(super) fn lists_restored_cluster(&self, node_index: usize) -> bool {
         let is_restored = |other: usize| {
             let configuration = self.nodes[other].configuration.as_ref();
+            let parent =
+                self.nodes[node_index].configuration.as_ref().and_then(|it| it.restored_from_cluster_id());
+            let is_unrelated = self.cluster_of(other).is_some_and(|id| Some(id) != parent);
             self.cluster_of(other) != self.cluster_of(node_index)
-                && configuration.is_some_and(|it| it.era > 0)
+                && (is_unrelated || configuration.is_some_and(|it| it.era > 0))
         };
         self.is_restored_sole_voter(node_index)
             && self.machines_listed_by(node_index).into_iter().any(is_restored)
