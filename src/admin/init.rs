@@ -287,7 +287,7 @@ impl ClusterInitRun<'_> {
 
     /// Returns whether the cluster with this id serves at `addresses`. `listed` is the number of initial members.
     async fn is_serving(
-        &self,
+        &mut self,
         cluster_id: ClusterUuid,
         addresses: &[Address],
         listed: usize,
@@ -295,7 +295,10 @@ impl ClusterInitRun<'_> {
         let addresses = Vec::from_iter(addresses.iter().map(|address| self.route_to(address).clone()));
         let clerk =
             Clerk::connect_pinned(&addresses, self.options, cluster_id)?.with_deadline(self.request_timeout);
-        if clerk.read_index().await.is_err() {
+        if let Err(error) = clerk.read_index().await {
+            if let Error::NotReady { why } = error {
+                self.waits_for = why;
+            }
             return Ok(false);
         }
 

@@ -131,7 +131,9 @@ fn step_for_existing_cluster(answers: &[Answer<'_>], cluster_id: Option<ClusterU
     }
 
     let id = first_in_state(answers, BootstrapState::HasLog)?;
-    Some(InitStep::AwaitCluster(format!("the cluster of node {id} to elect a leader and commit its id")))
+    Some(InitStep::AwaitCluster(format!(
+        "the cluster of node {id} to elect a leader and commit its id, for which old data needs all its voters"
+    )))
 }
 
 /// Checks that no node was started to bootstrap by itself, or to stay without a vote.

@@ -133,7 +133,7 @@ pub enum PeerNote {
     Health(MemberHealth),
     /// What the sender, a leader, knows of each member's data directory. Needs protocol 7.
     Witnessed(
-        #[serde(deserialize_with = "codec::deserialize_at_most::<MEMBERS_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<{ 2 * MEMBERS_MAX }, _, _>")]
         Vec<(Incarnation, Witnessed)>,
     ),
 }

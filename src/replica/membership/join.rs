@@ -328,6 +328,15 @@ impl Membership {
             return None;
         }
 
+        if self.quarantine.is_some() {
+            return Some(format!(
+                "node {} has moved its files to {}/damaged, and waits for a leader to rebuild it, but reaches no member: start \
+                 them, and check their addresses; if they are lost for good, restore from that folder with `raftmap::restore`",
+                self.node_id(),
+                self.dir
+            ));
+        }
+
         Some(format!(
             "node {} has no log, and waits for `init_cluster` (or `admin::init`) or for a leader, but {}: start those \
              members, or check their addresses and that UDP passes",

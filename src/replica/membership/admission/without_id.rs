@@ -186,8 +186,9 @@ fn has_unlisted_foreign_log(configuration: &Configuration, theirs: &MemberHello)
 fn second_cluster_message(theirs: &MemberHello) -> String {
     let peer = theirs.node;
     format!(
-        "node {peer} on disk {} has a log that is not of this cluster: it was started with an empty directory and \
-         bootstrapped another cluster; stop it, then start it with its volume, or with a new directory and `NodeOptions::join`",
+        "node {peer} on disk {} has a log that is not of this cluster: it was removed before the cluster had an \
+         id, or was started with an empty directory and bootstrapped another cluster; stop it, then start it with its volume, or \
+         with a new directory and `NodeOptions::join`",
         DiskIdPrefix::of(theirs.disk)
     )
 }

@@ -178,7 +178,8 @@ impl WaitReason {
     fn unanswered(own: NodeId, addresses: &[&str]) -> Self {
         let message = format!(
             "node {own} was restored, and does not serve until a node answers at {}, where the same backup may have been \
-             restored: start the members there; if one is permanently lost, restart node {own} without that address in its list",
+             restored: start the members there, with the same secret; if one is permanently lost, restart node {own} without that \
+             address in its list",
             addresses.join(", ")
         );
         Self { wait: SiblingWait::Answers, message }
