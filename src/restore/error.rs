@@ -73,11 +73,11 @@ pub enum RestoreError {
     /// Two sources hold different histories: they differ at one index and term, or the newest log lacks an entry that the
     /// other source knew to be committed.
     ///
-    /// A single directory can also hold two histories. That happens to a fenced node if the leader of the conflicting history
-    /// has left a snapshot in the node's directory.
+    /// A single directory can also hold two histories, if the leader of the conflicting history has left a snapshot in it.
+    /// That snapshot is passed over if the directory is fenced, and its log is intact.
     #[error(
         "{} and {} hold different histories at entry {index}, so they are from different clusters, or from copies that diverged: \
-         keep both, inspect each separately, and use the sources of only one",
+         keep both, and restore or export each alone",
         one.display(), other.display()
     )]
     #[non_exhaustive]
@@ -88,6 +88,21 @@ pub enum RestoreError {
         other: PathBuf,
         /// An index at which they differ.
         index: u64,
+    },
+    /// A newer source would replace the writes of an older one, and nothing shows that it contains them. That is so if the
+    /// two have no entry in common, and either the older is a backup of release 0.8.0 or earlier, or too many elections
+    /// lie between them.
+    #[error(
+        "{} cannot be compared with the newer {}, and has writes that the newer lacks if a data directory was ever put back \
+         from a copy: if none was, leave the older out; otherwise keep both, and restore or export each alone",
+        older.display(), newer.display()
+    )]
+    #[non_exhaustive]
+    Incomparable {
+        /// The source that would be replaced.
+        older: PathBuf,
+        /// The source that would replace it.
+        newer: PathBuf,
     },
     /// A source without a cluster id would decide the result, and nothing shows that it belongs to the cluster of the others.
     #[error(

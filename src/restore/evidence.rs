@@ -37,7 +37,7 @@ use raftmap_storage::names::COMMIT;
 use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 
 use super::RestoreError;
-use super::source::OpenedSource;
+use super::source::{OpenedSource, SnapshotHeader};
 use crate::kv::{Limits, Proposal, StateMachine};
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{
@@ -73,11 +73,16 @@ pub(super) struct RestoreSourceFacts {
     /// `COMMIT` names, and the entries that are proven to carry a committed cluster id.
     pub(super) committed: Vec<Position>,
     /// What the snapshots and the log show of the leaderships that wrote the committed entries.
-    pub(super) histories: Vec<CommittedHistory>,
+    pub(super) histories: Vec<LeadershipHistory>,
+    /// The leadership that wrote the log's last entry, which may be uncommitted.
+    pub(super) last_history: Option<LeadershipHistory>,
+    /// The index up to which the source's writes count as acknowledged: as far as it knows them to be committed, or to
+    /// its end if the file `COMMIT` does not tell.
+    pub(super) acknowledged: Index,
 }
 
-/// The leaderships that wrote a log, each with its random id, as far as the log is committed.
-pub(super) struct CommittedHistory {
+/// The leaderships that wrote a log, each with its random id.
+pub(super) struct LeadershipHistory {
     /// The snapshot's file, or the log's directory.
     pub(super) path: PathBuf,
     pub(super) leaderships: Leaderships,
@@ -153,26 +158,43 @@ impl RestoreSourceFacts {
             disks: known_disk_ids(source, &logged),
             entries: BTreeMap::new(),
             histories: snapshot_histories(source),
+            last_history: None,
+            acknowledged: Index(0),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
 
         // Only a data directory has a log and state files.
         let mut cluster_file_id = None;
         let mut logged_id_entry = None;
+        let mut mark = None;
         if let Some(log) = &mut source.log {
             cluster_file_id = read_cluster_id(fs, &source.path);
             logged_id_entry = cluster_id_in_log(log);
             facts.fingerprint_log_entries(log);
 
-            let mark = facts.read_commit_mark(fs, &source.path);
+            // A sole voter commits all that it has written.
+            let end = log.last(Index(u64::MAX));
+            mark = if is_sole_voter(log, &source.headers, &logged) {
+                Some(end)
+            } else {
+                facts.read_commit_mark(fs, &source.path)
+            };
             facts.committed.extend(mark);
-            if let Some(mark) = mark {
-                facts.add_history_of_mark(log, mark, &logged);
-            }
+
+            let mut history_at = |position| facts.history_at(position, log, &source.headers, &logged);
+            let (of_mark, of_end) = (mark.and_then(&mut history_at), history_at(end));
+            facts.histories.extend(of_mark);
+            facts.last_history = of_end;
         }
 
         check_snapshot_cluster_ids(source, &logged, cluster_file_id)?;
         facts.find_cluster_id_claim(source, &logged, cluster_file_id, logged_id_entry);
+
+        facts.acknowledged = match (mark, &source.log, facts.histories.first()) {
+            (Some(_), _, _) => facts.committed_index(),
+            (None, None, Some(of_backup)) => of_backup.through,
+            (None, _, _) => facts.last.index,
+        };
         Ok(facts)
     }
 
@@ -198,27 +220,29 @@ impl RestoreSourceFacts {
         }
     }
 
-    /// Records the leadership that wrote the committed entry at `mark`, if the entry with its id can be read.
-    fn add_history_of_mark<F: Fs>(
-        &mut self,
+    /// Returns the leadership that wrote the log's entry at `position`. Its id is in an entry or a snapshot of that term.
+    fn history_at<F: Fs>(
+        &self,
+        position: Position,
         log: &mut SalvagedLog<F>,
-        mark: Position,
+        headers: &[SnapshotHeader],
         logged: &[(Position, Configuration)],
-    ) {
-        let first_of_term = self.entries.iter().find(|(_, entry)| entry.term == mark.term);
+    ) -> Option<LeadershipHistory> {
+        let first_of_term = self.entries.iter().find(|(_, entry)| entry.term == position.term);
         let in_no_op = first_of_term.and_then(|(index, _)| Leadership::of_no_op(&log.entry(*index)?));
-        let mut configurations = logged.iter().filter(|(at, _)| at.term == mark.term);
+        let mut configurations = logged.iter().filter(|(at, _)| at.term == position.term);
         let in_configuration =
             configurations.find_map(|(at, configuration)| configuration.leadership_begun_at(at.index));
+        let mut snapshots = headers.iter().filter(|header| header.position.term == position.term);
+        let in_snapshot =
+            snapshots.find_map(|header| header.configuration.leaderships.as_ref()?.at(position.index));
 
-        if let Some(leadership) = in_no_op.or(in_configuration) {
-            let path = self.path.clone();
-            self.histories.push(CommittedHistory {
-                path,
-                leaderships: leadership.into(),
-                through: mark.index,
-            });
-        }
+        let leadership = in_no_op.or(in_configuration).or(in_snapshot)?;
+        Some(LeadershipHistory {
+            path: self.path.clone(),
+            leaderships: leadership.into(),
+            through: position.index,
+        })
     }
 
     /// Returns the position of the committed entry that the file `COMMIT` names, provided that the log has exactly that
@@ -300,19 +324,44 @@ impl RestoreSourceFacts {
         SourceClusterId::in_configuration(newest, uncommitted_term)
     }
 
+    /// Returns the highest index that the source knows to be committed.
+    pub(super) fn committed_index(&self) -> Index {
+        self.committed.iter().map(|position| position.index).max().unwrap_or_default()
+    }
+
     /// Returns every id that the source's cluster has or had.
     pub(super) fn known_cluster_ids(&self) -> impl Iterator<Item = ClusterUuid> {
         self.claim.map(|claim| claim.id).into_iter().chain(self.earlier_id)
     }
 }
 
-/// Returns the histories in the headers of a source's snapshots. A backup has none.
-fn snapshot_histories<F: Fs>(source: &OpenedSource<F>) -> Vec<CommittedHistory> {
+/// Returns the histories in the headers of a source's snapshots. A backup of release 0.8.0 or earlier has none.
+fn snapshot_histories<F: Fs>(source: &OpenedSource<F>) -> Vec<LeadershipHistory> {
     let histories = source.headers.iter().filter_map(|header| {
         let leaderships = header.configuration.leaderships.clone()?;
-        Some(CommittedHistory { path: header.path.clone(), leaderships, through: header.position.index })
+
+        // A map that is opened read-only begins a leadership in memory, which its directory never has. So a leadership
+        // that has written nothing but its id does not count in a backup.
+        let index = header.position.index;
+        let ends_with_id = source.log.is_none() && leaderships.at(index)?.first == index;
+        let through = if ends_with_id { index.prev() } else { index };
+        Some(LeadershipHistory { path: header.path.clone(), leaderships, through })
     });
     histories.collect()
+}
+
+/// Returns whether `log` is intact, and belongs to the only voter of its newest configuration.
+fn is_sole_voter<F: Fs>(
+    log: &SalvagedLog<F>,
+    headers: &[SnapshotHeader],
+    logged: &[(Position, Configuration)],
+) -> bool {
+    let in_snapshots = headers.iter().map(|header| (header.position, &header.configuration));
+    let in_log = logged.iter().map(|(position, configuration)| (*position, configuration));
+    let Some((_, newest)) = in_snapshots.chain(in_log).max_by_key(|(position, _)| position.index) else {
+        return false;
+    };
+    log.damage().is_none() && !newest.is_joint() && newest.voters().map(|voter| voter.disk).eq(log.disk())
 }
 
 /// Returns the readable configurations in a source's log with their positions, oldest first.

@@ -25,6 +25,7 @@
 //! | two sources differ at the same index and term, in an entry or in the map         | `Diverged`     |
 //! | two sources have committed entries of different leaderships at one index         | `Diverged`     |
 //! | the newest source lacks an entry that another source knew to be committed        | `Diverged`     |
+//! | a snapshot replaces a source's writes, and nothing shows that it contains them   | `Incomparable` |
 //! | a source has no id and no link to the others, and goes beyond what they restore  | `Unidentified` |
 //! | a source has no id and no link to the others, and stays within what they restore | it is ignored  |
 //!
@@ -44,6 +45,7 @@ use super::evidence::{RestoreSourceFacts, SourceClusterId};
 use super::snapshot::{SourceSnapshot, table_read_error};
 use super::source::{OpenedSource, up_to_date_rank};
 use super::{RestoreError, Source};
+use crate::raft::Leadership;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::replica::membership::id_entry::has_applied_client_command;
 
@@ -63,6 +65,14 @@ pub(super) struct RestoreSourceComparison<'a> {
     /// The source whose group is restored: the newest source with a cluster id, or else the newest with a
     /// configuration.
     anchor: usize,
+    /// What the checks have proven equal.
+    agreements: Vec<Agreement>,
+}
+
+/// Proof that two sources have the same history up to an index.
+struct Agreement {
+    sources: [usize; 2],
+    through: Index,
 }
 
 /// The best evidence of its cluster that a source has, from the weakest to the strongest.
@@ -83,7 +93,7 @@ impl<'a> RestoreSourceComparison<'a> {
         // Each source starts in a group of its own.
         let groups = (0..sources.len()).collect();
         let claims = sources.iter().map(|source| source.claim).collect();
-        let mut comparison = Self { sources, groups, claims, anchor: 0 };
+        let mut comparison = Self { sources, groups, claims, anchor: 0, agreements: Vec::new() };
 
         // Link the sources that share an id or an entry. Two later steps add links: `check_snapshot_states` for equal
         // maps, and `choose_anchor` by assumption. They come after the checks of the ids, which therefore rely only on
@@ -100,6 +110,7 @@ impl<'a> RestoreSourceComparison<'a> {
         comparison.check_log_matching()?;
         comparison.check_leaderships()?;
         comparison.check_snapshot_states(opened)?;
+        comparison.note_common_entries_and_leaderships();
 
         // Choose the group to restore, and check that its newest log has all that was committed.
         comparison.choose_anchor(opened);
@@ -148,6 +159,39 @@ impl<'a> RestoreSourceComparison<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Refuses a replay from the snapshot at `start` if a source ends before it, and is not proven to lead up to it. That
+    /// source's writes would be dropped unseen if they were of another history.
+    pub(super) fn check_replaced_sources(&self, start: Position) -> Result<(), RestoreError> {
+        // For each source, the index up to which it is known to have the restored history.
+        let reaches_start = |source: &RestoreSourceFacts| {
+            source.committed_index() >= start.index
+                || source.entries.get(&start.index).is_some_and(|entry| entry.term == start.term)
+        };
+        let mut proven = Vec::from_iter(
+            self.sources.iter().map(|source| if reaches_start(source) { start.index } else { Index(0) }),
+        );
+
+        // A proof may lead through other sources.
+        for _ in self.source_indexes() {
+            for Agreement { sources: [one, other], through } in &self.agreements {
+                let shared = proven[*one].max(proven[*other]).min(*through);
+                proven[*one] = proven[*one].max(shared);
+                proven[*other] = proven[*other].max(shared);
+            }
+        }
+
+        let is_unproven = |at: &usize| {
+            let RestoreSourceFacts { has_data, acknowledged, .. } = self.sources[*at];
+            self.is_source_used(*at) && has_data && proven[*at] < acknowledged && acknowledged < start.index
+        };
+        let Some(older) = self.source_indexes().find(is_unproven) else { return Ok(()) };
+        let newer = self.sources.iter().find(|source| source.committed.contains(&start));
+        Err(RestoreError::Incomparable {
+            older: self.sources[older].path.clone(),
+            newer: newer.unwrap_or(&self.sources[self.anchor]).path.clone(),
+        })
     }
 
     fn source_indexes(&self) -> impl Iterator<Item = usize> + use<> {
@@ -310,12 +354,23 @@ impl<'a> RestoreSourceComparison<'a> {
                 if ours.digest != theirs.digest {
                     return Err(self.diverged_error(one, other, position.index));
                 }
+                self.agreements.push(Agreement { sources: [one, other], through: position.index });
                 if theirs.has_writes {
                     self.merge_source_groups(one, other);
                 }
             }
         }
         Ok(())
+    }
+
+    /// Notes for each pair of sources the last index at which both have the same random entry, or the same leadership.
+    fn note_common_entries_and_leaderships(&mut self) {
+        for (one, other) in self.source_index_pairs() {
+            let (ours, theirs) = (&self.sources[one], &self.sources[other]);
+            let entries = common_entries(ours, theirs).filter(|entry| entry.is_unique && entry.is_equal);
+            let through = entries.map(|entry| entry.index).max().max(last_common_leadership(ours, theirs));
+            self.agreements.extend(through.map(|through| Agreement { sources: [one, other], through }));
+        }
     }
 
     /// Chooses the anchor, and links it to the sources that are assumed to belong to its cluster.
@@ -400,6 +455,21 @@ fn share_history(one: &RestoreSourceFacts, other: &RestoreSourceFacts) -> bool {
     one.known_cluster_ids().any(|id| other.known_cluster_ids().any(|other| other == id))
         || !one.disks.is_disjoint(&other.disks)
         || common_entries(one, other).any(|entry| entry.is_unique && entry.is_equal)
+}
+
+/// Returns the highest index that one leadership is known to have written in both sources.
+fn last_common_leadership(one: &RestoreSourceFacts, other: &RestoreSourceFacts) -> Option<Index> {
+    let mut last = None;
+    for ours in one.histories.iter().chain(&one.last_history) {
+        for theirs in other.histories.iter().chain(&other.last_history) {
+            let index = ours.through.min(theirs.through);
+            let named = ours.leaderships.at(index).filter(|leadership| *leadership != Leadership::UNNAMED);
+            if named.is_some() && named == theirs.leaderships.at(index) {
+                last = last.max(Some(index));
+            }
+        }
+    }
+    last
 }
 
 /// An index at which two sources have entries of the same term.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftmap_storage::names::{CLUSTER, COMMIT, FENCED};
 use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{
-    Batch, ClusterId, DiskId, Entry, HardState, NodeId, Position, SnapshotMark, Term,
+    Batch, ClusterId, DiskId, Entry, HardState, Index, NodeId, Position, SnapshotMark, Term,
 };
 use raftmap_storage::{DataDirIdentity, DumpLine, WalOptions, disk_of};
 use tempfile::TempDir;
@@ -18,7 +18,7 @@ use crate::kv::{
 };
 use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
-use crate::raft::{Leadership, Version};
+use crate::raft::{Leadership, Leaderships, Version};
 use crate::replica::membership::files::{self, ClusterRecord};
 use crate::server::io::snapshot::save;
 use crate::server::io::state_files::read_cluster_id;
@@ -30,6 +30,8 @@ const X: ClusterUuid = ClusterUuid::from_bytes([0xA1; 16]);
 const Y: ClusterUuid = ClusterUuid::from_bytes([0xB2; 16]);
 /// A data directory that is not among the sources.
 const ELSEWHERE: DiskId = DiskId([9; 16]);
+/// How many leaderships the snapshots of these tests keep.
+const KEPT_LEADERSHIPS: usize = 3;
 
 /// A log, built entry by entry.
 #[derive(Clone)]
@@ -103,6 +105,20 @@ impl Log {
         })
     }
 
+    /// The configuration that raises the cluster version to 6, under the leadership `id`.
+    fn raise(self, id: u64) -> Self {
+        let before = Configuration::decode(&self.0[2].payload).unwrap();
+        let leaderships = Some(Leadership { first: Index(self.last() + 1), id }.into());
+        self.push(Configuration { cluster_version: Version::V6, leaderships, ..before }.encode().unwrap())
+    }
+
+    /// A new term under the leadership `id`.
+    fn lead(mut self, id: u64) -> Self {
+        let term = self.0.last().unwrap().position.term.0 + 1;
+        self.0.push(Entry::new(Position::new(self.last() + 1, term), entry::named_no_op_payload(id)));
+        self
+    }
+
     fn up_to(&self, index: u64) -> Self {
         Self(self.0[..index as usize].to_vec())
     }
@@ -110,8 +126,14 @@ impl Log {
     fn snapshot(&self, dir: &Path) -> raftmap_storage::types::SnapshotId {
         let mut map = StateMachine::new(Limits::default());
         let newest = self.0.iter().filter_map(|entry| source::apply_entry(&mut map, entry).unwrap()).last();
-        let configuration =
+        let mut configuration =
             newest.unwrap_or_else(|| Configuration::from_bootstrap_voters(&[1, 2, 3].map(NodeId).into()));
+        if let Some(raise) = &configuration.leaderships {
+            let later = self.0.iter().filter_map(Leadership::of_no_op);
+            let all = Vec::from_iter(raise.as_slice().iter().copied().chain(later));
+            configuration.leaderships =
+                Leaderships::new(all[all.len().saturating_sub(KEPT_LEADERSHIPS)..].into());
+        }
         save::write_snapshot(&OsFs, dir, AUTHORITY, &map.snapshot_image(), &configuration, None).unwrap()
     }
 }
@@ -172,6 +194,12 @@ impl Sources {
         });
     }
 
+    /// Records in `COMMIT` that `log` is committed up to `index`.
+    fn commit(&self, name: &str, log: &Log, index: u64) {
+        let mark = CommittedEntryFingerprint::of(&log.0[index as usize - 1]);
+        self.file(name, COMMIT, |disk| files::encode_commit_file(disk, mark));
+    }
+
     /// Corrupts the payload of one entry.
     fn corrupt(&self, name: &str, index: u64) {
         let (mut file, mut offset) = (PathBuf::new(), 0);
@@ -198,6 +226,7 @@ impl Sources {
                 Ok(found) => Restores(found.pairs(), found.cluster_id()),
                 Err(RestoreError::OtherCluster { .. }) => OtherCluster,
                 Err(RestoreError::Diverged { index, .. }) => Diverged(index),
+                Err(RestoreError::Incomparable { .. }) => Incomparable,
                 Err(RestoreError::Unidentified { .. }) => Unidentified,
                 Err(RestoreError::NoBeginning | RestoreError::Damaged { .. }) => NoBeginning,
                 Err(error) => panic!("{names:?}: {error}"),
@@ -213,6 +242,7 @@ enum ExpectedRestore {
     Restores(u64, Option<ClusterUuid>),
     OtherCluster,
     Diverged(u64),
+    Incomparable,
     Unidentified,
     NoBeginning,
 }
@@ -415,7 +445,10 @@ fn the_cluster_id_drawn_by_an_old_release_supersedes_the_id_of_cluster_version_1
     sources.record("behind", X);
     let drawn = Y.concat_with_parent_id(Some(ClusterUuid::from_bytes([3; 16])));
     sources.backup("raised", &log.clone().configuration(drawn, disk).puts("y", 2));
-    sources.check(&["behind", "raised"], Restores(5, Some(Y)));
+    // The two are of one cluster, but only a log shows that they are of one history.
+    sources.check(&["behind", "raised"], Incomparable);
+    sources.dir("between", &log.clone().configuration(drawn, disk).puts("y", 2));
+    sources.check(&["behind", "between", "raised"], Restores(5, Some(Y)));
     sources.backup("stranger", &Log::new(2).puts("y", 9).configuration(drawn, ELSEWHERE));
     sources.check(&["behind", "stranger"], OtherCluster);
     // Its own log shows the earlier id.
@@ -476,25 +509,70 @@ fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
 
 #[test]
 fn sources_of_two_histories_are_refused_although_they_have_no_entry_in_common() {
-    let history = |id, count| {
-        let log = Log::new(2).id(X);
-        let before = Configuration::decode(&log.0[2].payload).unwrap();
-        let leaderships = Some(Leadership { first: log.0[2].position.index.next(), id }.into());
-        let raised = Configuration { cluster_version: Version::V6, leaderships, ..before };
-        log.push(raised.encode().unwrap()).puts("key", count)
-    };
+    let history = |id, count| Log::new(2).id(X).raise(id).puts("key", count);
     let sources = Sources::new();
     sources.compacted("behind", &history(1, 5), 8);
     sources.compacted("ahead", &history(1, 20), 20);
     sources.compacted("other", &history(2, 20), 20);
     let whole = history(1, 5);
     sources.dir("whole", &whole);
-    sources.file("whole", COMMIT, |disk| {
-        files::encode_commit_file(disk, CommittedEntryFingerprint::of(&whole.0[7]))
-    });
+    sources.commit("whole", &whole, 8);
 
     for behind in ["behind", "whole"] {
         sources.check(&[behind, "ahead"], Restores(20, Some(X)));
         sources.check(&[behind, "other"], Diverged(8));
+    }
+}
+
+#[test]
+fn histories_that_part_after_the_older_sources_snapshot_are_refused() {
+    let sources = Sources::new();
+    let common = Log::new(2).id(X).raise(1).puts("common", 3);
+    let (morning, afternoon) = (common.clone().puts("morning", 2), common.lead(2).puts("afternoon", 9));
+    sources.compacted("morning", &morning, 7);
+    sources.backup("afternoon", &afternoon);
+
+    // Without `COMMIT`, the morning's writes may or may not have been acknowledged.
+    sources.check(&["morning", "afternoon"], Incomparable);
+    sources.commit("morning", &morning, morning.last());
+    sources.check(&["morning", "afternoon"], Diverged(morning.last()));
+    sources.commit("morning", &morning, 8);
+    sources.check(&["morning", "afternoon"], Restores(12, Some(X)));
+}
+
+#[test]
+fn a_source_is_replaced_only_by_a_snapshot_that_is_shown_to_contain_it() {
+    let sources = Sources::new();
+    let unnamed = Log::new(2).id(X).puts("a", 2);
+    let early = unnamed.clone().raise(1).puts("b", 2);
+    let middle = early.clone().lead(2).lead(3).puts("c", 2);
+    let late = middle.clone().lead(4).puts("d", 2);
+    for (name, log) in [("unnamed", &unnamed), ("early", &early), ("middle", &middle)] {
+        sources.backup(name, log);
+    }
+    sources.compacted("late", &late, late.last());
+    sources.dir("whole", &middle);
+
+    for older in ["unnamed", "early"] {
+        sources.check(&[older, "late"], Incomparable);
+        sources.check(&[older, "whole", "late"], Restores(8, Some(X)));
+    }
+    sources.check(&["unnamed"], Restores(2, Some(X)));
+    sources.check(&["early", "middle", "late"], Restores(8, Some(X)));
+}
+
+#[test]
+fn a_fenced_directory_is_restored_without_the_snapshot_of_the_other_history() {
+    let sources = Sources::new();
+    let own = Log::new(2).id(X).raise(1).puts("own", 5);
+    sources.compacted("compacted", &own, 8);
+    sources.dir("whole", &own);
+
+    for name in ["compacted", "whole"] {
+        sources.commit(name, &own, own.last());
+        Log::new(2).id(X).raise(2).puts("other", 20).snapshot(&sources.path(name));
+        assert!(matches!(sources.look(&[name]), Err(RestoreError::Diverged { .. })));
+        sources.file(name, FENCED, |disk| files::encode_fenced_file(disk, "a test"));
+        sources.check(&[name], Restores(5, Some(X)));
     }
 }

@@ -7,8 +7,8 @@
 //! The new cluster has one member; the others start with empty data directories and join it. Acknowledged writes that
 //! are in no source are lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
 //!
-//! The result is one history. Sources of different clusters are refused, and so are sources whose logs contradict each other.
-//! The new cluster gets a random cluster id, and its configuration records the id of the sources' cluster.
+//! The result is one history. Sources of different clusters are refused, and so are sources that contradict each other or
+//! cannot be compared. The new cluster gets a random cluster id, and its configuration records the id of the sources' cluster.
 //!
 //! If several nodes are restored and list each other in [`NodeOptions::join`], one of them goes on and the others join
 //! its cluster. A joining node that has already started by then stops with
@@ -300,8 +300,9 @@ impl<F: Fs> Found<F> {
     /// [`Map::open`](crate::blocking::Map::open) then open. `dir` must be none of the sources. This also salvages a directory that
     /// does not open because it is damaged: list the latest backup too, and each supplies what the other lacks.
     ///
-    /// There is one exception. If the backup was taken from a map that was opened read-only, and the map was written afterwards,
-    /// list only the backup or only the directory. Together they may be refused as different histories.
+    /// If the two are refused together, list only the backup or only the directory. That happens if they
+    /// [cannot be compared](RestoreError::Incomparable). It may also happen if the backup was taken from a map that was
+    /// opened read-only, and the map was written afterwards.
     ///
     /// If the backup was taken by release 0.6.0 or older, the locks in it last until their TTLs expire.
     ///

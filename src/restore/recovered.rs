@@ -123,6 +123,7 @@ fn merge_restore_sources<F: Fs>(
         comparison.check_ignored_sources(Position::ZERO)?;
         return Err(no_beginning_error(&used));
     };
+    comparison.check_replaced_sources(map.applied())?;
 
     // Three fields are set later: `missing` by the replay, `cluster_id` after it, and `_held` by the caller.
     let mut state = RecoveredState {

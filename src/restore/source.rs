@@ -18,7 +18,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{SnapshotError, SnapshotFileHeader, SnapshotFileReader, read_header};
+use raftmap_storage::names::FENCED;
+use raftmap_storage::snapshot::{
+    SnapshotError, SnapshotFileHeader, SnapshotFileReader, file_name, read_header,
+};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{SalvagedLog, salvage};
 
@@ -114,7 +117,14 @@ impl<F: Fs> OpenedSource<F> {
             }
 
             let log = log.map_err(unreadable)?;
-            let files = log.snapshots().map_err(unreadable)?;
+            let mut files = log.snapshots().map_err(unreadable)?;
+
+            // The leader of another history may have left a snapshot with a node that then fenced itself. An intact log
+            // shows which snapshot is the node's own.
+            if log.damage().is_none() && fs.open(&path.join(FENCED), false).is_ok() {
+                let own = log.recorded_snapshot().map(|position| path.join(file_name(position)));
+                files.retain(|file| Some(file) == own.as_ref());
+            }
             (Some(log), files)
         };
 

@@ -71,6 +71,43 @@ fn a_read_only_map_can_be_backed_up_but_refuses_a_bulk_load() {
 }
 
 #[test]
+fn a_restore_refuses_the_two_histories_of_a_reverted_map_and_combines_those_of_one() {
+    let home = tempfile::tempdir().unwrap();
+    let path = |name: &str| home.path().join(name);
+    let write = |dir, key: &str| {
+        let map = Map::open(path(dir)).unwrap();
+        map.put(key, "paid").unwrap();
+        map.backup(path(key)).unwrap();
+        map
+    };
+    write("old", "night").close().unwrap();
+    std::fs::create_dir(path("reverted")).unwrap();
+    for file in std::fs::read_dir(path("old")).unwrap().map(Result::unwrap) {
+        std::fs::copy(file.path(), path("reverted").join(file.file_name())).unwrap();
+    }
+    let reader = Map::open_with(path("old"), OpenOptions::new().read_only()).unwrap();
+    reader.backup(path("read-only")).unwrap();
+    reader.close().unwrap();
+
+    write("old", "morning").crash();
+    write("reverted", "noon").close().unwrap();
+    let reverted = write("reverted", "afternoon");
+    reverted.compact().unwrap();
+    reverted.close().unwrap();
+
+    let look = |names: [&str; 2]| restore::look(&names.map(path)).map(|found| found.pairs());
+    for older in ["morning", "old"] {
+        for newer in ["afternoon", "reverted"] {
+            let refused = look([older, newer]);
+            assert!(matches!(refused, Err(RestoreError::Diverged { .. })), "{older}, {newer}: {refused:?}");
+        }
+    }
+    for older in ["night", "read-only"] {
+        assert_eq!([look([older, "old"]).unwrap(), look([older, "reverted"]).unwrap()], [2, 3], "{older}");
+    }
+}
+
+#[test]
 fn a_damaged_directory_is_salvaged_up_to_the_damage() {
     let home = tempfile::tempdir().unwrap();
     let [old, new] = ["old", "new"].map(|name| home.path().join(name));

@@ -54,6 +54,8 @@ pub struct SalvagedLog<F: Fs> {
     damage: Option<Damage>,
     /// The highest term in any frame.
     term: Term,
+    /// The position of the last snapshot that a frame records.
+    recorded_snapshot: Option<Position>,
     /// The entry at each index that is known to be in the log.
     entries: BTreeMap<Index, WrittenEntry>,
 
@@ -143,6 +145,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
         disk: node.map(|node| node.disk),
         damage,
         term: Term(0),
+        recorded_snapshot: None,
         entries: BTreeMap::new(),
         run: ContiguousLogRun(0),
         gaps: 0,
@@ -239,6 +242,11 @@ impl<F: Fs> SalvagedLog<F> {
         let names = self.fs.list(&self.dir).map_err(OpenError::io("list", &self.dir))?;
         let snapshots = names.into_iter().filter(|name| snapshot::parse_file_name(name).is_some());
         Ok(snapshots.rev().map(|name| self.dir.join(name)).collect())
+    }
+
+    /// Returns the position of the snapshot from which the node would start, provided that the log is not damaged.
+    pub fn recorded_snapshot(&self) -> Option<Position> {
+        self.recorded_snapshot
     }
 
     /// Reads the entry that spans `index`. Returns `None` if the entry is unknown or cannot be read.
@@ -353,6 +361,7 @@ impl<F: Fs> SalvagedLog<F> {
                 }
 
                 if let Some(snapshot) = open.snapshot {
+                    self.recorded_snapshot = Some(snapshot.position);
                     self.note_position(snapshot.position);
                 }
                 self.note_position(open.last);
@@ -374,6 +383,7 @@ impl<F: Fs> SalvagedLog<F> {
                 if mark.reset {
                     self.truncate(Index(0));
                 }
+                self.recorded_snapshot = Some(mark.snapshot.position);
                 self.note_position(mark.snapshot.position);
             }
             Ok(WalRecord::Seal { next }) => self.sealed_to = Some(next),

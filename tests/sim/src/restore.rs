@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap::NodeConfig;
 use raftmap::raft::membership::request::JoinerWantedRole;
-use raftmap::restore::{AcceptLostWrites, read_sources_on};
+use raftmap::restore::{AcceptLostWrites, RestoreError, read_sources_on};
 use raftmap::server::io::snapshot::save;
 use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::fs::Fs;
@@ -20,10 +20,16 @@ use crate::world::{Event, World};
 impl World {
     pub fn lose_all_machines_and_restore(&mut self) {
         let disk = ModelFs::new(self.rngs.disk.draw());
-        let sources = self.prepare_restore_sources(&disk);
+        let mut sources = self.prepare_restore_sources(&disk);
         let last = self.checker.committed().len() as u64;
         self.existing_machines().collect::<Vec<_>>().into_iter().for_each(|at| self.retire_node(at));
-        let found = read_sources_on(disk.clone(), &sources).expect("one source is whole");
+        let found = loop {
+            match read_sources_on(disk.clone(), &sources) {
+                // Damage may destroy the proof that a source is of the same history. The operator then leaves it out.
+                Err(RestoreError::Incomparable { older, .. }) => sources.retain(|source| *source != older),
+                found => break found.expect("one source is whole"),
+            }
+        };
         assert_eq!((found.index(), found.missing()), (last, None), "restored from {found:?}");
         let config = NodeConfig { max_raft_state: Some(MAX_RAFT_STATE_MIN), ..self.nodes[0].config.clone() };
         let restored = found.restore(&config.into(), AcceptLostWrites).expect("the disk is well");

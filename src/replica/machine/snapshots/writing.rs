@@ -203,7 +203,6 @@ impl Replica {
     fn take_image(&mut self) {
         self.tables.on_snapshot_taken(&self.map);
         let (image, configuration) = self.image_with_configuration();
-        let configuration = self.raft.with_leaderships(&configuration, self.map.applied_index());
         self.snapshot.next.begin(SnapshotContent { image, configuration });
     }
 
@@ -236,12 +235,13 @@ impl Replica {
         self.tables.freeze(&mut self.map);
     }
 
-    /// Returns an image of the map, and the configuration at its applied index. A later configuration may still be
-    /// truncated.
+    /// Returns an image of the map, and the configuration and leaderships at its applied index. A later configuration
+    /// may still be truncated.
     pub(in crate::replica::machine) fn image_with_configuration(
         &self,
     ) -> (SnapshotImage, Arc<Configuration>) {
-        (self.map.snapshot_image(), self.configuration_at(self.map.applied().index))
+        let index = self.map.applied_index();
+        (self.map.snapshot_image(), self.raft.with_leaderships(&self.configuration_at(index), index))
     }
 
     /// Returns the configuration at `index`, or the newest one if the Raft core knows none for that index.
