@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     if std::env::args().any(|arg| arg == "--init") {
         node.init_cluster(INIT_TIMEOUT).await?;
     }
-    while let Err(why) = node.wait_ready(Duration::from_secs(5)).await {
+    while let Err(why) = node.wait_serving(Duration::from_secs(5)).await {
         println!("still waiting: {why}");
     }
     println!("ready: view PAGE, count PAGE, pages, who");

@@ -202,14 +202,30 @@ async fn request_report_parts(
 /// # Errors
 /// As [`status`].
 pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Readiness> {
-    let whole_report = || async move {
-        match request_report_parts(options.new_endpoint(&[server.into()])?, server, timeout).await {
-            PartialReport { report: Some(report), error: None } => Ok(report),
-            PartialReport { error, .. } => Err(error.unwrap_or(Error::NoAnswer { deadline: timeout })),
-        }
-    };
+    let report = || whole_report(server, options, timeout);
+    Clerk::connect(&[server], options)?.check_readiness(report, timeout).await
+}
 
-    Clerk::connect(&[server], options)?.check_readiness(whole_report, timeout).await
+/// Returns whether the node at `server` is [ready](readiness), and the next member of a rolling restart may stop. This is
+/// the check of `raftmap status --ready`.
+///
+/// # Errors
+/// As [`status`].
+pub async fn cluster_readiness(
+    server: SocketAddr,
+    options: &ConnectOptions,
+    timeout: Duration,
+) -> Result<Readiness> {
+    let report = || whole_report(server, options, timeout);
+    Clerk::connect(&[server], options)?.check_cluster_readiness(report, timeout).await
+}
+
+/// Returns the report of the node at `server`, and fails if any part of it does not arrive.
+async fn whole_report(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeReport> {
+    match request_report_parts(options.new_endpoint(&[server.into()])?, server, timeout).await {
+        PartialReport { report: Some(report), error: None } => Ok(report),
+        PartialReport { error, .. } => Err(error.unwrap_or(Error::NoAnswer { deadline: timeout })),
+    }
 }
 
 /// Returns the applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The

@@ -18,7 +18,7 @@ use crate::{Address, ConnectOptions, Node, NodeConfig, NodeOptions};
 
 impl Node {
     /// Runs member `id` of a cluster, with its data in `dir`. Returns once the node runs, which may be before the cluster serves:
-    /// see [`wait_ready`](Self::wait_ready).
+    /// see [`wait_serving`](Self::wait_serving).
     ///
     /// `members` has the id and the `host:port` of each member, this one included, and `secret` is the directory that
     /// `raftmap cert new-cluster` or [`new_cluster`](crate::net::identity::new_cluster) has made. Both are the same on every machine.

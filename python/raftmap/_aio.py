@@ -145,6 +145,9 @@ class AsyncMap(Scope[V]):
     async def backup(self, file: str | os.PathLike[str]) -> Backup:
         return Backup(*await finish(self._reader().backup(os.path.abspath(file))))
 
+    async def wait_serving(self, timeout: Seconds = 60) -> None:
+        await finish(self._client.connection().native.wait_serving(timeout))
+
     async def wait_ready(self, timeout: Seconds = 60) -> None:
         await finish(self._client.connection().native.wait_ready(timeout))
 

@@ -196,6 +196,13 @@ impl Connection {
         self.map.node().is_some_and(|node| node.has_stopped())
     }
 
+    fn wait_serving(&self, timeout: Seconds) -> Call {
+        let map = self.map.clone();
+        Call::new(&self.runtime, Length::Long, async move {
+            Ok(on_thread(move || map.wait_serving(timeout.0)).await??)
+        })
+    }
+
     fn wait_ready(&self, timeout: Seconds) -> Call {
         let map = self.map.clone();
         Call::new(&self.runtime, Length::Long, async move {

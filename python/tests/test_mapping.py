@@ -373,6 +373,7 @@ def replicated(request, cluster):
 )
 def test_random_calls_on_a_cluster_agree_with_a_dict_on_every_member(cluster, replicated, face):
     either = face(replicated)
+    either.wait_serving()
     either.wait_ready()
 
     model = run_beside_a_dict(either, 1)

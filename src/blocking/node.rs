@@ -52,8 +52,21 @@ impl Map {
         Some(runtime.wrap_as_blocking(monitor))
     }
 
-    /// Waits until the cluster serves. A member also waits until it votes and has caught up, so that the next member
-    /// may be stopped.
+    /// Waits until calls work, which is as soon as a majority has a leader. Call it when the application starts.
+    ///
+    /// # Errors
+    /// As [`crate::Node::wait_serving`].
+    #[inline]
+    pub fn wait_serving(&self, deadline: Duration) -> Result<()> {
+        match self.node() {
+            Some(node) => node.wait_serving(deadline),
+            // A client has no node to ask. A linearizable read shows that the cluster serves.
+            None => self.with_deadline(deadline).read_index().map(drop),
+        }
+    }
+
+    /// Waits until the next member may be stopped: see [`crate::Node::wait_ready`]. A map from
+    /// [`connect`](Self::connect) has no member, and waits only until calls work.
     ///
     /// # Errors
     /// As [`crate::Node::wait_ready`], whose message says what the member was still waiting for.
@@ -61,8 +74,7 @@ impl Map {
     pub fn wait_ready(&self, deadline: Duration) -> Result<()> {
         match self.node() {
             Some(node) => node.wait_ready(deadline),
-            // A client has no node to ask. A linearizable read shows that the cluster serves.
-            None => self.with_deadline(deadline).read_index().map(drop),
+            None => self.wait_serving(deadline),
         }
     }
 
@@ -89,7 +101,16 @@ impl Map {
 }
 
 impl Node {
-    /// Waits until there is a leader, and this node votes and has caught up.
+    /// Waits until this node's calls work.
+    ///
+    /// # Errors
+    /// As [`crate::Node::wait_serving`].
+    #[inline]
+    pub fn wait_serving(&self, deadline: Duration) -> Result<()> {
+        self.runtime.wait_with_timers(self.runtime.node()?.wait_serving(deadline))
+    }
+
+    /// Waits until this node is ready, and the next member may be stopped.
     ///
     /// # Errors
     /// As [`crate::Node::wait_ready`].
@@ -183,6 +204,8 @@ impl Node {
         /// Returns whether this node can serve, and if not, why. Costs one linearizable read, and takes about a second
         /// if the node cannot serve.
         timed fn readiness() -> Result<Readiness>;
+        /// Returns whether this node is ready and the next member may be stopped, and if not, why.
+        timed fn cluster_readiness() -> Result<Readiness>;
         /// Returns all that this node reports about itself: its status, its metrics, and its view of the members.
         timed fn report() -> Result<NodeReport>;
         /// Returns this node's metrics in the Prometheus text format. Needs the feature `metrics`.

@@ -85,7 +85,7 @@ impl Map {
     /// `members` has the id and the `host:port` of each member. `secret` is the directory with the cluster's
     /// certificate authority, from which the node issues its own certificate.
     ///
-    /// Returns once the node runs, which may be before the cluster serves: see [`wait_ready`](Self::wait_ready).
+    /// Returns once the node runs, which may be before the cluster serves: see [`wait_serving`](Self::wait_serving).
     /// [`Node::start_member`] has the details.
     ///
     /// ```

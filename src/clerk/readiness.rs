@@ -6,6 +6,8 @@
 //! `NodeReport::readiness` turns a report and that commit index into the verdict: `Ready`, `CatchingUp`, `NoLeader` if
 //! there is no commit index, or `NotAMember` if the node does not work as a member.
 //!
+//! The check of the *cluster* goes on to ask the leader whether the next member may stop.
+//!
 //! In a *shared map*, the node runs in one of several processes, the *host*. Another process may take over during the
 //! check.
 
@@ -20,6 +22,8 @@ use crate::wire::report::{NodeReport, Readiness};
 /// The pause between two reports of a node that is catching up. A follower learns of a commit a tick or two after the
 /// leader.
 const NODE_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(30);
+/// How long the check of the cluster asks again whether a member may stop. The leader's count errs low under load.
+const STOP_OBSTACLE_PATIENCE: Duration = Duration::from_millis(500);
 /// The maximum number of hosts of a shared map that one check asks, if each is replaced before it is found ready.
 const HOSTS_CHECKED_MAX: u32 = 16;
 
@@ -47,6 +51,37 @@ impl Clerk {
         self.check_readiness_once(&report, timeout).await
     }
 
+    /// Checks whether a node is ready, and then whether the next member may stop. `timeout` applies to each step.
+    pub(crate) async fn check_cluster_readiness<F>(
+        &self,
+        report: impl Fn() -> F,
+        timeout: Duration,
+    ) -> Result<Readiness>
+    where
+        F: Future<Output = Result<NodeReport>>,
+    {
+        let verdict = self.check_readiness(&report, timeout).await?;
+        if !verdict.is_ready() || self.is_private() {
+            return Ok(verdict);
+        }
+
+        let begun = Instant::now();
+        loop {
+            let of_leader = match self.with_deadline(timeout).members().await {
+                Ok(members) => members,
+                Err(error) if self.is_outage(&error) => return Ok(Readiness::NoLeader),
+                Err(error) => return Err(error),
+            };
+            let Some(obstacle) = report().await?.stop_obstacle(&of_leader) else {
+                return Ok(Readiness::Ready);
+            };
+            if begun.elapsed() >= STOP_OBSTACLE_PATIENCE {
+                return Ok(Readiness::NoMemberMayStop { why: obstacle.why });
+            }
+            sleep(NODE_CATCH_UP_POLL_INTERVAL).await;
+        }
+    }
+
     /// Has a quorum confirm the commit index, and then gives the node the rest of `timeout` to apply it.
     async fn check_readiness_once<F>(&self, report: &impl Fn() -> F, timeout: Duration) -> Result<Readiness>
     where
@@ -60,7 +95,10 @@ impl Clerk {
             Err(busy @ Error::Busy(_)) => {
                 return match report().await?.readiness(None) {
                     verdict @ Readiness::NotAMember { .. } => Ok(verdict),
-                    Readiness::Ready | Readiness::NoLeader | Readiness::CatchingUp { .. } => Err(busy),
+                    Readiness::Ready
+                    | Readiness::NoLeader
+                    | Readiness::CatchingUp { .. }
+                    | Readiness::NoMemberMayStop { .. } => Err(busy),
                 };
             }
             // Without a commit index, the verdict is at best `NoLeader`.

@@ -4,6 +4,7 @@
 //! |-------------------|----------------------------------------------------------------------------|
 //! | `/livez`          | 200 while the node loads or runs, with or without a leader                 |
 //! | `/readyz`         | 200 if the node is [ready](crate::cluster::Readiness), or else 503 with the reason  |
+//! | `/readyz/cluster` | the same for [`Monitor::cluster_readiness`]: the next member may stop      |
 //! | `/metrics`        | [`Monitor::metrics_text`], and the readiness as `raftmap_ready`            |
 //! | `/status`         | this node's object of `raftmap status --ready --json`                      |
 //! | `/status/cluster` | the status of all members, and this node's recent rates and latencies      |

@@ -68,6 +68,8 @@ impl HttpReply {
 enum NodeRoute {
     /// `/readyz`.
     Readiness,
+    /// `/readyz/cluster`.
+    ClusterReadiness,
     /// `/metrics`.
     Metrics,
     /// `/status`.
@@ -97,7 +99,7 @@ pub(super) struct HttpState {
     absences: Mutex<Absences>,
     /// The latest response to each [`NodeRoute`], indexed by the variant. While one request asks the node, the other
     /// requests for that route wait for this lock.
-    latest: [Arc<CachedResponse>; 4],
+    latest: [Arc<CachedResponse>; 5],
 }
 
 impl HttpState {
@@ -115,6 +117,7 @@ impl HttpState {
             }
             "/livez" => HttpReply::text_line(StatusCode::OK, "live"),
             "/readyz" => self.cached_reply(NodeRoute::Readiness).await,
+            "/readyz/cluster" => self.cached_reply(NodeRoute::ClusterReadiness).await,
             "/metrics" => self.cached_reply(NodeRoute::Metrics).await,
             "/status" => self.cached_reply(NodeRoute::Status).await,
             "/status/cluster" => self.cached_reply(NodeRoute::Cluster).await,
@@ -180,7 +183,8 @@ impl HttpState {
     /// Asks the node, and builds the response for a route.
     async fn query_node(&self, route: NodeRoute, monitor: &Monitor) -> Result<HttpReply> {
         match route {
-            NodeRoute::Readiness => readiness_reply(monitor).await,
+            NodeRoute::Readiness => monitor.readiness().await.map(readiness_reply),
+            NodeRoute::ClusterReadiness => monitor.cluster_readiness().await.map(readiness_reply),
             NodeRoute::Metrics => self.metrics_reply(monitor).await,
             NodeRoute::Status => own_status_reply(monitor).await,
             NodeRoute::Cluster => self.cluster_status_reply(monitor).await,
@@ -228,11 +232,10 @@ impl HttpState {
     }
 }
 
-/// Builds `/readyz`: the node's verdict, with a status code that a probe understands.
-async fn readiness_reply(monitor: &Monitor) -> Result<HttpReply> {
-    let verdict = monitor.readiness().await?;
+/// Returns `verdict` with a status code that a probe understands.
+fn readiness_reply(verdict: Readiness) -> HttpReply {
     let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Ok(HttpReply::text_line(code, verdict))
+    HttpReply::text_line(code, verdict)
 }
 
 /// Builds `/status`: this node's entry of a status report.

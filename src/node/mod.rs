@@ -76,9 +76,30 @@ impl Node {
         Self { monitor: Monitor::new(&backing), backing }
     }
 
-    /// Waits until this node is [ready](crate::cluster::Readiness::Ready): requests are served, the node has applied
-    /// everything that was committed before the call, and it votes unless it was started [without a
-    /// vote](NodeOptions::without_vote). In a rollout, the next member may then be stopped or replaced.
+    /// Waits until this node's calls work, which is as soon as a majority has a leader. Call it when the application starts.
+    /// It does not wait for this node's own copy of the map, whose disk may be full or new.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let node = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// node.wait_serving(std::time::Duration::from_secs(60)).await?;
+    /// assert!(node.get("color").await?.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`wait_ready`](Self::wait_ready).
+    pub async fn wait_serving(&self, deadline: Duration) -> Result<()> {
+        self.monitor.wait_serving(deadline).await
+    }
+
+    /// Waits until the next member of a rollout may be stopped or replaced. This node is then
+    /// [ready](crate::cluster::Readiness::Ready): it has applied everything that was committed before the call, and it votes
+    /// unless it was started [without a vote](NodeOptions::without_vote). And the cluster
+    /// [tolerates](crate::cluster::Members::tolerates) a failure, unless it has only one or two voters.
+    ///
+    /// Call [`wait_serving`](Self::wait_serving) first. Until one of the two has succeeded, this call is taken for the
+    /// application's start, and does not wait for other voters that are down or behind.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -90,8 +111,8 @@ impl Node {
     ///
     /// # Errors
     /// If the deadline passes first, [`Error::NotReady`] says what this node waits for, such as
-    /// [`init`](crate::admin::init) or its vote, and [`Error::NoQuorum`] names the voters that it does not reach. Any
-    /// other error at the deadline also means that a quorum may not be up.
+    /// [`init`](crate::admin::init), its vote or another member, and [`Error::NoQuorum`] names the voters that it does not
+    /// reach. Any other error at the deadline also means that a quorum may not be up.
     ///
     /// The call fails at once if the node is stopping, or with [`Error::Busy`].
     pub async fn wait_ready(&self, deadline: Duration) -> Result<()> {

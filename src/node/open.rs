@@ -17,7 +17,7 @@ impl Node {
     /// Opens or creates the data directory, locks it, recovers the log, and connects to the other members. Takes a
     /// [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] for more settings.
     ///
-    /// Returns once the node runs, even if it is still catching up; [`wait_ready`](Self::wait_ready) tells when it can
+    /// Returns once the node runs, even if it is still catching up; [`wait_serving`](Self::wait_serving) tells when it can
     /// serve. The network has its own runtime, and calls wait on the caller's runtime.
     ///
     /// A node with an empty directory never creates a cluster by itself, because its volume may just be missing. It joins the

@@ -26,6 +26,7 @@ pub mod health;
 pub mod hello;
 pub mod lent;
 pub mod members;
+mod next_stop;
 pub mod pack;
 pub mod peer;
 pub mod quota;

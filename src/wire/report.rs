@@ -35,11 +35,11 @@ pub struct NodeReport {
     pub wrong_addresses: Vec<WrongAddress>,
 }
 
-/// Whether a node can be relied on at this moment, both to serve requests and to keep a quorum while another member
-/// restarts.
+/// The verdict of one of two checks:
 ///
-/// [`Node::wait_ready`](crate::Node::wait_ready), `/readyz` and `raftmap status --ready` give the same verdict. In addition,
-/// `wait_ready` waits until the node is connected to each voter that answers the leader.
+/// - [`Monitor::readiness`](crate::cluster::Monitor::readiness) and `/readyz` judge one node.
+/// - [`Monitor::cluster_readiness`](crate::cluster::Monitor::cluster_readiness), [`Node::wait_ready`](crate::Node::wait_ready),
+///   `/readyz/cluster` and `raftmap status --ready` also demand that the next member may stop.
 ///
 /// A node that cannot apply writes is not ready. It reports damage, and a lack of disk space for a snapshot, at once. It reports
 /// other causes after five seconds. A disk that hangs is noticed only when the node has something to write, and the node
@@ -48,7 +48,7 @@ pub struct NodeReport {
 #[non_exhaustive]
 pub enum Readiness {
     /// The node has the role that it was started for, a quorum has just confirmed the leader, and the node has applied
-    /// every write that was acknowledged before the check. In a rollout, the next member may now be stopped or replaced.
+    /// every write that was acknowledged before the check.
     Ready,
     /// The node does not work as a member, for one of four reasons. It is not yet, or no longer, a voter or a learner.
     /// Or it cannot apply entries. Or it reaches no quorum because its handshakes with other nodes fail. Or an
@@ -66,6 +66,12 @@ pub enum Readiness {
         /// The number of log entries that the node has yet to apply.
         behind: u64,
     },
+    /// The node itself is ready, but writes would end if a member stopped. Only the check of the cluster finds this.
+    #[non_exhaustive]
+    NoMemberMayStop {
+        /// The cause and its remedy.
+        why: String,
+    },
 }
 
 impl Readiness {
@@ -79,7 +85,9 @@ impl fmt::Display for Readiness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ready => f.write_str("ready"),
-            Self::NotAMember { waits_for: Some(what) } => f.write_str(what),
+            Self::NotAMember { waits_for: Some(what) } | Self::NoMemberMayStop { why: what } => {
+                f.write_str(what)
+            }
             Self::NotAMember { waits_for: None } => f.write_str("this node is neither a voter nor a learner"),
             Self::NoLeader => f.write_str("no leader answered this node in time"),
             Self::CatchingUp { behind } => {
@@ -233,7 +241,7 @@ impl NodeReport {
 }
 
 /// Names each voter of `members` for whose id `is_wanted` is true, with its address.
-fn name_voters(members: &Members, is_wanted: impl Fn(u64) -> bool) -> Vec<String> {
+pub(super) fn name_voters(members: &Members, is_wanted: impl Fn(u64) -> bool) -> Vec<String> {
     let mut names = Vec::new();
     for member in members.members.iter().filter(|member| member.role == MemberRole::Voter) {
         if is_wanted(member.id) {
@@ -245,14 +253,14 @@ fn name_voters(members: &Members, is_wanted: impl Fn(u64) -> bool) -> Vec<String
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use raftmap_storage::types::{DiskId, Index, NodeId, Term};
 
     use super::*;
     use crate::wire::members::MemberStatus;
 
     /// Of a voter that has applied entry 7.
-    fn voter_report() -> NodeReport {
+    pub(in crate::wire) fn voter_report() -> NodeReport {
         let status = NodeStatus {
             id: NodeId(2),
             role: "follower".into(),

@@ -19,6 +19,8 @@ use std::net::SocketAddr;
 const UNLISTED_VOTER_PREFIX: &str = "node_unlisted_voter_";
 const LISTED_ABSENT_PREFIX: &str = "node_listed_absent_";
 const UNREACHED_PREFIX: &str = "node_unreached_";
+const IMPAIRED_PREFIX: &str = "node_impaired_";
+const DISPLACED_PREFIX: &str = "node_displaced_";
 const FOUND_AT_ADDRESS_PREFIX: &str = "node_found_at_address_";
 
 /// The gauge with the bits of [`AddressFamilies`].
@@ -104,6 +106,10 @@ pub struct RosterReport {
     pub mismatches: Vec<ListMismatch>,
     /// The ids of the members to which the node has no connection.
     pub unreached: Vec<u64>,
+    /// The ids of the members, the node included, that are known to lack disk space or to apply no writes.
+    pub impaired: Vec<u64>,
+    /// The ids of the voters that have just been taken out to make way for their new data directories.
+    pub displaced: Vec<u64>,
     /// The ids of the peers that the node has found at the addresses that they advertise. Only a node without a log
     /// reports them, for `init`.
     pub found_at_address: Vec<u64>,
@@ -119,10 +125,16 @@ impl RosterReport {
             ListMismatch::NotAMember(id) => (LISTED_ABSENT_PREFIX, id),
         });
         let unreached = self.unreached.iter().map(|id| (UNREACHED_PREFIX, *id));
+        let impaired = self.impaired.iter().map(|id| (IMPAIRED_PREFIX, *id));
+        let displaced = self.displaced.iter().map(|id| (DISPLACED_PREFIX, *id));
         let found = self.found_at_address.iter().map(|id| (FOUND_AT_ADDRESS_PREFIX, *id));
 
-        let about_nodes =
-            mismatches.chain(unreached).chain(found).map(|(prefix, id)| (format!("{prefix}{id}_now"), 1));
+        let about_nodes = mismatches
+            .chain(unreached)
+            .chain(impaired)
+            .chain(displaced)
+            .chain(found)
+            .map(|(prefix, id)| (format!("{prefix}{id}_now"), 1));
         about_nodes.chain(self.families.map(|families| (FAMILIES_GAUGE.to_owned(), families.0))).collect()
     }
 
@@ -134,6 +146,8 @@ impl RosterReport {
         Self {
             mismatches: unlisted.chain(absent).collect(),
             unreached: ids_after(counters, UNREACHED_PREFIX),
+            impaired: ids_after(counters, IMPAIRED_PREFIX),
+            displaced: ids_after(counters, DISPLACED_PREFIX),
             found_at_address: ids_after(counters, FOUND_AT_ADDRESS_PREFIX),
             families: counters.get(FAMILIES_GAUGE).copied().map(AddressFamilies),
         }
@@ -158,6 +172,8 @@ mod tests {
         let report = RosterReport {
             mismatches: vec![ListMismatch::UnlistedVoter(3), ListMismatch::NotAMember(4)],
             unreached: vec![3, 10],
+            impaired: vec![5],
+            displaced: vec![6],
             found_at_address: vec![2],
             families: Some(AddressFamilies::of_socket("[::]:1".parse().unwrap())),
         };
@@ -166,6 +182,8 @@ mod tests {
             ("node_listed_absent_4_now", 1),
             ("node_unreached_3_now", 1),
             ("node_unreached_10_now", 1),
+            ("node_impaired_5_now", 1),
+            ("node_displaced_6_now", 1),
             ("node_found_at_address_2_now", 1),
             ("node_address_families_now", 3),
         ];

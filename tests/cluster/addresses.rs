@@ -64,7 +64,7 @@ async fn a_member_that_has_moved_finds_the_others() {
         nodes[2].put("moved", "yes").await.unwrap();
         assign_new_address(&mut nodes, moves);
         spawn(&mut nodes, moves).await;
-        nodes[moves].wait_ready().await;
+        nodes[moves].node.wait_ready(support::DEADLINE).await.unwrap();
         // From here on the cluster depends on it.
         nodes.crash(dies);
         assert_all_read(&nodes, "moved", "yes").await;

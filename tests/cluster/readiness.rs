@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use raftmap::Error;
 use raftmap::blocking::Map;
-use raftmap::cluster::ListMismatch;
-use support::{DEADLINE, eventually_blocking, free_address};
+use raftmap::cluster::{ListMismatch, Readiness};
+use raftmap::storage::model::ModelFs;
+use raftmap::{Error, Node};
+use support::{DEADLINE, eventually, eventually_blocking, free_address};
 
 use crate::one_call::Deployment;
+
+/// A model disk without a quota would never be measured again.
+const ROOMY_DISK_BYTES: u64 = 10 << 30;
 
 /// Starts a member that is replaced after a second of silence, instead of ten.
 fn start(deployment: &Deployment, id: u64) -> Map {
@@ -23,8 +27,10 @@ fn begin_three(deployment: &Deployment) -> [Map; 3] {
 
 /// Waits until a short `wait_ready` fails with a message that has all of `words`, and returns that error.
 fn refusal_with(map: &Map, words: &[&str]) -> Error {
+    // A leader takes 200 ms to give up on a silent voter, so the waits grow.
+    let mut waits = [100, 500, 2_000].into_iter().cycle().map(Duration::from_millis);
     eventually_blocking(&format!("a message with {words:?}"), || {
-        let error = map.wait_ready(Duration::from_millis(100)).err();
+        let error = map.wait_ready(waits.next().unwrap()).err();
         error.filter(|error| words.iter().all(|word| error.to_string().contains(word)))
     })
 }
@@ -39,6 +45,7 @@ fn a_member_with_a_new_disk_is_ready_only_once_the_next_may_go() {
         old.crash();
         std::fs::remove_dir_all(deployment.data(id)).unwrap();
         let new = start(&deployment, id);
+        new.wait_serving(DEADLINE).unwrap();
         new.wait_ready(DEADLINE).unwrap();
         new
     };
@@ -46,6 +53,75 @@ fn a_member_with_a_new_disk_is_ready_only_once_the_next_may_go() {
     let first = replace(1, first);
     drop(second);
     assert_eq!(first.get("color").unwrap().unwrap().value, "green");
+}
+
+#[test]
+fn the_other_members_wait_through_every_step_of_a_replacement() {
+    let deployment = Deployment::with_secret(3);
+    let [first, _second, third] = begin_three(&deployment);
+    first.wait_serving(DEADLINE).unwrap();
+    let disk_of_third = || first.members().unwrap().get(3).and_then(|member| member.disk);
+    let old_disk = disk_of_third();
+    third.close().unwrap();
+    std::fs::remove_dir_all(deployment.data(3)).unwrap();
+
+    let _third = start(&deployment, 3);
+    first.wait_ready(DEADLINE).unwrap();
+    assert_eq!(first.members().unwrap().voters(), 3);
+    assert_ne!(disk_of_third(), old_disk);
+
+    // A cluster that the operator has shrunk to two waits for nobody.
+    first.remove_member(3).unwrap();
+    first.wait_ready(DEADLINE).unwrap();
+}
+
+#[test]
+fn calls_work_before_a_member_with_a_new_disk_is_let_in() {
+    let deployment = Deployment::with_secret(3);
+    let patient =
+        |id| Map::start(deployment.options(id).wait_unit(DEADLINE)).unwrap().with_deadline(DEADLINE);
+    let [first, _second, third] = [1, 2, 3].map(patient);
+    first.init_cluster(DEADLINE).unwrap();
+    first.wait_serving(DEADLINE).unwrap();
+    third.close().unwrap();
+    std::fs::remove_dir_all(deployment.data(3)).unwrap();
+
+    let third = patient(3);
+    third.wait_serving(DEADLINE).unwrap();
+    third.put("color", "green").unwrap();
+    assert!(third.wait_ready(Duration::from_millis(100)).is_err());
+    refusal_with(&first, &["no member may stop"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_member_may_stop_while_a_disk_is_full_but_all_applications_start() {
+    let deployment = Deployment::with_secret(3);
+    let disk = ModelFs::new(1);
+    disk.set_quota(Some(ROOMY_DISK_BYTES));
+    let first = Node::start(deployment.options(1)).await.unwrap();
+    let second = Node::start_on(disk.clone(), deployment.options(2).no_lead()).await.unwrap();
+    let _third = Node::start(deployment.options(3)).await.unwrap();
+    first.init_cluster(DEADLINE).await.unwrap();
+
+    disk.set_quota(Some(disk.used()));
+    let names_disk = |why: String| why.contains("node 2 at") && why.contains("lacks disk space");
+    eventually("the check to name the disk", async || {
+        first.with_deadline(DEADLINE).put("color", "green").await.unwrap();
+        let verdict = first.monitor().cluster_readiness().await.unwrap();
+        matches!(verdict, Readiness::NoMemberMayStop { why, .. } if names_disk(why.clone()))
+    })
+    .await;
+    eventually("the wait to name the disk", async || {
+        names_disk(first.wait_ready(Duration::from_secs(1)).await.unwrap_err().to_string())
+    })
+    .await;
+    eventually("the probe to pass", async || first.monitor().readiness().await.unwrap().is_ready()).await;
+
+    second.wait_serving(DEADLINE).await.unwrap();
+    assert_eq!(second.with_deadline(DEADLINE).add("count", 1).await.unwrap(), 1);
+
+    disk.set_quota(Some(ROOMY_DISK_BYTES));
+    first.wait_ready(DEADLINE).await.unwrap();
 }
 
 #[test]
@@ -61,10 +137,12 @@ fn a_voter_that_the_lists_lack_is_named_and_keeps_its_successor_from_being_ready
     assert_eq!(mismatches(&fourth), [ListMismatch::UnlistedVoter(3)]);
     assert!(first.members().unwrap().get(3).is_some(), "nothing is removed by itself");
 
-    // A member that serves keeps passing its probes.
+    // A member that serves can start, and keeps passing its probes. But no member may stop.
     second.close().unwrap();
     let second = start(&deployment, 2);
     second.wait_ready(DEADLINE).unwrap();
+    eventually_blocking("readiness", || second.node().unwrap().readiness().unwrap().is_ready());
+    refusal_with(&second, &["no member may stop", "node 3"]);
     assert_eq!(mismatches(&second), [ListMismatch::UnlistedVoter(3)]);
 
     fourth.remove_member(3).unwrap();

@@ -82,7 +82,18 @@ async fn a_node_is_live_without_a_quorum_and_ready_only_with_one() {
         [405, 404]
     );
 
+    // With one member down, the others serve, but neither may stop.
+    wait_for_http_status(first, "/readyz/cluster", 200);
     cluster.kill(2);
+    wait_for_http_status(first, "/readyz/cluster", 503);
+    wait_for_http_status(first, "/readyz", 200);
+    let refused = eventually_blocking("the command to name the member", || {
+        let status = cluster.call_at(&[1], TIMEOUT, &["status", "--ready", "--json"]);
+        if status.stderr.contains("no answer from node 2") { Ok(status) } else { Err(status) }
+    });
+    let json = refused.expect_code(1).json();
+    assert_eq!((&json["ready"], &json["nodes"][0]["ready"]), (&false.into(), &true.into()), "{json}");
+
     cluster.kill(3);
     wait_for_http_status(first, "/readyz", 503);
     wait_for_http_status(first, "/livez", 200);

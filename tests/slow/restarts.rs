@@ -20,7 +20,7 @@ async fn a_rolling_restart_fails_no_write() {
         for id in THREE_IDS {
             nodes.shutdown(id).await;
             nodes.spawn(id).await;
-            nodes[id].wait_ready().await;
+            nodes[id].node.wait_ready(support::DEADLINE).await.unwrap();
         }
         is_done.set(true);
     };

@@ -42,7 +42,7 @@ async fn a_rolling_restart_costs_clients_no_election_timeout() {
             stopped_leaders += u64::from(nodes[id].node.leader() == Some(id));
             nodes.shutdown(id).await;
             nodes.spawn(id).await;
-            nodes[id].wait_ready().await;
+            nodes[id].node.wait_ready(support::DEADLINE).await.unwrap();
         }
         is_done.set(true);
         stopped_leaders

@@ -7,7 +7,7 @@ metadata:
     app.kubernetes.io/name: raftmap
 spec:
   clusterIP: None
-  # A member becomes ready only after it has found the others by name.
+  # Members must find each other before they are ready, and clients must find them while one is down and none is ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: raftmap
@@ -35,7 +35,7 @@ spec:
   # A pod's index is its node id, and ids start at 1.
   ordinals:
     start: 1
-  # No member is ready without a quorum, so none may wait for another to start. Updates still go one pod at a time.
+  # No member is ready while another is missing, so none may wait for another to start. Updates still go one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -98,11 +98,11 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # The answer can take longer than the default timeout of one second.
+          # Ready means that the next pod may stop. The answer can take longer than the default timeout of one second.
           readinessProbe:
-            httpGet: { path: /readyz, port: http }
+            httpGet: { path: /readyz/cluster, port: http }
             periodSeconds: 3
-            timeoutSeconds: 3
+            timeoutSeconds: 5
             failureThreshold: 2
           # A map that outgrows this memory goes on in tables. There is no CPU limit, because throttling delays heartbeats.
           resources:

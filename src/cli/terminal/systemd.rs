@@ -38,11 +38,11 @@ pub(crate) async fn report_status_to_systemd(monitor: Monitor) -> Infallible {
     }
 }
 
-/// Polls whether the node is ready for requests, and reports each change as the service's status text.
+/// Polls the check of `raftmap status --ready`, and reports each change as the service's status text.
 async fn report_readiness_to_systemd(monitor: &Monitor) -> Infallible {
     let mut reported = String::new();
     loop {
-        let status = match monitor.readiness().await {
+        let status = match monitor.cluster_readiness().await {
             Ok(verdict) => verdict.to_string(),
             Err(error) => error.to_string(),
         };

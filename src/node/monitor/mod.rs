@@ -10,6 +10,7 @@ mod prometheus_text;
 mod ready;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use self::changes::ClusterChanges;
@@ -54,6 +55,8 @@ pub struct Monitor {
     /// Whether the node's options name another node.
     #[cfg_attr(not(feature = "metrics"), expect(dead_code))]
     expects_peers: bool,
+    /// Whether `wait_serving` or `wait_ready` has succeeded, which ends the application's start.
+    has_started: Arc<AtomicBool>,
 }
 
 /// How a monitor's requests reach the node.
@@ -89,6 +92,7 @@ impl Monitor {
             endpoint,
             listen: options.config.listen.into(),
             expects_peers: options.lists_other_nodes(),
+            has_started: Arc::default(),
         }
     }
 
@@ -118,7 +122,21 @@ impl Monitor {
     /// # Errors
     /// As [`report`](Self::report).
     pub async fn readiness(&self) -> Result<Readiness> {
-        let check = self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT);
+        self.verdict_of(self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT)).await
+    }
+
+    /// Checks whether this node is ready, and the next member of a rolling restart may stop: what
+    /// [`Node::wait_ready`](crate::Node::wait_ready) waits for. The check fails on every member of three while one is
+    /// down, so route requests by [`readiness`](Self::readiness) instead.
+    ///
+    /// # Errors
+    /// As [`report`](Self::report).
+    pub async fn cluster_readiness(&self) -> Result<Readiness> {
+        self.verdict_of(self.clerk.check_cluster_readiness(|| self.report(), READINESS_TIMEOUT)).await
+    }
+
+    /// Returns the verdict of `check`, or names the disk if a hanging write keeps the node from answering.
+    async fn verdict_of(&self, check: impl Future<Output = Result<Readiness>>) -> Result<Readiness> {
         let verdict = self.await_unless_replica_hangs(check).await?;
         Ok(verdict.unwrap_or_else(|| Readiness::NotAMember { waits_for: Some(HANGING_LOG_MESSAGE.into()) }))
     }

@@ -1,7 +1,7 @@
-//! Waits until a node is ready, and explains a wait that has failed.
+//! Waits until a node's calls work, or until it is ready, and explains a wait that has failed.
 //!
-//! *Ready* has one meaning, which `NodeReport::readiness` decides for the wait here, for [`Monitor::readiness`], for
-//! `/readyz` and for `raftmap status --ready`.
+//! The waits apply the same rules as the checks in `clerk::readiness`: `NodeReport::readiness` judges the node, and
+//! `NodeReport::stop_obstacle` the cluster.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,7 +10,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{Monitor, NodeAccess};
 use crate::clerk::error::{Error, Result};
-use crate::wire::members::{MemberRole, MemberStatus};
 use crate::wire::report::{NodeReport, Readiness};
 
 /// How often a wait checks whether the node has applied the commit index.
@@ -20,12 +19,43 @@ const READY_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long this node may take to say why it is not ready, after a caller's deadline has already passed. A leader takes
 /// 200 ms to list the members while one is down.
 const NOT_READY_REASON_TIMEOUT: Duration = Duration::from_millis(500);
-/// The milliseconds of silence after which a voter counts as down. The leader hears a running one several times a second.
-const RUNNING_VOTER_SILENCE_MS_MAX: u64 = 1_000;
+
+/// What a wait waits for. Each goal includes the one before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// A quorum answers this node's client.
+    Serving,
+    /// The node is ready.
+    Node,
+    /// The next member may stop.
+    Cluster,
+}
 
 impl Monitor {
+    /// Implements [`Node::wait_serving`](crate::Node::wait_serving).
+    pub(crate) async fn wait_serving(&self, deadline: Duration) -> Result<()> {
+        self.wait_for(Goal::Serving, deadline).await?;
+        self.has_started.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Implements [`Node::wait_ready`](crate::Node::wait_ready).
     pub(crate) async fn wait_ready(&self, deadline: Duration) -> Result<()> {
+        self.wait_for(Goal::Cluster, deadline).await?;
+        self.has_started.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Waits until this node is ready, whatever the state of the other members.
+    ///
+    /// # Errors
+    /// As [`Node::wait_ready`](crate::Node::wait_ready).
+    #[doc(hidden)]
+    pub async fn wait_node_ready(&self, deadline: Duration) -> Result<()> {
+        self.wait_for(Goal::Node, deadline).await
+    }
+
+    async fn wait_for(&self, goal: Goal, deadline: Duration) -> Result<()> {
         self.clerk.check_usable()?;
 
         // What the latest attempt has found, in case the deadline passes.
@@ -36,7 +66,8 @@ impl Monitor {
                 let committed = self.clerk.with_deadline(deadline).read_index().await;
                 has_quorum_answered = committed.is_ok();
                 let attempt = match committed {
-                    Ok(committed) => self.try_ready(committed, deadline).await,
+                    Ok(_) if goal == Goal::Serving => Ok(()),
+                    Ok(committed) => self.try_ready(goal, committed, deadline).await,
                     Err(error) => Err(error),
                 };
                 match attempt {
@@ -96,9 +127,9 @@ impl Monitor {
         obstacle
     }
 
-    /// Waits until the node has applied the index `committed`, which a quorum has confirmed, and fails unless the node is
-    /// then ready.
-    async fn try_ready(&self, committed: u64, deadline: Duration) -> Result<()> {
+    /// Waits until the node has applied the index `committed`, which a quorum has confirmed, and fails unless `goal` is
+    /// then reached.
+    async fn try_ready(&self, goal: Goal, committed: u64, deadline: Duration) -> Result<()> {
         while self.status().await?.applied.0 < committed {
             sleep(APPLIED_INDEX_POLL_INTERVAL).await;
         }
@@ -109,37 +140,24 @@ impl Monitor {
         }
         let report = self.report().await?;
         match report.readiness(Some(committed)) {
-            Readiness::Ready => self.check_links(&report, deadline).await,
+            Readiness::Ready if goal == Goal::Cluster => self.check_next_stop(deadline).await,
+            Readiness::Ready => Ok(()),
             Readiness::NoLeader => Err(Error::NoLeader),
-            verdict @ (Readiness::NotAMember { .. } | Readiness::CatchingUp { .. }) => {
-                Err(Error::NotReady { why: verdict.to_string() })
-            }
+            verdict @ (Readiness::NotAMember { .. }
+            | Readiness::CatchingUp { .. }
+            | Readiness::NoMemberMayStop { .. }) => Err(Error::NotReady { why: verdict.to_string() }),
         }
     }
 
-    /// Fails if this node has no connection to a voter that runs. The two could not go on without the leader.
-    ///
-    /// Probes leave this out: a broken link would take both of its ends out of service, although they serve.
-    async fn check_links(&self, report: &NodeReport, deadline: Duration) -> Result<()> {
-        let unreached = report.roster().unreached;
-        if unreached.is_empty() {
-            return Ok(());
+    /// Fails unless the next member may stop.
+    async fn check_next_stop(&self, deadline: Duration) -> Result<()> {
+        let of_leader = self.clerk.with_deadline(deadline).members().await?;
+        match self.report().await?.stop_obstacle(&of_leader) {
+            None => Ok(()),
+            // An application that exits if its first wait fails must still start while another machine is dead.
+            Some(obstacle) if obstacle.is_absence && !self.has_started.load(Ordering::Relaxed) => Ok(()),
+            Some(obstacle) => Err(Error::NotReady { why: obstacle.why }),
         }
-
-        let Ok(of_leader) = self.clerk.with_deadline(deadline).members().await else { return Ok(()) };
-        let running = of_leader.members.iter().find(|member| {
-            let runs = member.heard_ms.is_some_and(|silence| silence < RUNNING_VOTER_SILENCE_MS_MAX);
-            runs && member.role == MemberRole::Voter && unreached.contains(&member.id)
-        });
-        let Some(MemberStatus { id, address, .. }) = running else { return Ok(()) };
-
-        let at = address.as_ref().map(|address| format!(" at {address}")).unwrap_or_default();
-        let own = report.status.id;
-        let why = format!(
-            "node {own} has no connection to node {id}{at}, which the leader hears: check that the address of each leads \
-             to where it listens, and that UDP passes between them"
-        );
-        Err(Error::NotReady { why })
     }
 
     /// Returns whether a wait goes on after `error`.
@@ -183,7 +201,10 @@ impl Monitor {
 fn known_obstacle(report: &NodeReport) -> Option<Error> {
     match report.readiness(None) {
         verdict @ Readiness::NotAMember { .. } => Some(Error::NotReady { why: verdict.to_string() }),
-        Readiness::Ready | Readiness::NoLeader | Readiness::CatchingUp { .. } => {
+        Readiness::Ready
+        | Readiness::NoLeader
+        | Readiness::CatchingUp { .. }
+        | Readiness::NoMemberMayStop { .. } => {
             report.describe_missing_quorum().map(|why| Error::NoQuorum { why })
         }
     }

@@ -73,12 +73,7 @@ impl Replica {
 
         // A later check requires at least as much as an earlier one, so the oldest check always ends first.
         while let Some((check, _)) = self.member_requests.running.front() {
-            // Members that await repair or cannot keep up with writes count as failed, even if they respond.
-            let mut failed = self.damaged_members();
-            failed.extend(self.health_notes.impaired());
-            if self.health(effects) != MemberHealth::Sound {
-                failed.push(self.membership.node_id());
-            }
+            let failed = self.impaired_members(effects);
             let tolerates = match self.raft.tolerance_without(check, &failed) {
                 ToleratedVoterFailures::Pending => return,
                 ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
@@ -108,14 +103,15 @@ impl Replica {
         }
     }
 
-    /// Returns the members that await the repair of a damaged table, including this node. They count as failed, because
-    /// their logs fill up and their maps are no reliable copy.
-    fn damaged_members(&self) -> Vec<NodeId> {
-        let mut damaged: Vec<NodeId> = self.transfers.damaged_peers().map(|(id, _)| id).collect();
-        if self.tables.awaits_repair() {
-            damaged.push(self.membership.node_id());
+    /// Returns the members, including this node, that count as failed even if they respond: those that cannot keep up
+    /// with writes, and those that await the repair of a damaged table, whose logs fill up meanwhile.
+    pub(super) fn impaired_members(&self, effects: &impl ReplicaEnvironment) -> Vec<NodeId> {
+        let damaged = self.transfers.damaged_peers().map(|(id, _)| id);
+        let mut impaired = Vec::from_iter(damaged.chain(self.health_notes.impaired()));
+        if self.tables.awaits_repair() || self.health(effects) != MemberHealth::Sound {
+            impaired.push(self.membership.node_id());
         }
-        damaged
+        impaired
     }
 
     /// Sends the member list to `requesters`. `tolerates` is the number of further voter failures that the cluster

@@ -269,7 +269,8 @@ impl Replica {
             .counters
             .extend(protocols.map(|(id, protocol)| (peer_protocol_gauge(id.0), protocol.0.into())));
         metrics.counters.extend(effects.loaded_authorities().counters());
-        metrics.counters.extend(self.membership.roster_report(&self.raft).counters());
+        let roster = self.membership.roster_report(&self.raft, &self.impaired_members(effects));
+        metrics.counters.extend(roster.counters());
         metrics
     }
 }

@@ -129,8 +129,9 @@ impl Membership {
         )
     }
 
-    /// Reports whom this node reaches, and where its list of members differs from the cluster.
-    pub fn roster_report(&self, raft: &Raft) -> RosterReport {
+    /// Reports whom this node reaches, and where its list of members differs from the cluster. `impaired` are the
+    /// members that cannot keep taking writes.
+    pub fn roster_report(&self, raft: &Raft, impaired: &[NodeId]) -> RosterReport {
         let configuration = raft.configuration();
         let members = configuration.members_and_leaving_voters().map(|(id, _)| *id);
         let unreached = members.filter(|id| *id != self.node_id() && !self.is_connected_peer(*id));
@@ -138,6 +139,8 @@ impl Membership {
         RosterReport {
             mismatches: self.roster.mismatches(configuration),
             unreached: unreached.map(|id| id.0).collect(),
+            impaired: impaired.iter().map(|id| id.0).collect(),
+            displaced: displaced_voters(raft),
             found_at_address: if raft.is_bootstrapped() {
                 Vec::new()
             } else {
@@ -170,4 +173,18 @@ impl Membership {
             is_learner,
         }
     }
+}
+
+/// Returns the ids of the voters that the latest change has taken out with neither a successor nor an operator's order.
+/// Each makes way for its own new data directory, which the next change adds.
+fn displaced_voters(raft: &Raft) -> Vec<u64> {
+    let now = raft.configuration();
+    let [newest, _] = raft.configuration_positions();
+    let before = raft.configuration_at(newest.index.prev());
+    let Some(joint) = before.filter(|before| before.outgoing().count() > now.voters().count()) else {
+        return Vec::new();
+    };
+
+    let ids = joint.outgoing().map(|voter| voter.id);
+    ids.filter(|id| now.member(*id).is_none() && !now.closed.contains(id)).map(|id| id.0).collect()
 }

@@ -35,7 +35,7 @@ class Kubelet:
         self.image = image.build(sandbox)
         # By name: the pods whose container runs.
         self.running: dict[str, Pod] = {}
-        # The most members that were not ready at one time, since a check last reset this.
+        # The most members that were missing or had not become ready yet at one time, since a check last reset this.
         self.most_unready = 0
         # The first thing that went wrong, such as a member that exited.
         self.failure: str | None = None
@@ -69,7 +69,7 @@ class Kubelet:
                 if pod["metadata"]["uid"] not in seen:
                     seen.add(pod["metadata"]["uid"])
                     self._spawn(Pod(self, pod).live)
-            ready = sum(pod.is_ready for pod in list(self.running.values()))
+            ready = sum(pod.has_been_ready for pod in list(self.running.values()))
             self.most_unready = max(self.most_unready, 3 - ready)
             time.sleep(POLL_SECONDS)
 
@@ -100,6 +100,7 @@ class Pod:
         (self.main,) = self.spec["containers"]
         self.host = self._sandbox.add_host()
         self.is_ready = False
+        self.has_been_ready = False
 
     def live(self) -> None:
         binding = {"metadata": {"name": self.name}, "target": {"name": NODE}}
@@ -146,6 +147,7 @@ class Pod:
             is_ready = not has_failed["readinessProbe"] if self.is_ready else failures["readinessProbe"] == 0
             if is_ready != self.is_ready:
                 self.is_ready = is_ready
+                self.has_been_ready |= is_ready
                 self._report("Running")
             time.sleep(POLL_SECONDS)
         del self._kubelet.running[self.name]

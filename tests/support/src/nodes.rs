@@ -48,7 +48,7 @@ impl Member {
 
     /// Waits until the node has applied all that was committed before this call.
     pub async fn wait_ready(&self) {
-        self.node.wait_ready(DEADLINE).await.unwrap();
+        self.node.monitor().wait_node_ready(DEADLINE).await.unwrap();
     }
 }
 

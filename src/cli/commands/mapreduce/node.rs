@@ -41,7 +41,7 @@ impl EmbeddedJobNode {
         config.max_raft_state = Some(JOB_NODE_LOG_BYTES_MAX);
 
         let node = Node::start(NodeOptions::of(config).standalone()).await.map_err(to_failure)?;
-        node.wait_ready(JOB_NODE_READY_TIMEOUT).await?;
+        node.monitor().wait_node_ready(JOB_NODE_READY_TIMEOUT).await?;
         tracing::info!(target: "raftmap::cli::commands::mapreduce::node", %address, "the job's node listens");
         Ok(Self { clerk: node.clerk(), node })
     }

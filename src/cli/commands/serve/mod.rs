@@ -121,7 +121,7 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
         // The wait for readiness times out only if the node makes no progress.
         let ready = async || {
             retry_while_progressing(
-                async || node.wait_ready(NODE_READY_TIMEOUT).await,
+                async || node.monitor().wait_node_ready(NODE_READY_TIMEOUT).await,
                 async || catch_up_progress(&node).await,
             )
             .await

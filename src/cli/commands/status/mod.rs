@@ -6,11 +6,11 @@
 //!
 //! 1. Ask the servers in `--servers`, concurrently.
 //! 2. If that list seems out of date, also ask the members that the answers name at other addresses.
-//! 3. With `--ready`, ask each server whether it is ready.
+//! 3. With `--ready`, ask each server whether it is ready, and whether the next member may stop.
 //! 4. Print the rows as text (`text`), or as JSON by the library's `status` module.
 //!
 //! A server is *ready* if it is a member, has a confirmed leader, and has applied every acknowledged write. Its
-//! *verdict* is the reason why it is not ready, or `None` if it is ready.
+//! *verdict* is the result of that check, or the reason why there is none.
 //!
 //! `--dir` and `--digests` skip these steps, and are implemented in the modules `dir` and `digests`.
 
@@ -22,6 +22,7 @@ mod text;
 
 use std::net::SocketAddr;
 
+use raftmap::cluster::Readiness;
 use raftmap::status::{
     NodeStatusRow, add_readiness, newest_members, responding_nodes, servers_by_cluster_id, status_json,
 };
@@ -48,14 +49,14 @@ are counted since the member's start. `scrub` is how much of the tables the curr
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
 responded, or none has the id given by --cluster-id.
 
-With --ready, 1 also means that a server is not ready. A ready server is a voter or a learner, has a leader that a quorum has just \
-confirmed, and has applied every acknowledged write. Wait for that after each step of a rolling restart. The command must be able to \
-reach the leader too.
+With --ready, 0 means that the next member of a rolling restart may stop: each server is ready, and `tolerates` is at least 1 unless \
+the cluster has only one or two voters. A ready server is a voter or a learner, has a leader that a quorum has just confirmed, and has \
+applied every acknowledged write. The command must be able to reach the leader too.
 
 With --dir it prints which process hosts that private map, and what the map holds. --ready then exits with 1 if none does.
 
-/readyz and the metric `ready` allow a second for the check of readiness, and --ready allows its --timeout. A member with a full \
-disk stays ready as long as it lacks no write.
+/readyz, the metric `ready` and a node's `ready` in JSON judge only that node. They pass while another member is down, and with a \
+full disk as long as the node lacks no write. Probes allow a second for the check, and --ready allows its --timeout.
 
 `tolerates` counts a voter only if it answers a fresh heartbeat, from its configured data directory, with a working disk and all \
 committed entries. A voter does not count while it is short of disk space, or has failed to apply entries for five seconds. The \
@@ -114,7 +115,7 @@ Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 #[derive(Debug, clap::Args)]
 #[command(after_help = STATUS_HELP)]
 pub(crate) struct StatusArgs {
-    /// Exit with 1 unless every server is ready; the same verdict as /readyz
+    /// Exit with 1 unless every server is ready and the next member may stop, as /readyz/cluster
     #[arg(long)]
     ready: bool,
     /// Print each server's applied index and the digest of its map instead, as JSON
@@ -124,8 +125,23 @@ pub(crate) struct StatusArgs {
     cluster: MapArgs,
 }
 
-/// The reason why a server is not ready, or `None` if it is ready.
-type Verdict = Option<String>;
+/// The result of a server's check, or the reason why there is none.
+type Verdict = Result<Readiness, String>;
+
+/// Returns why the server itself is not ready.
+fn server_objection(verdict: &Verdict) -> Option<String> {
+    match verdict {
+        Ok(Readiness::Ready | Readiness::NoMemberMayStop { .. }) => None,
+        Ok(verdict) => Some(verdict.to_string()),
+        Err(why) => Some(why.clone()),
+    }
+}
+
+/// Returns why no member may stop, according to the first ready server that objects.
+fn cluster_objection(verdicts: &[Verdict]) -> Option<String> {
+    let mut verdicts = verdicts.iter().flatten();
+    verdicts.find(|verdict| matches!(verdict, Readiness::NoMemberMayStop { .. })).map(ToString::to_string)
+}
 
 /// Resolves the name `server`, and returns a row for each of its addresses. A name that does not resolve gives one row
 /// with the error.
@@ -197,7 +213,7 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
     rows.extend(query_server_statuses(moved, &args.cluster).await?);
 
     let verdicts = if args.ready { readiness_verdicts(&rows, &args.cluster).await } else { Vec::new() };
-    let is_ready = verdicts.iter().all(Option::is_none);
+    let is_ready = verdicts.iter().all(|verdict| *verdict == Ok(Readiness::Ready));
 
     let report = match style {
         OutputStyle::Human => format_status_table(&rows),
@@ -218,11 +234,11 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
     })
 }
 
-/// Prints on stderr why each server is not ready, or did not answer.
+/// Prints on stderr why each server is not ready or did not answer, and why no member may stop.
 fn print_server_problems(rows: &[NodeStatusRow], verdicts: &[Verdict]) {
     for (row, verdict) in rows.iter().zip(verdicts) {
         if row.answer.is_ok()
-            && let Some(why) = verdict
+            && let Some(why) = server_objection(verdict)
         {
             output::print_note(&format!("raftmap: {} is not ready: {why}", row.address));
         }
@@ -230,6 +246,9 @@ fn print_server_problems(rows: &[NodeStatusRow], verdicts: &[Verdict]) {
 
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::print_note(&format!("raftmap: {error}"));
+    }
+    if let Some(why) = cluster_objection(verdicts) {
+        output::print_note(&format!("raftmap: {why}"));
     }
 }
 
@@ -239,21 +258,19 @@ async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionA
         let options = cluster.options();
         let timeout = cluster.timeout;
         let address = row.address.socket();
-        let failed = row.answer.clone().err();
+        let answer = row.answer.clone();
         tokio::spawn(async move {
             // A server that did not report its status is not asked again.
-            let (Some(address), None) = (address, &failed) else { return failed };
-            match admin::readiness(address, &options, timeout).await {
-                Ok(verdict) => (!verdict.is_ready()).then(|| verdict.to_string()),
-                Err(error) => Some(chain(&error)),
-            }
+            answer?;
+            let address = address.ok_or("its name does not resolve")?;
+            admin::cluster_readiness(address, &options, timeout).await.map_err(|error| chain(&error))
         })
     };
 
     // Start all checks before waiting for the first.
     let mut verdicts = Vec::new();
     for checked in Vec::from_iter(rows.iter().map(check)) {
-        verdicts.push(checked.await.unwrap_or_else(|error| Some(error.to_string())));
+        verdicts.push(checked.await.unwrap_or_else(|error| Err(error.to_string())));
     }
     verdicts
 }
@@ -261,11 +278,12 @@ async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionA
 /// Adds each verdict to its node in the JSON `object`, and the first objection to the object itself. Without `--ready`,
 /// `verdicts` is empty.
 fn with_readiness_verdicts(mut object: Value, verdicts: &[Verdict]) -> Value {
-    for (at, why) in verdicts.iter().enumerate() {
-        add_readiness(&mut object["nodes"][at], why.clone());
+    for (at, verdict) in verdicts.iter().enumerate() {
+        add_readiness(&mut object["nodes"][at], server_objection(verdict));
     }
     if !verdicts.is_empty() {
-        add_readiness(&mut object, verdicts.iter().flatten().next().cloned());
+        let objection = verdicts.iter().find_map(server_objection).or_else(|| cluster_objection(verdicts));
+        add_readiness(&mut object, objection);
     }
     object
 }

@@ -32,6 +32,7 @@ fn assert_same_outcome<T>(across: Result<T, MemberError>, undisturbed: Result<T,
 
 pub(super) fn rows() -> Vec<Vec<Row>> {
     vec![
+        both!("Node::wait_serving", |it| it.across(|| it.node.wait_serving(DEADLINE)).unwrap()),
         both!("Node::wait_ready", |it| it.across(|| it.node.wait_ready(DEADLINE)).unwrap()),
         both!("Node::node_status", |it| {
             assert!(it.across(|| it.node.node_status()).unwrap().pairs >= FIXED_PAIRS.into());
@@ -51,6 +52,9 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
         }),
         both!("Monitor::readiness", |it| {
             assert_ready_across_takeover(it, || it.wait(it.monitor.readiness()));
+        }),
+        both!("Monitor::cluster_readiness", |it| {
+            assert_ready_across_takeover(it, || it.wait(it.monitor.cluster_readiness()));
         }),
         both!("Clerk::members", |it| assert_eq!(it.across(|| it.root.members()).unwrap().members.len(), 1)),
         both!("Clerk::wait_voter", |it| {
