@@ -141,6 +141,11 @@ impl PeerAdmission {
         self.log.has_log().then_some(self.log.committed.era)
     }
 
+    /// Returns the id of the cluster from which this node's cluster was restored, if any.
+    pub fn restored_from_cluster_id(&self) -> Option<ClusterUuid> {
+        self.log.committed.restored_from_cluster_id()
+    }
+
     /// Returns whether an operator has removed node `id`, and has not allowed it back since.
     pub fn is_removed(&self, id: NodeId) -> bool {
         // `closed` holds the node ids that may not join again.

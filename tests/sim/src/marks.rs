@@ -112,6 +112,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a client abandoned its turn",
     "a client held a second permit with a valid lease",
     "a client held the lock with a valid lease",
+    "a client refused its servers, and connected anew",
     "a client was told that its cluster has changed",
     "a cluster created by init acknowledged a write",
     "a cluster served after a restore on every machine with full lists",

@@ -215,6 +215,8 @@ fn one_of_two_restored_siblings_with_writes_is_fenced() {
     stop_operator_mistakes(&mut world);
     for at in [1, 0] {
         start_without(&mut world, at, &[1 - at, 2]);
+        // A client that has used one sibling refuses the other.
+        (0..world.clients.len()).for_each(|client| world.restart_client_at(client));
         serve_clients(&mut world);
         world.crash(at, Crash::Kill);
     }
