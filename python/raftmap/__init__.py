@@ -39,6 +39,7 @@ from ._errors import (
     ChangesMissed,
     Error,
     Full,
+    HistoryLost,
     LockLost,
     NotDone,
     ReadOnly,
@@ -59,9 +60,9 @@ from ._watch import AsyncWatch, Change, Watch
 # `open` is left out, so that `from raftmap import *` does not hide the builtin.
 __all__ = [
     "AsyncLocking", "AsyncMap", "AsyncTransaction", "AsyncWatch", "Backup", "BadValue", "Change",
-    "ChangesMissed", "Codec", "Error", "Full", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone",
-    "Quota", "ReadOnly", "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch",
-    "connect", "init", "new_secret", "start",
+    "ChangesMissed", "Codec", "Error", "Full", "HistoryLost", "Lock", "LockLost", "Locking", "Map", "MemberStatus",
+    "NotDone", "Quota", "ReadOnly", "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome",
+    "Watch", "connect", "init", "new_secret", "start",
 ]  # fmt: skip
 __version__: str = _native.VERSION
 
@@ -77,6 +78,7 @@ for _error in (
     ChangesMissed,
     Error,
     Full,
+    HistoryLost,
     LockLost,
     NotDone,
     ReadOnly,

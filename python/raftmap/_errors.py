@@ -40,6 +40,10 @@ class ReadOnly(NotDone):
     """The map was opened with `read_only=True`, or this process may not write its files."""
 
 
+class HistoryLost(NotDone):
+    """The servers lack what this handle has seen: they run on older data, or are another cluster. Connect anew."""
+
+
 class LockLost(Error):
     """A lock ended before its block did, so another process may have held it meanwhile."""
 

@@ -49,6 +49,7 @@ where
             _ if error.is_in_doubt() => "UnknownOutcome",
             Error::TooLarge(_) => "TooLarge",
             Error::ReadOnly => "ReadOnly",
+            Error::HistoryLost { .. } => "HistoryLost",
             Error::QuotaExceeded { .. } | Error::NoSpace => "Full",
             Error::NoAnswer { .. }
             | Error::NotConnected { .. }

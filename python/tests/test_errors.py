@@ -64,6 +64,7 @@ def test_each_exception_has_its_documented_bases_and_survives_a_pickle():
         "BadValue": (raftmap.Error, ValueError),
         "TooLarge": (raftmap.NotDone, ValueError),
         "Full": (raftmap.NotDone,),
+        "HistoryLost": (raftmap.NotDone,),
         "Timeout": (raftmap.NotDone, TimeoutError),
         "ReadOnly": (raftmap.NotDone,),
     }

@@ -489,7 +489,7 @@ impl Map {
         timed fn transfer_leadership(to: Option<u64>) -> Result<u64, MemberError>;
         /// Returns the id of the cluster that this map talks to, or `None` if that is not known yet. Sends no request.
         direct fn cluster_id() -> Option<ClusterUuid>;
-        /// Returns a handle to the same map whose calls fail once the cluster has been restored or bootstrapped again,
+        /// Returns a handle to the same map whose calls fail once the cluster has been restored,
         /// so that its versions stay comparable.
         wrap fn with_one_cluster() -> Self;
     }

@@ -1,7 +1,7 @@
 //! The cluster id as a caller sees it, and handles whose calls never span a change of cluster.
 //!
-//! Each bootstrap and each restore from a backup creates a cluster with a new random id. A client that outlives its
-//! cluster *changes cluster*: it goes on with the new cluster at the same addresses, where earlier versions and log
+//! Each bootstrap and each restore from a backup creates a cluster with a new random id. A client whose cluster is
+//! restored *changes cluster*: it goes on with the new cluster at the same addresses, where earlier versions and log
 //! indexes mean nothing.
 //!
 //! The client counts these changes, and the count identifies a cluster within the client. A *bound* handle stores the
@@ -17,8 +17,8 @@ impl Clerk {
     /// Returns the id of this client's current cluster. Returns `None` before the first call, and if the servers have
     /// no id.
     ///
-    /// A client stays with its cluster while any server of that cluster responds, unless it finds a server of a later
-    /// restore. When it changes cluster, calls sent to the old cluster fail, locks are lost, watches get a gap and
+    /// A client that has used its cluster leaves it only for a restore of that cluster, and [refuses](Error::HistoryLost) any
+    /// other. When it changes cluster, calls sent to the old cluster fail, locks are lost, watches get a gap and
     /// mirrors reload. New calls go to the new cluster, unless [`connect_pinned`](Self::connect_pinned) or
     /// [`with_one_cluster`](Self::with_one_cluster) prevents that.
     ///
@@ -57,7 +57,7 @@ impl Clerk {
         self.bound_to_cluster(self.cluster_changes())
     }
 
-    /// Returns whether every server has refused this client's identity or pinned cluster id, so that no retry helps.
+    /// Returns whether this client's identity, cluster or history rules out every server, so that no retry helps.
     #[doc(hidden)]
     pub fn is_refused_by_all(&self) -> bool {
         self.check_usable().is_ok() && self.shared.is_refused_by_all()

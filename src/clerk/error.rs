@@ -158,14 +158,12 @@ pub enum Error {
     /// The map was closed, or the in-process node is stopping or has stopped. Open or start it again.
     #[error("the map is closed, or its node is stopping or has stopped")]
     Stopped,
-    /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
-    /// Versions, indexes and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the
-    /// call.
+    /// The call belongs to a cluster that this client has left: the servers were restored from a backup. Versions, indexes
+    /// and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the call.
     ///
-    /// A client switches to another cluster when all servers that it knows have failed or belong to another cluster, or
-    /// at once when it meets a cluster that was restored more recently than its own. It then logs a warning, and
-    /// refuses clusters from before that restore until it is restarted. An embedded node's own client never leaves that
-    /// node's cluster.
+    /// A client switches as soon as it meets a cluster that was restored from its own. It then logs a warning, and refuses
+    /// clusters from before that restore. For any other cluster, see [`HistoryLost`](Self::HistoryLost). An embedded node's
+    /// own client is always in that node's cluster.
     ///
     /// | at a switch | result |
     /// |---|---|
@@ -312,6 +310,22 @@ pub enum Error {
         /// The voters that are missing, with their addresses.
         why: String,
     },
+    /// The servers lack what this client has seen, so it refuses them. Watches, mirrors and waits for a lock end with this
+    /// error too, and locks are lost. Discard the versions, indexes and fencing tokens that you hold, and create a new
+    /// client to use the servers as they are.
+    ///
+    /// | the servers | the error lasts |
+    /// |---|---|
+    /// | run on older copies of their data directories | as long as this client |
+    /// | all belong to a new cluster, or to any other that is not a restore of the client's | until a server of the client's cluster is back |
+    ///
+    /// A write that a server may have applied ends as [`Unknown`](Self::Unknown) instead.
+    #[error("the servers have lost what this client has seen: {why}")]
+    #[non_exhaustive]
+    HistoryLost {
+        /// The evidence, and the remedy.
+        why: String,
+    },
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -418,6 +432,7 @@ impl Error {
             | Self::Other(_)
             | Self::NodeFailed { .. }
             | Self::OtherMap
+            | Self::HistoryLost { .. }
             | Self::ClusterChanged => false,
         }
     }

@@ -35,8 +35,8 @@
 //!   ordinary calls, so that each can be retried or ended alone.
 //! - A *private map* is a single node without a network. A *guest* is the client of a private map that another process
 //!   runs.
-//! - A *change of cluster* happens when the client's addresses lead to a cluster that was restored or bootstrapped
-//!   again. It ends the calls that are *bound* to the old cluster, for example by having been sent there.
+//! - A *change of cluster* happens when the client's addresses lead to a cluster that was restored from the
+//!   client's. It ends the calls that are *bound* to the old cluster, for example by having been sent there.
 //!
 //! # Submodules
 //!
@@ -62,6 +62,7 @@
 //! | `links`          | handles connection events, and chooses the server for a call         |
 //! | `search`         | finds the successor of a silent leader                               |
 //! | `cluster`        | accepts or refuses a server, and carries out a change of cluster     |
+//! | `history`        | notices that the cluster has lost what the client has seen           |
 //! | `sessions`       | opens and closes the session, and builds the requests of writes      |
 //! | `batches`        | sends concurrent writes as one request                               |
 //! | `gets`           | sends concurrent gets as one request                                 |
@@ -80,6 +81,7 @@ mod cluster_id;
 mod failures;
 mod freshness;
 mod gets;
+mod history;
 pub mod id_map;
 mod lent;
 mod links;
@@ -108,6 +110,7 @@ use self::failures::Obstacle;
 use self::freshness::ReadFreshness;
 pub use self::freshness::{ReadFreshnessFloor, Reads};
 use self::gets::GetBatcher;
+use self::history::SeenHistory;
 use self::id_map::IdMap;
 use self::members::MemberListRefresh;
 use self::opener::SessionOpener;
@@ -195,6 +198,8 @@ pub enum CallOutcome {
     Full(Limit),
     /// Definitely not done: the call belongs to a cluster that this client has left.
     ClusterChanged,
+    /// Definitely not done: the servers lack what this client has seen, or belong to another cluster. Holds the message.
+    HistoryLost(String),
     /// Definitely not done: the map is read-only.
     ReadOnly,
     /// The write may have been executed. The machine keeps the call until the caller resumes or forgets it.
@@ -244,6 +249,8 @@ pub struct ClientMachine {
 
     /// What this client has seen of the log, and so how fresh its reads must be.
     freshness: ReadFreshness,
+    /// What this client has seen of its cluster's history, and whether the cluster has lost it.
+    history: SeenHistory,
 
     /// Whether every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
@@ -298,6 +305,7 @@ impl ClientMachine {
             probes: BTreeMap::new(),
             requests: IdMap::default(),
             freshness: ReadFreshness::new(),
+            history: SeenHistory::default(),
             is_refused_by_all: false,
             is_read_only: false,
             is_private: false,
@@ -358,9 +366,9 @@ impl ClientMachine {
         self.servers.are_all_gone() && !self.is_guest()
     }
 
-    /// Returns whether every server is ruled out by this client's identity or by its pinned cluster id.
+    /// Returns whether every server is ruled out by this client's identity, its cluster or what it has seen.
     pub fn is_refused_by_all(&self) -> bool {
-        self.is_refused_by_all
+        self.is_refused_by_all || self.has_lost_history()
     }
 
     /// Returns the session that new writes use, if one is open.
@@ -473,11 +481,15 @@ impl ClientMachine {
     }
 
     /// Gives a new call its id and sends it if possible. A call that this client must refuse ends at once.
-    fn insert_call(&mut self, now: Duration, call: ClientCall) -> CallId {
+    fn insert_call(&mut self, now: Duration, mut call: ClientCall) -> CallId {
         self.begin_input(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
 
+        if let Some(why) = self.history_loss() {
+            self.outputs.push(ClientAction::Finish(id, CallOutcome::HistoryLost(why.into())));
+            return id;
+        }
         if self.is_read_only && self.needs_write_access(&call.kind) {
             self.outputs.push(ClientAction::Finish(id, CallOutcome::ReadOnly));
             return id;
@@ -492,6 +504,7 @@ impl ClientMachine {
             return id;
         }
 
+        call.floor = self.floor_for_new_call();
         self.calls.insert(id, call);
         self.send_ready_calls();
         id

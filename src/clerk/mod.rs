@@ -25,7 +25,7 @@
 //! - The *in-process node* is a node that runs in the client's own process. When it starts, it connects itself to its
 //!   client through `attach_local_node` and the setters beside it.
 //! - The *lent map* is a read-only clone of its map that the in-process node publishes, so that reads need no request.
-//! - A client *changes cluster* if its servers are restored or bootstrapped again. Versions and log indexes from before
+//! - A client *changes cluster* if its servers are restored. Versions and log indexes from before
 //!   mean nothing afterwards.
 //! - A *bound* handle fails after such a change, instead of following the client to the new cluster. Calls that consist
 //!   of several requests use one.
@@ -145,7 +145,7 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 ///   client does that retry by itself.
 ///
 /// Rarely, a write ends as [`Error::SessionExpired`], and only reading the data shows its outcome. That happens if it
-/// stays unresolved until its session expires, or while its cluster is bootstrapped again or restored from a copy.
+/// stays unresolved until its session expires, or while its cluster is restored or loses its history.
 ///
 /// The calls of a [private map](crate::Node::open) have no deadline unless one is set. They wait for the disk, and end
 /// as unknown only if the disk fails, the node [crashes](crate::Node::crash), or it stops while a write in its log
@@ -162,8 +162,9 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 /// Any future can be dropped at any time. A write is then applied once or not at all, and what the call held on a
 /// member is released: a read snapshot at once, the request of a watch or a mirror within five seconds.
 ///
-/// A call fails before its deadline if waiting cannot help: the certificate belongs to another cluster, or the node or
-/// runtime has stopped. Watches, mirrors and waits for a lock fail in the same cases.
+/// A call fails before its deadline if waiting cannot help: the certificate belongs to another cluster, the servers have
+/// [lost what the client has seen](Error::HistoryLost), or the node or runtime has stopped. Watches, mirrors and waits
+/// for a lock fail in the same cases.
 ///
 /// # Cloned processes
 ///
@@ -393,6 +394,7 @@ impl CallOutcome {
             Self::LeaderUnreached { leader, address, why } => Error::LeaderUnreached { leader, address, why },
             Self::Full(limit) => Error::busy(limit),
             Self::ClusterChanged => Error::ClusterChanged,
+            Self::HistoryLost(why) => Error::HistoryLost { why },
             Self::ReadOnly => Error::ReadOnly,
             Self::Expired => Error::SessionExpired,
         })

@@ -45,6 +45,8 @@ pub(super) enum UnknownOutcomeCause {
     Stopped,
     /// The client's tokio runtime has shut down.
     RuntimeEnded,
+    /// The cluster has lost what the client has seen.
+    HistoryLost,
 }
 
 impl UnknownOutcomeCause {
@@ -59,6 +61,9 @@ impl UnknownOutcomeCause {
             }
             UnknownOutcomeCause::RuntimeEnded => {
                 "the tokio runtime of this client has ended; read the data with a client on a running one"
+            }
+            UnknownOutcomeCause::HistoryLost => {
+                "the servers have lost writes that this client has seen; connect anew or restart this program, and read the data"
             }
         }
     }
@@ -214,13 +219,17 @@ impl Clerk {
         // The guard abandons the write if this future is dropped while it waits.
         let guard = CallGuard { shared: &self.shared, id: Some(id) };
         let mut outcome = receiver.await;
-        if matches!(outcome, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
+        if matches!(outcome, Ok(CallOutcome::Unknown))
+            && !self.resolves_for.is_zero()
+            && !self.shared.has_lost_history()
+        {
             outcome = self.resume_call(id, self.resolves_for).await;
         }
         guard.disarm();
 
         // An `Err` means that the driver has dropped the sender without an outcome.
         let doubt = match outcome {
+            Ok(CallOutcome::Unknown) if self.shared.has_lost_history() => UnknownOutcomeCause::HistoryLost,
             Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownOutcomeCause::Stopped,
             Ok(CallOutcome::Unknown) => UnknownOutcomeCause::Deadline,
             Ok(outcome) => {

@@ -309,15 +309,17 @@ impl Clerk {
 
     /// Sends `query`, whose keys already include the prefix, to a server.
     async fn ask_server(&self, query: Query, reads: Reads) -> Result<ResponseBody> {
-        // If the in-process node is a follower, its *stamp* (its term and disk id) vouches for the leader. The leader
-        // then needs no round of heartbeats to confirm the read.
-        let stamp = self.shared.lent_map_reader.read_stamp();
-
         // The get of a bound handle ends at a change of cluster, and so cannot share a request with others.
         let may_share_request = reads == Reads::Newest && self.bound_cluster.is_none();
-        self.run_call(|machine, now, deadline| match query {
-            Query::Get { key } if may_share_request => machine.start_get(now, deadline, key, stamp),
-            query => machine.start_stamped_read(now, deadline, query, reads, stamp),
+        self.run_call(|machine, now, deadline| {
+            // If the in-process node is a follower, its *stamp* (its term and disk id) vouches for the leader. The leader
+            // then needs no round of heartbeats to confirm the read. A stamp from before the lock could be older than a
+            // response that the client has seen.
+            let stamp = self.shared.lent_map_reader.read_stamp();
+            match query {
+                Query::Get { key } if may_share_request => machine.start_get(now, deadline, key, stamp),
+                query => machine.start_stamped_read(now, deadline, query, reads, stamp),
+            }
         })
         .await
     }

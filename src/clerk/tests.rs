@@ -5,6 +5,7 @@ mod batches;
 mod cancellations;
 mod cluster;
 mod gets;
+mod history;
 mod locks;
 mod members;
 mod own_member;
@@ -466,7 +467,7 @@ fn a_window_full_of_writes_in_flight_reports_the_writes_limit_and_not_the_unreso
     let Some(ClientAction::Send(A, request)) = machine.take_outputs().pop() else {
         panic!("the read is sent")
     };
-    respond(&mut machine, 190, A, request.id, Ok(ResponseBody::Len { index: Index(1), pairs: 3 }));
+    respond(&mut machine, 190, A, request.id, Ok(ResponseBody::Len { index: Index(9), pairs: 3 }));
     take_outcome_of(&mut machine, read);
     machine.tick(ms(200));
     assert_eq!(

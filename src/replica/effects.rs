@@ -29,7 +29,7 @@ use super::tables::memory::{MapUsage, ProcessShare};
 use super::wall_clock::WallClockAnchor;
 use crate::kv::{KeyEffect, SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
-use crate::raft::{BatchNumber, Incarnation, Outbound, ReadStamp, SoftState};
+use crate::raft::{BatchNumber, Incarnation, Leadership, Outbound, ReadStamp, SoftState};
 use crate::replica::cluster_view::ClusterView;
 use crate::replica::transfers::stream::OutgoingSnapshotStream;
 use crate::wire::client::Response;
@@ -170,6 +170,10 @@ pub trait ReplicaEffects {
     /// Gives the client in this process a *stamp* to attach to its reads: this follower's term and disk id, which save
     /// the leader a round of heartbeats. `None` withdraws the stamp: no read that begins afterwards may carry it.
     fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>);
+
+    /// Publishes the leaderships that each remote client must be told before its next response. A driver without threads
+    /// can ask the replica instead.
+    fn publish_leaderships(&mut self, _leaderships: &Arc<[Leadership]>) {}
 
     /// Starts a background job.
     fn start_job(&mut self, job: BackgroundJob);

@@ -85,7 +85,7 @@ use self::writes::rounds::Rounds;
 use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
-use crate::raft::{FollowerLogRegression, Raft, ReadStamp, RoleKind, SoftState};
+use crate::raft::{FollowerLogRegression, Leadership, Raft, ReadStamp, RoleKind, SoftState};
 use crate::replica::bounds::WriteBounds;
 use crate::replica::disk::shortage::Shortage;
 pub use crate::replica::effects::{
@@ -190,6 +190,8 @@ pub struct Replica {
     watches: Watches,
     /// The past states of the map that are held for clients.
     read_snapshots: ReadSnapshots,
+    /// The leaderships that clients are told, which cover every applied entry.
+    reported_leaderships: Arc<[Leadership]>,
     /// `Some` while the in-process client holds a clone of the map, which it reads directly.
     map_loan: Option<LentMapState>,
     /// The log index up to which the map stays lent while a few writes are applied.
@@ -301,6 +303,7 @@ impl Replica {
             membership,
             watches,
             read_snapshots: ReadSnapshots::new(config.read_snapshots),
+            reported_leaderships: Arc::default(),
             map_loan: None,
             loan_contended_through: Index(0),
             read_stamp: None,

@@ -32,7 +32,7 @@ use super::members::{Members, NodeInfo};
 use super::quota::{NAMED_MEMBERS_MAX, Quota, QuotaSource};
 pub use super::status::{Metrics, NodeStatus};
 use super::turn::TransactionTurnRequest;
-pub use super::welcome::{ClientHello, ServerTiming, ServerWelcome};
+pub use super::welcome::{ClientHello, REPORTED_LEADERSHIPS_MAX, ServerHistory, ServerTiming, ServerWelcome};
 use crate::codec::{self, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
@@ -40,8 +40,8 @@ use crate::kv::{
     Reply, Scan, SelectResult, SessionId, Transact, Transacted, Versioned, WRITES_PER_BATCH_MAX,
     WatchRequest, WatchResponse, Write, WriteBatch, WriteOperation,
 };
-pub use crate::raft::ReadStamp;
 use crate::raft::membership::request::{AdminError, AdminRequest};
+pub use crate::raft::{Leadership, ReadStamp};
 
 /// The maximum size of a request in bytes: the largest key and value that any limits allow, plus overhead.
 pub const REQUEST_BYTES_MAX: usize = 2 << 20;

@@ -467,16 +467,22 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
 
 #[test]
 fn client_hellos_and_welcomes_have_their_golden_bytes() {
-    assert_eq!(hex(&ClientHello::CURRENT.encode().expect("encodes")), "0106");
+    assert_eq!(hex(&ClientHello::CURRENT.encode().expect("encodes")), "0107");
 
     let timing = super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 };
     let with_id = format!("05070301{}0a32", "ab".repeat(16));
-    for (cluster, golden) in [(None, "050703000a32"), (Some(ClusterUuid::from_bytes([0xab; 16])), &with_id)] {
-        let welcome = ServerWelcome { node: NodeId(7), era: 3, cluster, timing };
+    let id = Some(ClusterUuid::from_bytes([0xab; 16]));
+    let leaderships = [(2, 9), (5, 8)].map(|(first, id)| crate::raft::Leadership { first: Index(first), id });
+    let history = super::client::ServerHistory { restored_from: id, leaderships: leaderships.into() };
+    let with_history = format!("070703000a3201{}0202090508", "ab".repeat(16));
+    for (cluster, history, golden) in
+        [(None, None, "050703000a32"), (id, None, &with_id), (None, Some(history), &with_history)]
+    {
+        let welcome = ServerWelcome { node: NodeId(7), era: 3, cluster, timing, history };
         let bytes = welcome.encode().expect("encodes");
         assert_eq!(hex(&bytes), golden);
         assert_eq!(ServerWelcome::check_protocol(&bytes), Ok(()));
-        assert_eq!(ServerWelcome::decode(&bytes), Ok(welcome));
+        assert_eq!(ServerWelcome::decode(&bytes), Ok(welcome.clone()));
 
         let notice = welcome.encode_notice().expect("encodes");
         assert_eq!(hex(&notice), format!("0002{golden}"));

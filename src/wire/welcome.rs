@@ -2,37 +2,44 @@
 //!
 //! 1. The client sends a [`ClientHello`] with the range of client protocol versions that it supports.
 //! 2. The node answers with a [`ServerWelcome`], or closes the connection with a text that says why it refuses.
-//! 3. If the node's cluster id changes later, it sends a *notice*: a new welcome among its responses.
+//! 3. If the node's cluster id or its leaderships change later, it sends a *notice*: a new welcome among its responses.
 //!
 //! The welcome has the *restore epoch*, which counts how often the cluster was restored from a backup, and the *cluster
 //! id*, which is drawn at random at each bootstrap and restore. They let a client notice that it has reached a different
-//! cluster than before.
+//! cluster than before. A client of protocol 7 also gets the node's [`ServerHistory`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap_storage::types::NodeId;
+use raftmap_storage::types::{Index, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
 use super::cluster::ClusterUuid;
 use crate::codec;
+use crate::raft::Leadership;
 
 /// The maximum size in bytes of a client's hello, and of a node's welcome.
 const CLIENT_HELLO_BYTES_MAX: usize = 16 * 1024;
 /// The version of the client protocol that this build speaks.
-const CLIENT_PROTOCOL: u32 = 6;
-/// The first release that speaks [`CLIENT_PROTOCOL`].
+const CLIENT_PROTOCOL: u32 = 7;
+/// The oldest version that a client may speak. Version 7 differs from it only in the welcome's [`ServerHistory`].
+const OLDEST_CLIENT_PROTOCOL: u32 = 6;
+/// The first release that speaks [`OLDEST_CLIENT_PROTOCOL`].
 const FIRST_RELEASE_OF_PROTOCOL: &str = "0.8.0";
 /// The start of the range in this build's hello. Nodes of release 0.8.0 refuse a range without 1.
 const STATED_PROTOCOL_MIN: u32 = 1;
-/// The version that a node states in its welcome. Clients of release 0.8.0 cannot decode a welcome that says 6.
+/// The version that a node states in a welcome without a history. Clients of release 0.8.0 cannot decode a welcome that says 6.
 ///
 /// Version 6 differs from 5 only in two more refusals, so a client also works with a node that speaks only 5.
 const WELCOME_PROTOCOL: u32 = 5;
 /// The first bytes of a notice. No response starts with them, because a response's id is followed by 0 for `Ok` or 1
 /// for `Err`.
 const CLUSTER_ID_NOTICE_PREFIX: [u8; 2] = [0, 2];
+
+/// The most leaderships that a node reports.
+pub const REPORTED_LEADERSHIPS_MAX: usize = 128;
 
 /// A client's first message on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +60,7 @@ struct ServerHello {
 }
 
 /// A node's complete response to a [`ClientHello`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerWelcome {
     /// The id of the responding node.
     pub node: NodeId,
@@ -64,7 +71,35 @@ pub struct ServerWelcome {
     pub cluster: Option<ClusterUuid>,
     /// The node's timing.
     pub timing: ServerTiming,
+    /// Where the node's data comes from. `None` if the node or the client is of release 0.8.0.
+    pub history: Option<ServerHistory>,
 }
+
+/// What a node tells a client of where its data comes from. The default tells nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerHistory {
+    /// The id of the cluster from which the node's cluster was restored, if any.
+    pub restored_from: Option<ClusterUuid>,
+    /// The latest leaderships that have written the node's committed entries, oldest first. The node sends a notice of a
+    /// new leadership before any response that reflects one of its entries.
+    pub leaderships: Arc<[Leadership]>,
+}
+
+impl ServerHistory {
+    /// Returns the leadership that wrote the committed entry at `index`, or `None` if it is forgotten or has no id.
+    #[inline]
+    pub fn leadership_at(&self, index: Index) -> Option<Leadership> {
+        let found = self.leaderships.iter().rfind(|leadership| leadership.first <= index);
+        found.copied().filter(|leadership| *leadership != Leadership::UNNAMED)
+    }
+}
+
+/// The leaderships of a welcome, as they are decoded.
+#[derive(Serialize, Deserialize)]
+struct BoundedLeaderships(
+    #[serde(deserialize_with = "codec::deserialize_at_most::<REPORTED_LEADERSHIPS_MAX, _, _>")]
+    Vec<Leadership>,
+);
 
 /// What a node tells a client of its Raft timing, so that the client knows how soon a dead leader can have a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +122,11 @@ impl ClientHello {
     /// The hello that this build sends.
     pub const CURRENT: Self = Self { protocol_min: STATED_PROTOCOL_MIN, protocol_max: CLIENT_PROTOCOL };
 
+    /// Returns whether the client can decode a welcome with a [`ServerHistory`].
+    pub fn takes_history(&self) -> bool {
+        self.protocol_max >= CLIENT_PROTOCOL
+    }
+
     /// Encodes the hello.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("client hello", self, CLIENT_HELLO_BYTES_MAX)
@@ -98,7 +138,7 @@ impl ClientHello {
             .map_err(|_| WireError::Malformed { what: "client hello", length: bytes.len() })
     }
 
-    /// Checks that the client's range includes this build's protocol version. The error is the text for the client,
+    /// Checks that the client's range includes a version that this build speaks. The error is the text for the client,
     /// which clients of every version display.
     pub fn check_protocol(&self) -> Result<(), String> {
         let Self { protocol_min, protocol_max } = *self;
@@ -107,7 +147,7 @@ impl ClientHello {
             env!("CARGO_PKG_VERSION")
         );
 
-        if protocol_max < CLIENT_PROTOCOL {
+        if protocol_max < OLDEST_CLIENT_PROTOCOL {
             return Err(format!(
                 "{node}, and the client supports at most protocol {protocol_max}: upgrade the client to raftmap \
                  {FIRST_RELEASE_OF_PROTOCOL} or later"
@@ -125,8 +165,15 @@ impl ClientHello {
 impl ServerWelcome {
     /// Encodes the welcome.
     pub fn encode(&self) -> Result<Bytes, WireError> {
-        let hello = ServerHello { protocol: WELCOME_PROTOCOL, node: self.node };
-        super::encode("server hello", &(hello, self.era, self.cluster, self.timing), CLIENT_HELLO_BYTES_MAX)
+        let head =
+            |protocol| (ServerHello { protocol, node: self.node }, self.era, self.cluster, self.timing);
+        match &self.history {
+            None => super::encode("server hello", &head(WELCOME_PROTOCOL), CLIENT_HELLO_BYTES_MAX),
+            Some(ServerHistory { restored_from, leaderships }) => {
+                let fields = (head(CLIENT_PROTOCOL), restored_from, &leaderships[..]);
+                super::encode("server hello", &fields, CLIENT_HELLO_BYTES_MAX)
+            }
+        }
     }
 
     /// Checks that the encoded welcome `bytes` is not that of a node that is too old for this client. The error is the
@@ -145,9 +192,24 @@ impl ServerWelcome {
 
     /// Decodes a welcome.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        if let Ok((ServerHello { protocol: WELCOME_PROTOCOL, node }, era, cluster, timing)) =
+            codec::decode(bytes, CLIENT_HELLO_BYTES_MAX)
+        {
+            return Ok(Self { node, era, cluster, timing, history: None });
+        }
+
         match codec::decode(bytes, CLIENT_HELLO_BYTES_MAX) {
-            Ok((ServerHello { protocol: WELCOME_PROTOCOL, node }, era, cluster, timing)) => {
-                Ok(Self { node, era, cluster, timing })
+            Ok((
+                ServerHello { protocol: CLIENT_PROTOCOL, node },
+                era,
+                cluster,
+                timing,
+                restored_from,
+                list,
+            )) => {
+                let BoundedLeaderships(leaderships) = list;
+                let history = Some(ServerHistory { restored_from, leaderships: leaderships.into() });
+                Ok(Self { node, era, cluster, timing, history })
             }
             Ok(_) | Err(_) => Err(WireError::Malformed { what: "server hello", length: bytes.len() }),
         }

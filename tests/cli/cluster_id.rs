@@ -14,7 +14,7 @@ fn cluster_id(map: &SingleNode) -> String {
 
 /// The node loses its volume and bootstraps again, which looks like a first start to all but a running client.
 #[test]
-fn a_changed_cluster_id_fails_an_import_and_a_watch_continues() {
+fn a_new_cluster_at_the_same_address_fails_an_import_and_a_watch() {
     let SingleNode { node, address, dir } = SingleNode::start(&[]);
     let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", TIMEOUT]].concat());
     let mut import =
@@ -45,15 +45,16 @@ fn a_changed_cluster_id_fails_an_import_and_a_watch_continues() {
     drop(node);
     let mut serve = raftmap_command(&["serve", "--listen", &address]);
     let _node = RunningProcess::start(serve.arg("--dir").arg(dir.path().join("empty")));
-    watch.wait_for_line("\tgap");
+    let refusal = "which is not a restore of cluster";
+    let watched = watch.wait_output().expect_code(4);
+    assert!(watched.stderr.contains(refusal), "{watched:?}");
     feed("new");
     drop(input);
     let ended = CommandOutput::from_output(import.wait_with_output().unwrap());
     let message = ended.expect_code(3).stderr;
-    assert!(message.contains("the cluster id has changed") && !message.contains("--from-line"), "{message}");
+    assert!(message.contains(refusal) && !message.contains("--from-line"), "{message}");
     assert_eq!(call(&["scan", ""]).expect_code(0).stdout_text(), "");
     call(&["put", "later", "v"]).expect_code(0);
-    watch.wait_for_line("put\tlater");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Clients whose servers turn into another cluster.
+//! Clients whose servers turn into another cluster, or lose their history.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::results::Event;
 use raftmap::{Clerk, ConnectOptions, Error, Keys, NodeOptions, Transacted, Transaction};
-use support::{DEADLINE, Member, eventually, free_addresses, node_config, within_deadline};
+use support::{DEADLINE, Member, copy_dir, eventually, free_addresses, node_config, within_deadline};
 
 fn connect(server: SocketAddr) -> Clerk {
     Clerk::connect(&[server], &ConnectOptions::default()).unwrap().with_deadline(DEADLINE)
@@ -27,17 +27,17 @@ fn send_redis_command(client: &mut BufReader<TcpStream>, args: &[&str]) -> Strin
     client.lines().next().unwrap().unwrap()
 }
 
-/// Both restored clusters have the same era, and give out the same indexes, versions and lock tokens.
+/// Both clusters give out the same indexes, versions and lock tokens.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_sees_a_second_restore_of_one_backup_as_a_watch_gap_a_mirror_reload_and_a_lost_lock() {
+async fn a_client_sees_a_restore_as_a_watch_gap_a_mirror_reload_and_a_lost_lock() {
     let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
     let (path, address) = (|name| dir.path().join(name), addresses[&1]);
-    let source = Member::start(node_config(1, path("source"), address)).await;
+    let source = Member::start(node_config(1, path("first"), address)).await;
     let _done = source.commit(Transaction::new().put("k/both", "0")).await.unwrap();
     source.node.shutdown().await.unwrap();
 
     // The second cluster has the longer log before the client meets it, so no index gives it away.
-    let second = restore_and_start(&path("source"), &path("second"), addresses[&2]).await;
+    let second = restore_and_start(&path("first"), &path("second"), addresses[&2]).await;
     let mut version = 0;
     for _ in 0..20 {
         version = second.put("k/second", "2").await.unwrap();
@@ -45,7 +45,7 @@ async fn a_client_sees_a_second_restore_of_one_backup_as_a_watch_gap_a_mirror_re
     let second_id = second.cluster_id().unwrap();
     second.node.shutdown().await.unwrap();
 
-    let first = restore_and_start(&path("source"), &path("first"), address).await;
+    let first = Member::start(node_config(1, path("first"), address)).await;
     let map = connect(address);
     let (batch, ttl) = (map.with_one_cluster(), Duration::from_secs(3_600));
     batch.put("k/first", "1").await.unwrap();
@@ -91,6 +91,88 @@ async fn a_client_sees_a_second_restore_of_one_backup_as_a_watch_gap_a_mirror_re
     );
     follower.reached(version).await.unwrap();
     assert_eq!(follower.view().len(), 3);
+}
+
+/// What an operator puts in place of a server's data, by mistake.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Replacement {
+    OlderCopy,
+    /// Its log is longer than the one that the client has seen.
+    OlderCopyWithLaterWrites,
+    NewCluster,
+    RestoreOfAnotherCluster,
+}
+
+async fn check_client_refuses(replacement: Replacement) {
+    let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
+    let (path, address) = (|name| dir.path().join(name), addresses[&1]);
+    let write = async |name, address, count| {
+        let member = Member::start(node_config(1, path(name), address)).await;
+        for _ in 0..count {
+            member.put("k/balance", "old").await.unwrap();
+        }
+        member.node.shutdown().await.unwrap();
+    };
+    write("data", address, 1).await;
+    match replacement {
+        Replacement::OlderCopy | Replacement::OlderCopyWithLaterWrites => {
+            copy_dir(&path("data"), &path("next"));
+            if replacement == Replacement::OlderCopyWithLaterWrites {
+                write("next", address, 20).await;
+            }
+        }
+        Replacement::NewCluster => {}
+        Replacement::RestoreOfAnotherCluster => {
+            write("other", addresses[&2], 1).await;
+            restore_and_start(&path("other"), &path("next"), address).await.node.shutdown().await.unwrap();
+        }
+    }
+
+    let server = Member::start(node_config(1, path("data"), address)).await;
+    let map = connect(address);
+    map.put("k/balance", "new").await.unwrap();
+    let lease = map.lease(Duration::from_secs(3_600)).await.unwrap();
+    let lock = lease.lock("job").await.unwrap();
+    let mut watch = map.watch(Keys::prefix("k/"), None).await.unwrap();
+    let mut mirror = map.mirror(Keys::prefix("k/")).await.unwrap();
+    server.node.shutdown().await.unwrap();
+    let next = Member::start(node_config(1, path("next"), address)).await;
+
+    let errors = [
+        map.get("k/balance").await.err(),
+        map.get_stale("k/balance").await.err(),
+        map.put("k/balance", "newer").await.err(),
+        within_deadline(watch.next()).await.err(),
+        within_deadline(mirror.changed()).await.err(),
+        within_deadline(lease.lock("another")).await.err(),
+    ];
+    assert!(errors.iter().all(|error| matches!(error, Some(Error::HistoryLost { .. }))), "{errors:?}");
+    within_deadline(lock.lost()).await;
+    assert_eq!(mirror.view().get("k/balance").unwrap().value, "new");
+
+    // The remedies: a new client takes the server as it is, and the right data ends the refusal of another cluster.
+    connect(address).put("k/balance", "newer").await.unwrap();
+    if replacement == Replacement::NewCluster {
+        next.node.shutdown().await.unwrap();
+        let _server = Member::start(node_config(1, path("data"), address)).await;
+        eventually("the client's own cluster", async || map.get("k/balance").await.is_ok()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_refuses_a_server_on_an_older_copy_however_long_its_log_is() {
+    tokio::join!(
+        check_client_refuses(Replacement::OlderCopy),
+        check_client_refuses(Replacement::OlderCopyWithLaterWrites)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_refuses_a_cluster_that_is_no_restore_of_its_own() {
+    tokio::join!(
+        check_client_refuses(Replacement::NewCluster),
+        check_client_refuses(Replacement::RestoreOfAnotherCluster)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

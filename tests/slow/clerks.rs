@@ -16,8 +16,7 @@ const WRITES: usize = 5;
 /// Another cluster bootstraps at the same addresses. Its sessions have the same ids as the old ones, and no client may get
 /// another client's cached reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_a_new_cluster_acknowledges_to_clients_of_the_old_cluster_are_applied()
--> Result<(), Box<dyn Error>> {
+async fn a_new_cluster_takes_no_write_from_the_clients_of_the_old_cluster() -> Result<(), Box<dyn Error>> {
     let (dir, address) = (tempfile::tempdir()?, free_address());
     let start = async |name: &str| Member::start(node_config(1, dir.path().join(name), address)).await;
     let connect = || {
@@ -44,11 +43,7 @@ async fn writes_that_a_new_cluster_acknowledges_to_clients_of_the_old_cluster_ar
     let wrong: Vec<_> =
         acknowledged.iter().filter(|token| there.get(token.as_str()).copied() != Some(1)).collect();
     assert!(wrong.is_empty(), "acknowledged and not done once: {wrong:?}");
-    assert_eq!(
-        acknowledged.len(),
-        3 * CLERKS * WRITES,
-        "nothing was in doubt, so the clerks go on by themselves"
-    );
+    assert_eq!([acknowledged.len(), there.len()], [2 * CLERKS * WRITES; 2], "only the new clients write");
     Ok(())
 }
 

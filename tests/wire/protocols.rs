@@ -40,10 +40,10 @@ async fn a_node_refuses_a_client_of_another_protocol_and_names_both_versions_and
     for (min, max, rest) in [
         (1, 1, "supports at most protocol 1: upgrade the client to raftmap 0.8.0 or later"),
         (1, 5, "supports at most protocol 5: upgrade the client to raftmap 0.8.0 or later"),
-        (7, 8, "needs at least protocol 7: upgrade the node"),
+        (8, 9, "needs at least protocol 8: upgrade the node"),
     ] {
         let expected =
-            format!("the node runs raftmap {RELEASE} with client protocol 6, and the client {rest}");
+            format!("the node runs raftmap {RELEASE} with client protocol 7, and the client {rest}");
         // A client that was stalled may see a reset in place of the reason, and asks again.
         eventually(&expected, async || match connect(min, max).await {
             Ok(()) => panic!("a client of the protocols {min} to {max} was accepted"),
@@ -52,7 +52,7 @@ async fn a_node_refuses_a_client_of_another_protocol_and_names_both_versions_and
         })
         .await;
     }
-    for (min, max) in [(1, 6), (6, 6), (6, 7)] {
+    for (min, max) in [(1, 6), (6, 6), (6, 7), (7, 8)] {
         assert_eq!(connect(min, max).await, Ok(()));
     }
 }
@@ -64,7 +64,7 @@ fn a_client_refuses_an_older_node_and_names_both_versions_and_the_remedy() {
     let server = fixture.server.addr;
     let options = ConnectOptions { identity: Some(fixture.dir.path().join("eve")) };
     let expected = format!(
-        "{server} supports at most client protocol 1, and this client runs raftmap {RELEASE} with protocol 6: upgrade the node \
+        "{server} supports at most client protocol 1, and this client runs raftmap {RELEASE} with protocol 7: upgrade the node \
          to raftmap 0.8.0 or later"
     );
 

@@ -429,10 +429,14 @@ impl ClientCore {
         self.is_closed() || self.origin.is_ancestor() || self.lock().machine.has_no_server_left()
     }
 
-    /// Returns whether every server has refused this client's identity, or belongs to another cluster than the pinned
-    /// one.
+    /// Returns whether every server has refused this client's identity, or is refused for its cluster or history.
     pub(in crate::clerk) fn is_refused_by_all(&self) -> bool {
         self.lock().machine.is_refused_by_all()
+    }
+
+    /// Returns whether the servers lack what the client has seen.
+    pub(in crate::clerk) fn has_lost_history(&self) -> bool {
+        self.lock().machine.has_lost_history()
     }
 
     /// Returns how often the client has moved to a restored or new cluster. Takes no lock once the client is in its own
@@ -625,11 +629,12 @@ impl ClientDriverState {
             let welcome = handle.welcome();
             self.machine.on_welcome(server, welcome.node, Some(welcome.timing));
         }
-        let info = connection.link.cluster_info();
+        let (info, history) = connection.link.latest_report();
         if let Some(slot) = self.links.get_mut(server.0) {
             *slot = Some(connection);
         }
 
+        self.machine.on_server_history(server, history);
         self.machine.on_server_cluster_info(now, server, info);
     }
 
@@ -730,7 +735,8 @@ impl ConnectionListener for ConnectionEventForwarder {
                 if let Some(connection) = state.connection(self.server)
                     && connection.generation == self.generation
                 {
-                    let info = connection.link.cluster_info();
+                    let (info, history) = connection.link.latest_report();
+                    state.machine.on_server_history(self.server, history);
                     state.machine.on_server_cluster_info(now, self.server, info);
                 }
             });

@@ -26,7 +26,7 @@ use super::pool::{ConnectionPool, PooledConnectionHandle};
 use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::WireError;
-use crate::wire::client::{Request, Response};
+use crate::wire::client::{Request, Response, ServerHistory};
 use crate::wire::members::Address;
 
 /// The result of passing a request to a link.
@@ -52,7 +52,7 @@ pub(crate) trait ConnectionListener: Send + Sync + 'static {
         }
     }
 
-    /// The server's cluster id has changed. [`ServerLink::cluster_info`] returns the new one.
+    /// The server's cluster id or history has changed. [`ServerLink::latest_report`] returns both.
     fn on_cluster_info_changed(&self) {}
 
     /// The connection has ended.
@@ -91,11 +91,11 @@ impl ServerLink {
         }
     }
 
-    /// Returns what the server last reported about its cluster.
-    pub(crate) fn cluster_info(&self) -> ServerClusterInfo {
+    /// Returns what the server last reported about its cluster and its history. A local server reports no history.
+    pub(crate) fn latest_report(&self) -> (ServerClusterInfo, ServerHistory) {
         match self {
-            Self::Local(node) => node.cluster_info(),
-            Self::Remote(slot) => slot.cluster_info(),
+            Self::Local(node) => (node.cluster_info(), ServerHistory::default()),
+            Self::Remote(slot) => slot.latest_report(),
         }
     }
 

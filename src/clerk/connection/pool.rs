@@ -9,7 +9,7 @@
 //! slot 2 travels with the id `0x0002_0000_0000_0005`.
 //!
 //! A connection begins with the client's *hello* and the server's *welcome*, which names the server's node and cluster.
-//! If the cluster id changes later, the server sends a *notice* with the same fields.
+//! If the cluster id or the leaderships change later, the server sends a *notice* with the same fields.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +22,9 @@ use raftmap_net::{ClientConnection, ClientEndpoint, NodeConnectError, ReplyHandl
 use super::link::{ConnectionListener, SendOutcome};
 use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
-use crate::wire::client::{ClientHello, Request, Response, ServerWelcome, decode_response, encode_request};
+use crate::wire::client::{
+    ClientHello, Request, Response, ServerHistory, ServerWelcome, decode_response, encode_request,
+};
 use crate::wire::{WireError, pack};
 
 /// The maximum number of clients on one connection. With more, they would wait long for each other's large values.
@@ -185,16 +187,17 @@ pub(crate) struct PooledConnectionHandle {
 }
 
 impl PooledConnectionHandle {
-    /// Returns what the server last reported about its cluster.
-    pub(in crate::clerk) fn cluster_info(&self) -> ServerClusterInfo {
-        let ServerWelcome { era, cluster, .. } =
-            lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
-        ServerClusterInfo { era: Some(era), cluster }
+    /// Returns what the server last reported about its cluster and its history.
+    pub(in crate::clerk) fn latest_report(&self) -> (ServerClusterInfo, ServerHistory) {
+        let slots = lock(&self.shared.slots);
+        let ServerWelcome { era, cluster, history, .. } =
+            slots.notice.as_ref().unwrap_or(&self.shared.welcome);
+        (ServerClusterInfo { era: Some(*era), cluster: *cluster }, history.clone().unwrap_or_default())
     }
 
     /// Returns the server's first message on this connection.
-    pub(in crate::clerk) fn welcome(&self) -> ServerWelcome {
-        self.shared.welcome
+    pub(in crate::clerk) fn welcome(&self) -> &ServerWelcome {
+        &self.shared.welcome
     }
 
     /// Stops the connection from assigning further slots, by using up its slot numbers.
@@ -254,7 +257,7 @@ struct SlotTable {
     /// The number for the next slot.
     next: u64,
     is_closed: bool,
-    /// The latest *notice*, by which the server announces a new cluster id. It supersedes the connection's welcome.
+    /// The latest *notice*, by which the server announces a new cluster id or leadership. It supersedes the welcome.
     notice: Option<ServerWelcome>,
 }
 
@@ -309,16 +312,18 @@ impl ResponseRouter {
     /// attributed to one.
     fn broadcast(&self, payload: &Bytes) {
         let notice = ServerWelcome::decode_notice(payload);
+        let is_notice = notice.is_some();
         let listeners: Vec<_> = {
             let mut slots = lock(&self.0);
-            slots.notice = notice.or(slots.notice);
+            slots.notice = notice.or(slots.notice.take());
             slots.listeners.values().cloned().collect()
         };
 
         for listener in &listeners {
-            match notice {
-                Some(_) => listener.on_cluster_info_changed(),
-                None => listener.on_response(decode_response(payload)),
+            if is_notice {
+                listener.on_cluster_info_changed();
+            } else {
+                listener.on_response(decode_response(payload));
             }
         }
     }

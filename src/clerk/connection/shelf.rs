@@ -197,8 +197,9 @@ impl LentMapReader {
     /// Copies the state machine's *read floor*, `seen` and `confirmed`, which says how old a state a read may return.
     /// Call this under the client's lock, after each input and before any caller learns its outcome.
     pub(super) fn copy_read_floor_from(&self, machine: &ClientMachine) {
-        // Until the client knows its own node's cluster, its indexes may belong to another log.
-        if !machine.has_local_cluster_id() {
+        // Until the client knows its own node's cluster, its indexes may belong to another log. A client that has ended
+        // reads nothing.
+        if !machine.has_local_cluster_id() || machine.history_loss().is_some() {
             // The client of a shared member has its own node only for a time.
             if self.cluster.load(Ordering::Relaxed) != 0 {
                 self.cluster.store(0, Ordering::Release);

@@ -83,6 +83,7 @@ async fn error_messages_match_their_golden_file() {
         Error::Forked,
         Error::ClaimLost { current: 7 },
         Error::OtherMap,
+        Error::HistoryLost { why: why() },
     ];
     let calls = calls.into_iter().chain(CLIENT_AND_SERVER_BUSY_MESSAGES.map(|(limit, _)| Error::busy(limit)));
     let messages = calls

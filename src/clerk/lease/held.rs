@@ -13,7 +13,7 @@
 //! For example, a key with a TTL of 60 s is stored at time 0. It is valid until 54 s, because a tenth of the TTL is a
 //! margin for clock drift. A renewal that is sent at 15 s and succeeds extends that to 69 s.
 //!
-//! A key belongs to one cluster. If the client moves to a cluster that was restored or bootstrapped again, its count of
+//! A key belongs to one cluster. If the client moves to a cluster that was restored, its count of
 //! *cluster changes* rises, and all keys from before are invalid.
 
 use std::sync::{Arc, OnceLock};
@@ -165,12 +165,12 @@ impl SharedLeaseValidity {
         }))
     }
 
-    /// Watches the key, and marks it as lost as soon as another client removes or replaces it. Ends without marking the
-    /// key at a permanent error.
+    /// Watches the key, and marks it as lost as soon as another client removes or replaces it, or the servers lose
+    /// their history. Ends without marking the key at any other permanent error.
     async fn watch_for_removal(self: Arc<Self>, clerk: Clerk, entry: LeasedKey) {
         loop {
             match wait_until_removed(&clerk, &entry).await {
-                Ok(()) => return self.mark_lost(),
+                Ok(()) | Err(Error::HistoryLost { .. }) => return self.mark_lost(),
                 Err(error) if clerk.is_permanent_error(&error) => return,
                 Err(_) => tokio::time::sleep(WATCH_RETRY_PAUSE).await,
             }

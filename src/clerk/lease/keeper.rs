@@ -15,7 +15,7 @@
 //!
 //! # Clusters and handles
 //!
-//! A client *changes cluster* if its servers are restored or bootstrapped again. Its count of these changes, a `u64`,
+//! A client *changes cluster* if its servers are restored. Its count of these changes, a `u64`,
 //! identifies the cluster. The keys of an earlier cluster are lost, but the lease stays usable. Two kinds of [`Clerk`]
 //! handle appear here:
 //!

@@ -312,7 +312,7 @@ impl LeasedKeyGuard {
                 Ok(QueueCheck::Acquired) => return Ok(true),
                 Ok(QueueCheck::Lost) => return Ok(false),
                 Ok(QueueCheck::Changed) => {}
-                // The servers were restored or bootstrapped again, so the key is not in their queue.
+                // The servers were restored, so the key is not in their queue.
                 Err(Error::ClusterChanged) => return Ok(false),
                 Err(error) if self.clerk.is_permanent_error(&error) => return Err(error),
                 Err(error) => {

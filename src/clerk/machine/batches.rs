@@ -69,6 +69,8 @@ struct WriteBatchHeader {
     server: ServerId,
     /// The time at which the first write began.
     at: Duration,
+    /// The [floor](ClientCall::floor) of the first write, which holds for the later ones too.
+    floor: Index,
     /// The deadline of each write. All of them are later than the batch's timeout, so they need no timers.
     deadlines: Vec<Duration>,
 }
@@ -206,9 +208,10 @@ impl ClientMachine {
             self.batches.builder.try_push(write);
         }
 
+        let floor = self.floor_for_new_call();
         let open = self.batches.open.get_or_insert_with(|| {
             let deadlines = Vec::with_capacity(BATCH_INITIAL_CAPACITY);
-            let header = WriteBatchHeader { first_call: id.0, server, at: now, deadlines };
+            let header = WriteBatchHeader { first_call: id.0, server, at: now, floor, deadlines };
             OpenWriteBatch { header, first_number: number }
         });
         open.header.deadlines.push(deadline);
@@ -262,24 +265,24 @@ impl ClientMachine {
 
         for (request, (index, result)) in (first..=u64::MAX).zip(results) {
             let answer = to_response(index, result);
-            match self.take_batched_write(request) {
+            match self.take_batched_write(request, index) {
                 Some(id) => {
                     self.freshness.record_response(index);
                     self.outputs.push(ClientAction::Finish(id, CallOutcome::Done(answer)));
                 }
-                // The write's batch has been split, or an earlier write of that batch has not ended.
+                // The write's batch has been split, an earlier write of that batch has not ended, or `index` is too low.
                 None => self.on_single_response(server, request, Ok(answer)),
             }
         }
     }
 
     /// Removes the write with this request id from its batch, and returns its call id. Returns `None` if the write is
-    /// in no batch, or is not the next of its batch to end.
-    fn take_batched_write(&mut self, request: u64) -> Option<CallId> {
+    /// in no batch, is not the next of its batch to end, or was answered at an `index` below its floor.
+    fn take_batched_write(&mut self, request: u64, index: Index) -> Option<CallId> {
         let at = self.batches.find_sent_batch(request, |sent| sent.first_request)?;
         let sent = self.batches.sent.get_mut(at)?;
         let next_to_end = sent.first_request + sent.ended as u64;
-        if request != next_to_end {
+        if request != next_to_end || index < sent.header.floor {
             return None;
         }
 
@@ -345,6 +348,7 @@ impl ClientMachine {
 
             // The write was sent to the current cluster, so it must not continue in another: it is *bound*.
             let mut call = ClientCall::new(CallKind::Write { number: Some(number), payload }, deadline);
+            call.floor = header.floor;
             call.is_bound = true;
             call.attempts.push(request);
             self.requests.insert(request, id);

@@ -149,6 +149,8 @@ pub(super) struct ClientCall {
     /// The time at which the call ends if it has no result.
     deadline: Duration,
     state: CallState,
+    /// The highest log index in the client's responses when the call began. No linearizable answer is below it.
+    pub(super) floor: Index,
     /// Whether the call is in doubt: an attempt that got no definite response may have been executed.
     pub(super) is_in_doubt: bool,
     /// The request ids of the attempts that were not definitely refused. A late response to any of them still counts.
@@ -161,8 +163,8 @@ pub(super) struct ClientCall {
     pub(super) cancellation: Option<Box<Cancellation>>,
     /// The outcome of a parked write, if it has become known.
     pub(super) outcome: Option<Box<CallOutcome>>,
-    /// Whether the call ends if the client moves to a cluster that was restored or bootstrapped again. This is so once
-    /// the call has been sent to the current cluster, or if its caller asked for it.
+    /// Whether the call ends if the client moves to a cluster that was restored. This is so once the call has been sent
+    /// to the current cluster, or if its caller asked for it.
     pub(super) is_bound: bool,
     /// The turn that this transaction ends. During a turn, the leader holds back other writes to its keys.
     pub(super) turn: Option<TransactionTurnId>,
@@ -177,6 +179,7 @@ impl ClientCall {
             kind,
             deadline,
             state: CallState::Ready,
+            floor: Index(0),
             is_in_doubt: false,
             attempts: SmallVec::new(),
             pauses: 0,

@@ -8,7 +8,8 @@
 //! The client marks a refused server as *foreign*, which makes it ignore that server's late responses. It then records
 //! a failed connection, of one of these kinds:
 //!
-//! - `OtherCluster`: the server is in another cluster, to which the client may yet change.
+//! - `OtherCluster`: the server is in another cluster. Calls fail at once while that is so for every server.
+//! - `OtherHistory`: the server has lost what the client has seen (`history.rs`).
 //! - `Stranger`: the server has another id than the pinned one. This failure is permanent.
 //! - `Refusal`: the server cannot show the pinned id, but may do so after it has joined or been upgraded.
 
@@ -71,10 +72,15 @@ impl ClientMachine {
 
         let view = ServerView {
             is_own_node: self.is_own_node(server),
+            restored_from: self.servers.reported_history(server).and_then(|history| history.restored_from),
             another_may_respond: self.servers.another_server_may_respond(self.now, server),
         };
         match self.cluster.judge(view, info) {
-            ServerClusterVerdict::Accept => self.accept_server(server, info),
+            ServerClusterVerdict::Accept => {
+                if info.cluster.is_none() || !self.refuse_if_other_history(now, server) {
+                    self.accept_server(server, info);
+                }
+            }
             ServerClusterVerdict::Change => {
                 self.change_cluster(server, info);
                 self.accept_server(server, info);
@@ -90,12 +96,19 @@ impl ClientMachine {
     }
 
     /// Disconnects from a server of the wrong cluster, and treats that as a failed attempt to connect.
-    fn refuse_server(&mut self, now: Duration, server: ServerId, cause: ConnectFailureKind, why: &str) {
+    pub(super) fn refuse_server(
+        &mut self,
+        now: Duration,
+        server: ServerId,
+        cause: ConnectFailureKind,
+        why: &str,
+    ) {
         self.disconnect_for_wrong_cluster(server);
 
-        // If no server of the client's own cluster is connected, the client may have to change cluster. It does so only
-        // after a recent attempt to connect to every server has failed, so start those attempts.
-        if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_in_our_cluster() {
+        // If no server of the client's own cluster is connected, the client may have to change cluster or to fail its
+        // calls. That depends on a recent attempt to connect to every server, so start those attempts.
+        let is_foreign = matches!(cause, ConnectFailureKind::OtherCluster | ConnectFailureKind::OtherHistory);
+        if is_foreign && !self.servers.any_is_up_in_our_cluster() {
             self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
         }
 
@@ -107,6 +120,7 @@ impl ClientMachine {
     /// Records what an accepted server has reported, and starts to use its connection.
     fn accept_server(&mut self, server: ServerId, info: ServerClusterInfo) {
         self.is_refused_by_all = false;
+        self.history.has_refused_all = false;
         self.cluster.accept(info);
 
         self.servers.set_reported_cluster_id(server, info.cluster);
@@ -114,7 +128,7 @@ impl ClientMachine {
     }
 
     /// Closes the connection to a server of another cluster, and ignores any response that still arrives from it.
-    fn disconnect_for_wrong_cluster(&mut self, server: ServerId) {
+    pub(super) fn disconnect_for_wrong_cluster(&mut self, server: ServerId) {
         self.outputs.push(ClientAction::Disconnect(server));
         self.servers.mark_foreign(server);
         self.mark_link_lost(server);
@@ -130,6 +144,7 @@ impl ClientMachine {
         self.servers.forget_failures();
         self.cancel_member_refresh();
         self.member_refresh.forget_cluster();
+        self.history.forget_cluster(self.next_call);
 
         // If the old cluster never returned anything, the client has nothing to forget.
         let from = self.cluster.id();

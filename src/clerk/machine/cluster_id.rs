@@ -18,13 +18,16 @@
 //!
 //! These are all the cases:
 //!
-//! | the server has          | an ordinary client                     | a pinned client | a node's own client              |
-//! |-------------------------|----------------------------------------|-----------------|----------------------------------|
-//! | the client's id         | accepts                                | accepts         | accepts                          |
-//! | an earlier era          | refuses                                | refuses         | refuses                          |
-//! | a later era             | changes                                | refuses         | changes while its node is empty  |
-//! | another id              | changes once its own cluster is silent | refuses         | changes while its node has no id |
-//! | no id yet               | accepts, but not for stale reads       | refuses         | as an ordinary client            |
+//! | the server has          | an ordinary client               | a pinned client | a node's own client              |
+//! |-------------------------|----------------------------------|-----------------|----------------------------------|
+//! | the client's id         | accepts                          | accepts         | accepts                          |
+//! | an earlier era          | refuses                          | refuses         | refuses                          |
+//! | a later era             | changes                          | refuses         | changes while its node is empty  |
+//! | another id              | changes once its own is silent   | refuses         | changes while its node has no id |
+//! | no id yet               | accepts, but not for stale reads | refuses         | as an ordinary client            |
+//!
+//! Once a client has *used* a cluster, by getting data or a session from it, it changes only to a cluster that was
+//! restored from that one. Any other cluster would show it an unrelated or empty map.
 //!
 //! An ordinary client cannot refuse a server without an id, because that server may belong to the client's own cluster,
 //! and not have caught up yet. A write cannot take effect in another cluster through such a server, because its session
@@ -48,6 +51,8 @@ pub struct ServerClusterInfo {
 pub(super) struct ServerView {
     /// Whether the server is the in-process node.
     pub(super) is_own_node: bool,
+    /// The cluster from which the server's cluster was restored, if the server tells.
+    pub(super) restored_from: Option<ClusterUuid>,
     /// Whether another server may still respond for the client's current cluster.
     pub(super) another_may_respond: bool,
 }
@@ -78,6 +83,8 @@ pub(super) struct CurrentCluster {
     is_used: bool,
     /// The number of times that the client has left a cluster that it had used.
     changes: u64,
+    /// The id and the era of the latest such cluster.
+    last_left: Option<(Option<ClusterUuid>, u32)>,
 }
 
 impl CurrentCluster {
@@ -157,17 +164,32 @@ impl CurrentCluster {
         }
 
         // Rows "a later era" and "another id": the server belongs to a later restore, or to an unrelated cluster.
-        if !self.must_stay_in_cluster(server, era) {
+        let is_successor = self.may_be_successor(server.restored_from, era);
+        if is_successor && !self.must_stay_in_cluster(server, era) {
             return ServerClusterVerdict::Change;
         }
 
         let why = match (their_id, self.id) {
+            (Some(theirs), Some(ours)) if !is_successor => format!(
+                "belongs to cluster {theirs}, which is not a restore of cluster {ours} that this client has used: \
+                 start the servers on that cluster's data, or else connect anew or restart this program"
+            ),
             (Some(theirs), Some(ours)) => {
                 format!("belongs to cluster {theirs}, and this client uses cluster {ours}")
             }
             _ => format!("has restore epoch {era}, and this client's node has epoch {}", self.era),
         };
         ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why)
+    }
+
+    /// Returns whether a cluster of `era`, which was restored from `parent`, may follow what this client has used.
+    fn may_be_successor(&self, parent: Option<ClusterUuid>, era: u32) -> bool {
+        // A client that has not used its present cluster yet may still turn to another restore of the one before.
+        let used = if self.is_used { Some((self.id, self.era)) } else { self.last_left };
+        let Some((used_id, used_era)) = used else { return true };
+
+        // A node of release 0.8.0 does not tell the parent, so only its era counts.
+        era > used_era && (parent.is_none() || used_id.is_none() || parent == used_id || parent == self.id)
     }
 
     /// Returns whether the client keeps its cluster although `server` belongs to another. `era` is the server's era,
@@ -195,6 +217,9 @@ impl CurrentCluster {
     /// Leaves the current cluster for that of `info`. Returns whether the client had used the old cluster, and so must
     /// drop what it has from there.
     pub(super) fn change_to(&mut self, info: ServerClusterInfo) -> bool {
+        if self.is_used {
+            self.last_left = Some((self.id, self.era));
+        }
         self.id = info.cluster;
         self.era = info.era.unwrap_or(self.era);
 
@@ -234,9 +259,12 @@ mod tests {
     use super::ServerClusterVerdict::{Accept, Change, Refuse};
     use super::*;
 
-    const ONE_OF_SEVERAL: ServerView = ServerView { is_own_node: false, another_may_respond: true };
-    const LAST_SERVER: ServerView = ServerView { is_own_node: false, another_may_respond: false };
-    const OWN_NODE: ServerView = ServerView { is_own_node: true, another_may_respond: true };
+    const ONE_OF_SEVERAL: ServerView =
+        ServerView { is_own_node: false, restored_from: None, another_may_respond: true };
+    const LAST_SERVER: ServerView =
+        ServerView { is_own_node: false, restored_from: None, another_may_respond: false };
+    const OWN_NODE: ServerView =
+        ServerView { is_own_node: true, restored_from: None, another_may_respond: true };
     const OURS: ClusterUuid = ClusterUuid::from_bytes([1; 16]);
     const OTHER: ClusterUuid = ClusterUuid::from_bytes([2; 16]);
 
@@ -255,13 +283,32 @@ mod tests {
     }
 
     #[test]
-    fn a_client_follows_a_restore_at_once_and_another_cluster_only_when_its_own_is_silent() {
+    fn an_unused_client_follows_a_restore_at_once_and_another_cluster_only_when_its_own_is_silent() {
         let cluster = ours_at_era_1();
         assert!(matches!(cluster.judge(ONE_OF_SEVERAL, empty_server()), Accept));
         assert!(matches!(cluster.judge(ONE_OF_SEVERAL, report(OTHER, 2)), Change));
         assert!(matches!(cluster.judge(ONE_OF_SEVERAL, report(OTHER, 1)), Refuse(OtherCluster, _)));
         assert!(matches!(cluster.judge(LAST_SERVER, report(OTHER, 1)), Change));
         assert!(matches!(cluster.judge(LAST_SERVER, report(OTHER, 0)), Refuse(OtherCluster, _)));
+    }
+
+    #[test]
+    fn a_client_that_has_used_its_cluster_follows_only_a_restore_of_it() {
+        let third = ClusterUuid::from_bytes([3; 16]);
+        let child_of = |parent| ServerView { restored_from: Some(parent), ..LAST_SERVER };
+        let mut cluster = ours_at_era_1();
+        cluster.mark_used();
+        assert!(matches!(cluster.judge(LAST_SERVER, report(OTHER, 1)), Refuse(OtherCluster, _)));
+        assert!(matches!(cluster.judge(child_of(third), report(OTHER, 2)), Refuse(OtherCluster, _)));
+        assert!(matches!(cluster.judge(child_of(OURS), report(OTHER, 2)), Change));
+        assert!(matches!(cluster.judge(LAST_SERVER, report(OTHER, 2)), Change), "a node of release 0.8.0");
+
+        // The first of two restores may give way to the second before it serves.
+        cluster.change_to(report(OTHER, 2));
+        assert!(matches!(cluster.judge(child_of(OURS), report(third, 2)), Change));
+        assert!(matches!(cluster.judge(child_of(third), report(third, 2)), Refuse(OtherCluster, _)));
+        cluster.mark_used();
+        assert!(matches!(cluster.judge(child_of(OURS), report(third, 2)), Refuse(OtherCluster, _)));
     }
 
     #[test]

@@ -28,7 +28,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::calls::{CallState, ClientCall};
-use super::{CallId, CallOutcome, ClientAction, ClientMachine};
+use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailureKind};
 use crate::wire::client::Refusal;
 use crate::wire::members::AdminError;
 
@@ -203,6 +203,13 @@ impl ClientMachine {
     /// Returns the outcome for the causes 4 and 5: why the connections have failed, if they have.
     fn why_unanswered(&self) -> CallOutcome {
         match self.servers.worst_connect_failure() {
+            // A server of another cluster shows no loss while a server of this one may only be down.
+            Some(failure)
+                if failure.cause == ConnectFailureKind::OtherHistory
+                    || self.servers.are_all_foreign(self.now) =>
+            {
+                CallOutcome::HistoryLost(failure.why.clone())
+            }
             Some(failure) => CallOutcome::Unreached(failure.why.clone()),
             None => CallOutcome::NoAnswer,
         }

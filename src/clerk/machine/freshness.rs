@@ -110,6 +110,12 @@ impl ReadFreshness {
         ReadFreshnessFloor { seen: self.seen, confirmed: self.confirmed }
     }
 
+    /// Returns the highest log index in this client's own responses.
+    #[inline]
+    pub(super) fn seen_in_responses(&self) -> Index {
+        self.seen_in_responses
+    }
+
     /// Returns the kind of call that serves `query` with the consistency level `reads`, for a read begun at `now`.
     #[inline]
     pub(super) fn call_kind_for_read(
@@ -197,8 +203,8 @@ impl ReadFreshness {
             // `seen`, unless it has changed since the read began.
             Some(CallKind::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
                 // If another client supplied the 900, go back to this client's own highest response, which may be a
-                // write that was acknowledged meanwhile. If this client's own responses reached 900, they came from the
-                // other log too, so start again from 42.
+                // write that was acknowledged meanwhile. If this client's own responses reached 900, start again from 42:
+                // `history.rs` lets that pass only for a private map, or if they came after the read began.
                 let is_from_other_client = self.seen_in_responses < *at_least;
                 self.seen = if is_from_other_client { self.seen_in_responses } else { index };
                 self.seen_in_responses = self.seen;

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_storage::types::Index;
 
 use super::calls::{CallKind, ClientCall};
 use super::{CALLS_IN_FLIGHT_MAX, CallId, CallOutcome, ClientAction, ClientMachine, Reads};
@@ -54,6 +55,8 @@ struct GetBatch {
     gets: Vec<BatchedGet>,
     /// The time at which the first get began.
     begun: Duration,
+    /// The [floor](ClientCall::floor) of the first get.
+    floor: Index,
     /// The stamp that each of the gets has taken after it began.
     stamp: Option<ReadStamp>,
     /// The deadline of the first get.
@@ -77,7 +80,10 @@ impl GetBatch {
 
     /// Returns a linearizable read of `query` for this batch, or for one of its gets.
     fn call_for(&self, query: Query) -> ClientCall {
-        ClientCall::new(CallKind::Read { query, begun: self.begun, stamp: self.stamp }, self.deadline)
+        let mut call =
+            ClientCall::new(CallKind::Read { query, begun: self.begun, stamp: self.stamp }, self.deadline);
+        call.floor = self.floor;
+        call
     }
 }
 
@@ -118,7 +124,9 @@ impl ClientMachine {
 
         let id = CallId(self.next_call);
         self.next_call += 1;
-        let new = || GetBatch { gets: Vec::new(), begun: now, stamp, first_deadline: deadline, deadline };
+        let floor = self.floor_for_new_call();
+        let new =
+            || GetBatch { gets: Vec::new(), begun: now, floor, stamp, first_deadline: deadline, deadline };
         let open = self.get_batches.open.get_or_insert_with(new);
         open.gets.push(BatchedGet { id, key, is_forgotten: false });
         open.deadline = open.deadline.max(deadline);

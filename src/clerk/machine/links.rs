@@ -113,7 +113,12 @@ impl ClientMachine {
     pub fn on_connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         self.begin_input(now);
         self.servers.record_connect_failure(self.now, server, why);
-        if self.servers.have_all_failed_permanently() {
+        if let Some(why) = self.servers.why_most_have_other_history(self.now) {
+            self.end_with_loss(why.into());
+        } else if self.servers.are_all_foreign(self.now) {
+            self.give_up_writes_at_foreign_servers();
+            self.fail_unsent_calls();
+        } else if self.servers.have_all_failed_permanently() {
             self.fail_unsent_calls();
         }
         self.send_ready_calls();

@@ -26,7 +26,8 @@ impl ClientMachine {
     }
 
     /// Starts a read that may carry a *stamp*: the term and disk id of the follower in this process, which can save the
-    /// leader a round of heartbeats. The stamp must have been taken after the call began. Retries keep it.
+    /// leader a round of heartbeats. The stamp must have been taken after the machine's latest input, so that it
+    /// vouches for all that the client has seen. Retries keep it.
     pub fn start_stamped_read(
         &mut self,
         now: Duration,

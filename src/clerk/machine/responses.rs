@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use super::calls::{CallKind, CallState, ClientCall};
 use super::cancellations::AttemptKind;
+use super::history::reached_index;
 use super::{CallId, CallOutcome, ClientMachine, ServerId};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
@@ -49,8 +50,11 @@ impl ClientMachine {
     pub fn on_response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.begin_input(now);
 
-        // Ignore a *foreign* server, which belongs to another cluster.
-        if self.servers.is_foreign(server) {
+        // Ignore a *foreign* server, which belongs to another cluster or has another history.
+        if self.servers.is_foreign(server) || self.history_loss().is_some() {
+            return;
+        }
+        if !self.check_leadership(server, &response) {
             return;
         }
         if let Ok(answer) = &response.body {
@@ -156,6 +160,11 @@ impl ClientMachine {
 
     /// Handles a successful response to the call `id`.
     fn on_success(&mut self, server: ServerId, id: CallId, answer: ResponseBody) {
+        let reached = reached_index(&answer);
+        if reached.is_some_and(|index| !self.check_floor(id, index)) {
+            return;
+        }
+
         if let ResponseBody::Members(members) = &answer
             && let Some(addresses) = self.member_refresh.record_list(members)
         {
@@ -184,7 +193,7 @@ impl ClientMachine {
             return self.retry_stale_read_elsewhere(server, id, answer);
         }
 
-        if answer.index().is_some() {
+        if reached.is_some() {
             self.freshness.record_result(id, self.calls.get(id).map(|call| &call.kind), index);
         }
         self.finish_call(id, CallOutcome::Done(answer));

@@ -35,7 +35,7 @@ use raftmap_storage::types::NodeId;
 
 use self::own_member::OwnMember;
 use self::pace::RetryTiming;
-use crate::wire::client::ServerTiming;
+use crate::wire::client::{ServerHistory, ServerTiming};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
@@ -102,6 +102,8 @@ pub enum ConnectFailureKind {
     Refusal,
     /// The server belongs to another cluster than this client's current one.
     OtherCluster,
+    /// The server has this client's cluster id, but other entries than the client has seen.
+    OtherHistory,
     /// Retrying cannot help: the responder is not a server of this client's cluster, or they share no CA any more.
     Stranger,
     /// This client's key is revoked, so the members that are down will refuse it too.
@@ -208,6 +210,8 @@ struct KnownServer {
     failed_attempt: Option<FailedAttempt>,
     /// The cluster id that the server reported on its latest accepted connection, if it had one.
     cluster: Option<ClusterUuid>,
+    /// What the server last reported about its history.
+    history: ServerHistory,
     /// Whether the client closed the latest connection because of the server's cluster. Late responses are then
     /// ignored.
     is_foreign: bool,
@@ -239,6 +243,7 @@ impl KnownServer {
             handshake_timeout: HANDSHAKE_TIMEOUT_MIN,
             failed_attempt: None,
             cluster: None,
+            history: ServerHistory::default(),
             is_foreign: false,
             node: None,
             timing: None,

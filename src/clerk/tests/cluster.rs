@@ -3,6 +3,7 @@
 use super::*;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::Condition;
+use crate::wire::client::ServerHistory;
 use crate::wire::cluster::ClusterUuid;
 
 const C: ServerId = ServerId(2);
@@ -34,8 +35,9 @@ fn start_len_read(machine: &mut ClientMachine, at: u64, reads: Reads) -> CallId 
 }
 
 #[test]
-fn a_client_refuses_another_cluster_while_any_server_of_its_own_may_respond() {
-    let mut machine = client_of_cluster_1();
+fn an_unused_client_refuses_another_cluster_while_any_server_of_its_own_may_respond() {
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], 4);
+    machine.on_server_cluster_info(ms(4), A, server_of_cluster(1, 0));
     machine.on_connect_failed(ms(9), C, "silent".into());
     assert!(!accepts_server(&mut machine, 10, B, server_of_cluster(2, 0)), "A is connected");
     machine.on_link_down(ms(20), A);
@@ -58,11 +60,48 @@ fn a_client_refuses_another_cluster_while_any_server_of_its_own_may_respond() {
     assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(cluster_id(1)), 0));
     assert!(accepts_server(&mut machine, 6_020, C, EMPTY_SERVER));
     assert!(accepts_server(&mut machine, 6_200, B, server_of_cluster(2, 0)));
-    assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(cluster_id(2)), 1));
+    assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(cluster_id(2)), 0));
     assert!(
         !accepts_server(&mut machine, 6_300, A, server_of_cluster(1, 0)),
         "the old cluster is the foreign one now"
     );
+}
+
+#[test]
+fn a_client_fails_its_calls_while_all_servers_are_of_a_new_cluster_and_goes_on_when_its_own_is_back() {
+    let mut machine = client_of_cluster_1();
+    let write = machine.start_write(ms(5), ms(1_000), put_command("in doubt"));
+    machine.on_link_down(ms(5), A);
+    let patient = start_len_read(&mut machine, 6, Reads::Newest);
+    machine.on_connect_failed(ms(7), A, "silent".into());
+    assert!(![B, C].into_iter().any(|server| accepts_server(
+        &mut machine,
+        8,
+        server,
+        server_of_cluster(2, 0)
+    )));
+    assert_eq!(machine.calls_in_flight(), 2, "A may only be down");
+
+    machine.on_server_cluster_info(ms(200), A, server_of_cluster(2, 0));
+    let CallOutcome::HistoryLost(why) = take_outcome_of(&mut machine, patient) else { panic!() };
+    assert!(why.contains(&format!("not a restore of cluster {}", cluster_id(1))), "{why}");
+
+    assert!(accepts_server(&mut machine, 400, B, server_of_cluster(1, 0)));
+    assert_eq!(machine.calls_in_flight(), 0);
+    machine.resume_unknown_call(ms(401), write, ms(1_000));
+    assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, B)), (7, 2, 2));
+}
+
+#[test]
+fn a_client_stays_with_its_cluster_beside_a_stray_restore_of_another() {
+    let mut machine = client_of_cluster_1();
+    machine.on_server_history(
+        B,
+        ServerHistory { restored_from: Some(cluster_id(9)), ..ServerHistory::default() },
+    );
+    assert!(!accepts_server(&mut machine, 10, B, server_of_cluster(2, 1)));
+    start_len_read(&mut machine, 11, Reads::Newest);
+    take_only_request(&mut machine, A);
 }
 
 #[test]

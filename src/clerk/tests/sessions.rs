@@ -221,7 +221,8 @@ fn two_clones_of_a_client_process_with_the_same_session_both_get_their_writes_ap
         (response_for_outcome(outcome), map.get(b"k").unwrap().map(|found| found.value))
     };
     let open = Request { id: 0, body: RequestBody::Open };
-    (0..7).for_each(|_| _ = apply(&open));
+    // The clones have session 7, and have seen index 9.
+    (0..9).for_each(|_| _ = apply(&open));
     for (mut copy, value) in [(client_with_session(), "one"), (client_with_session(), "two")] {
         let call = copy.start_write(ms(10), ms(1_000), put_command(value));
         let mut now = 10;

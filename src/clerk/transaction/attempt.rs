@@ -94,8 +94,8 @@ const SLOWEST_COMMIT_FACTOR: u32 = 2;
 /// clears and pushes first, and then the other steps in key order. `Error::Undone` counts the steps in that order.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// The client that makes the reads. It has no key prefix, and its calls fail if the cluster is restored or
-    /// bootstrapped again. The attempt's state holds full keys, so that `Attempt`s with different prefixes can share
+    /// The client that makes the reads. It has no key prefix, and its calls fail if the cluster is restored.
+    /// The attempt's state holds full keys, so that `Attempt`s with different prefixes can share
     /// it.
     clerk: Clerk,
     /// The prefix of this handle's keys.
@@ -603,7 +603,7 @@ struct TransactionCall {
     /// The caller's handle, without its prefix and with linearizable reads. It sends no requests, and serves only to
     /// create `bound`.
     clerk: Clerk,
-    /// The handle that sends the requests. Its calls fail if the cluster is restored or bootstrapped again, because the
+    /// The handle that sends the requests. Its calls fail if the cluster is restored, because the
     /// versions that an attempt has read would then mean nothing. It is created anew after each conflict.
     bound: Clerk,
     budget: TransactionTimeBudget,

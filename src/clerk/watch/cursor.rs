@@ -88,7 +88,7 @@ pub enum Event {
     Gap {
         /// All changes up to this index were delivered.
         after: u64,
-        /// The index after which the watch continues. Below `after` if the cluster was bootstrapped again and its log
+        /// The index after which the watch continues. Below `after` if the cluster was restored and its log
         /// is shorter.
         until: u64,
     },

@@ -8,7 +8,7 @@
 //! 3. The reader takes views and updates from the shared copy. A slow reader gets fewer and larger updates, and never
 //!    blocks the task.
 //!
-//! A client *changes cluster* if its servers are restored or bootstrapped again, and its count of these changes
+//! A client *changes cluster* if its servers are restored, and its count of these changes
 //! identifies the cluster. Log indexes of the old cluster mean nothing in the new one, so the mirror then loads its
 //! copy again. The reader keeps seeing the old view until the new copy is complete. Each request goes through a *bound*
 //! handle, whose calls fail instead of reaching another cluster than the one that the request is meant for.

@@ -122,7 +122,7 @@ impl Clerk {
         }
     }
 
-    /// Follows the client to a cluster that was restored or bootstrapped again. Returns a handle whose calls go only to
+    /// Follows the client to a cluster that was restored. Returns a handle whose calls go only to
     /// that cluster, and the cluster's commit index. Retries until there is a response or a permanent error.
     pub(super) async fn bind_to_new_cluster(&self) -> Result<(Self, u64)> {
         loop {

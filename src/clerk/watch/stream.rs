@@ -39,7 +39,7 @@ const BUFFERED_WATCH_RESPONSES_MAX: usize = 8;
 ///
 /// An outage is not an error, and is logged as a warning after 10 to 15 seconds. Watches and mirrors end with
 /// `Error::NotConnected` if the servers refuse the client for good: its key is revoked, its CA was dropped, or it is
-/// pinned to another cluster id.
+/// pinned to another cluster id. They end with `Error::HistoryLost` if the servers lack what the client has seen.
 ///
 /// A [`Mirror`](crate::Mirror), which keeps a local copy of some keys, polls in the same way. Both have these limits:
 ///
@@ -91,7 +91,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
-        // A log index means nothing in a cluster that was restored or bootstrapped again. So all requests go through a
+        // A log index means nothing in a cluster that was restored. So all requests go through a
         // *bound* handle, whose calls fail if the client moves to such a cluster.
         let bound = self.with_one_cluster();
         let current_index = bound.applied_index_for_consistency(self.reads).await?;
@@ -128,7 +128,7 @@ struct Delivery {
 struct WatchTask {
     /// The handle on which the watch was created. It serves to create a new `bound` after a change of cluster.
     clerk: Clerk,
-    /// The handle that sends the requests. Its calls fail once the servers are restored or bootstrapped again, because
+    /// The handle that sends the requests. Its calls fail once the servers are restored, because
     /// the log index in `cursor` then means nothing.
     bound: Clerk,
     cursor: WatchCursor,
@@ -165,7 +165,7 @@ impl WatchTask {
         }
     }
 
-    /// Moves the cursor to the end of the new log, after the servers were restored or bootstrapped again. Returns the
+    /// Moves the cursor to the end of the new log, after the servers were restored. Returns the
     /// gap that the reader must get.
     async fn continue_in_new_cluster(&mut self) -> Result<Vec<Event>> {
         let (bound, index) = self.clerk.bind_to_new_cluster().await?;

@@ -204,6 +204,9 @@ impl Replica {
             return Err(record_stale_directory(report, effects));
         }
 
+        // Clients must learn of a leadership before any response shows them one of its entries.
+        self.report_leaderships(effects);
+
         // Step 3. Send before persisting, so that the followers write in parallel with the leader.
         self.send_messages(ready.messages, effects);
         // If the batch records a snapshot, remember that before the batch is given away.

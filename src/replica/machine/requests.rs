@@ -12,6 +12,7 @@
 //! Each write belongs to a *session*, which makes its retries harmless, and which a client opens and closes by requests
 //! too. A backup is read from an *image*, a copy of the map at one log index. A *digest* is a hash of such an image.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_storage::types::Index;
@@ -21,7 +22,9 @@ use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest};
-use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
+use crate::wire::client::{
+    Leadership, REPORTED_LEADERSHIPS_MAX, Refusal, Request, RequestBody, Response, ResponseBody,
+};
 
 impl Replica {
     /// Handles a request from the connection `client`. `owner` identifies the sessions that the client may use.
@@ -236,6 +239,22 @@ impl Replica {
     fn start_digest(&mut self, requester: Requester, effects: &mut impl ReplicaEnvironment) {
         let Requester { client, id } = requester;
         effects.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() });
+    }
+
+    /// Returns the leaderships by which clients compare this node's history with what they have seen.
+    pub fn reported_leaderships(&self) -> &Arc<[Leadership]> {
+        &self.reported_leaderships
+    }
+
+    /// Publishes the latest committed leaderships, if there is a new one.
+    #[inline]
+    pub(super) fn report_leaderships(&mut self, effects: &mut impl ReplicaEnvironment) {
+        let committed = self.raft.committed_leaderships();
+        if committed.last() != self.reported_leaderships.last() {
+            self.reported_leaderships =
+                committed[committed.len().saturating_sub(REPORTED_LEADERSHIPS_MAX)..].into();
+            effects.publish_leaderships(&self.reported_leaderships);
+        }
     }
 
     fn node_info_response(&self, effects: &impl ReplicaEnvironment) -> ResponseBody {

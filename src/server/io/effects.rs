@@ -32,7 +32,7 @@ use super::state_files::StateFiles;
 use crate::clerk::clock::time_since_boot;
 use crate::kv::KeyEffect;
 use crate::raft::membership::configuration::{Address, Configuration};
-use crate::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
+use crate::raft::{BatchNumber, Leadership, Outbound, ReadStamp, SoftState};
 use crate::replica::cluster_view::ClusterView;
 use crate::replica::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects, UsageResponse};
 use crate::replica::machine::{BackgroundJob, ClientId, LatencyKind, WallClockAnchor};
@@ -149,6 +149,10 @@ impl<F: Fs> ReplicaEffects for ProductionEffects<F> {
 
     fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>) {
         self.shared.shelf.set_read_stamp(stamp);
+    }
+
+    fn publish_leaderships(&mut self, leaderships: &Arc<[Leadership]>) {
+        self.shared.set_leaderships(leaderships);
     }
 
     fn start_job(&mut self, job: BackgroundJob) {

@@ -5,7 +5,7 @@
 //! node is stopping.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap_storage::types::{DiskId, NodeId};
@@ -21,6 +21,7 @@ use crate::server::io::clients::ConnectedClients;
 use crate::server::io::inbox::{Inbox, InboxLimits};
 use crate::server::io::signals::FaultCell;
 use crate::server::io::timings::LatencyHistograms;
+use crate::wire::client::{Leadership, ServerHistory, ServerTiming, ServerWelcome};
 use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
 
@@ -60,6 +61,10 @@ pub struct SharedNodeState {
     pub(crate) fault: FaultCell,
     /// The rules for accepting peers that the replica has last published.
     admission: Mutex<Option<Arc<PeerAdmission>>>,
+    /// The leaderships of the committed entries, as the replica has last published them.
+    leaderships: Mutex<Arc<[Leadership]>>,
+    /// Rises after each change of `admission` or `leaderships`.
+    welcome_revision: AtomicU64,
 }
 
 /// A connected member, as its hello describes it.
@@ -120,6 +125,32 @@ impl SharedNodeState {
     /// Publishes the rules by which the network answers handshakes.
     pub fn set_admission(&self, admission: &Arc<PeerAdmission>) {
         *lock(&self.admission) = Some(admission.clone());
+        self.welcome_revision.fetch_add(1, Ordering::Release);
+    }
+
+    /// Publishes the leaderships of the committed entries.
+    pub fn set_leaderships(&self, leaderships: &Arc<[Leadership]>) {
+        *lock(&self.leaderships) = leaderships.clone();
+        self.welcome_revision.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns a number that rises whenever the result of [`welcome`](Self::welcome) may have changed.
+    #[inline]
+    pub fn welcome_revision(&self) -> u64 {
+        self.welcome_revision.load(Ordering::Acquire)
+    }
+
+    /// Returns what this node, which has the id `node`, now tells a client about itself.
+    pub fn welcome(&self, node: NodeId, timing: ServerTiming, with_history: bool) -> ServerWelcome {
+        let admission = self.admission();
+        let admission = admission.as_deref();
+        let history = with_history.then(|| ServerHistory {
+            restored_from: admission.and_then(PeerAdmission::restored_from_cluster_id),
+            leaderships: lock(&self.leaderships).clone(),
+        });
+
+        let era = admission.and_then(PeerAdmission::restore_epoch).unwrap_or(0);
+        ServerWelcome { node, era, cluster: admission.and_then(PeerAdmission::cluster_id), timing, history }
     }
 
     /// Returns the restore epoch, which rises each time the cluster is restored from a backup. Returns `None` while the

@@ -3,11 +3,11 @@
 //! Small responses share a frame, called a *pack*, if the client has shown that it understands packs. All other
 //! responses get a frame each.
 //!
-//! A client checks that it keeps talking to the same cluster. The *welcome*, the node's first message on a connection,
-//! carries the cluster id, but a new node may not know that id yet. The node then sends a *notice* with the id ahead of
-//! a later response.
+//! A client checks that it keeps talking to the same cluster and history. The *welcome*, the node's first message on a
+//! connection, carries the cluster id and the leaderships. Once the node learns its id or commits an entry of a new
+//! leader, it sends a *notice* ahead of the next response.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use raftmap_net::{ReplySender, SendError};
@@ -16,8 +16,9 @@ use raftmap_storage::types::NodeId;
 use super::clients::ResponseSink;
 use crate::kv::ReadSnapshotResponse;
 use crate::server::io::node_state::{SharedNodeState, lock};
-use crate::wire::client::{Refusal, Response, ResponseBody, ServerTiming, ServerWelcome, encode_response};
-use crate::wire::cluster::ClusterUuid;
+use crate::wire::client::{
+    ClientHello, Refusal, Response, ResponseBody, ServerTiming, ServerWelcome, encode_response,
+};
 use crate::wire::pack;
 
 /// The initial capacity in bytes of the buffer in which each response is encoded for a pack.
@@ -26,49 +27,50 @@ const PACKED_RESPONSE_BUFFER_BYTES: usize = 512;
 /// The destination of the responses to one remote client.
 pub(super) struct RemoteSink {
     pub(super) replies: ReplySender,
-    pub(super) notifier: ClusterIdNotifier,
+    pub(super) notifier: ClusterNotifier,
     /// Whether the client has sent a pack, and so can read packs too.
     pub(super) accepts_packs: AtomicBool,
 }
 
-/// Sends a client the cluster id, if the node learned it after the welcome.
-pub(super) struct ClusterIdNotifier {
-    pub(super) shared: Arc<SharedNodeState>,
-    pub(super) node: NodeId,
-    pub(super) timing: ServerTiming,
+/// Tells a client about the node's cluster: first in the welcome, and then in a notice after each change.
+pub(super) struct ClusterNotifier {
+    shared: Arc<SharedNodeState>,
     /// What the client was last told. Stays locked until a notice is queued, so that no response from another thread
     /// overtakes the notice.
-    pub(super) last_sent: Mutex<Option<ClusterUuid>>,
-    /// Whether `last_sent` is a known id. This can be read without the lock.
-    pub(super) has_sent_id: AtomicBool,
+    last_sent: Mutex<ServerWelcome>,
+    /// The [revision](SharedNodeState::welcome_revision) that `last_sent` reflects. This can be read without the lock.
+    revision: AtomicU64,
 }
 
-impl ClusterIdNotifier {
-    /// Sends a notice ahead of `response`, if the cluster id differs from what the client was last told.
-    fn send_notice_if_changed(&self, response: &Response, replies: &ReplySender) {
-        // Only the cluster that opened the client's session can answer a write, so the client need not check the id
-        // again.
-        if response.answers_write() && self.has_sent_id.load(Ordering::Acquire) {
+impl ClusterNotifier {
+    /// Returns the notifier for a client that has sent `hello` to `node`, and that client's welcome.
+    pub(super) fn new(
+        shared: Arc<SharedNodeState>,
+        hello: ClientHello,
+        node: NodeId,
+        timing: ServerTiming,
+    ) -> (Self, ServerWelcome) {
+        let revision = AtomicU64::new(shared.welcome_revision());
+        let welcome = shared.welcome(node, timing, hello.takes_history());
+        (Self { shared, last_sent: Mutex::new(welcome.clone()), revision }, welcome)
+    }
+
+    /// Sends a notice, if the client would now get another welcome than it was last told.
+    #[inline]
+    fn send_notice_if_changed(&self, replies: &ReplySender) {
+        if self.shared.welcome_revision() == self.revision.load(Ordering::Acquire) {
             return;
         }
 
         let mut last_sent = lock(&self.last_sent);
-        let cluster = self.shared.cluster_id();
-        if cluster == *last_sent {
-            return;
-        }
-
-        let welcome = ServerWelcome {
-            node: self.node,
-            era: self.shared.restore_epoch().unwrap_or(0),
-            cluster,
-            timing: self.timing,
-        };
-        if let Ok(notice) = welcome.encode_notice() {
+        let revision = self.shared.welcome_revision();
+        let welcome = self.shared.welcome(last_sent.node, last_sent.timing, last_sent.history.is_some());
+        if welcome != *last_sent {
+            let Ok(notice) = welcome.encode_notice() else { return };
             replies.send(&[notice]);
-            *last_sent = cluster;
-            self.has_sent_id.store(cluster.is_some(), Ordering::Release);
+            *last_sent = welcome;
         }
+        self.revision.store(revision, Ordering::Release);
     }
 }
 
@@ -81,7 +83,7 @@ impl ResponseSink for RemoteSink {
         let accepts_packs = self.accepts_packs.load(Ordering::Relaxed);
         let mut packed = Vec::with_capacity(PACKED_RESPONSE_BUFFER_BYTES);
         for response in responses {
-            self.notifier.send_notice_if_changed(&response, &self.replies);
+            self.notifier.send_notice_if_changed(&self.replies);
 
             // A response that is not sent in a pack gets a frame of its own.
             let is_packed = accepts_packs

@@ -288,7 +288,9 @@ impl IdentityReloader {
                 ConnectFailureKind::Stranger | ConnectFailureKind::Revoked => outcome.refusing.push(id),
                 ConnectFailureKind::Silence => outcome.silent.push(id),
                 // The member has accepted the certificate, and then declined the connection for another reason.
-                ConnectFailureKind::Refusal | ConnectFailureKind::OtherCluster => {}
+                ConnectFailureKind::Refusal
+                | ConnectFailureKind::OtherCluster
+                | ConnectFailureKind::OtherHistory => {}
             }
         }
         Ok(outcome)

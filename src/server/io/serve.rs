@@ -7,8 +7,8 @@
 //! 3. [`submit_request`] puts the request into the replica's inbox, or refuses it if the inbox is full.
 //! 4. The replica's response goes back through the connection's `RemoteSink`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftmap_net::{CertificateName, CertifiedPeer, ClientService, ClientSession, ReceiveCredit, ReplySender};
@@ -19,14 +19,14 @@ use super::clients::ResponseSink;
 use super::inbox::{Inbox, InboxLane, InboxPushError};
 use super::permissions::ClientPermissions;
 use super::reachability::AddressProber;
-use super::remote_client::{ClusterIdNotifier, RemoteSink};
+use super::remote_client::{ClusterNotifier, RemoteSink};
 use crate::kv::SessionOwner;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, SoftState};
 use crate::replica::machine::{ClientId, ReplicaInput};
 use crate::server::io::node_state::SharedNodeState;
 use crate::wire::client::{
-    ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, ServerWelcome, decode_request,
+    ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, decode_request,
 };
 use crate::wire::{WireError, pack};
 
@@ -64,22 +64,8 @@ impl ClientService for ClientAcceptor {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
         hello.check_protocol()?;
 
-        let cluster = self.shared.cluster_id();
-        let welcome = ServerWelcome {
-            node: self.node,
-            era: self.shared.restore_epoch().unwrap_or(0),
-            cluster,
-            timing: self.timing,
-        };
+        let (notifier, welcome) = ClusterNotifier::new(self.shared.clone(), hello, self.node, self.timing);
         let response = welcome.encode().map_err(|error| error.to_string())?;
-
-        let notifier = ClusterIdNotifier {
-            shared: self.shared.clone(),
-            node: self.node,
-            timing: self.timing,
-            last_sent: Mutex::new(cluster),
-            has_sent_id: AtomicBool::new(cluster.is_some()),
-        };
         let replies = Arc::new(RemoteSink { replies, notifier, accepts_packs: AtomicBool::new(false) });
 
         let connection = RequestHandler {

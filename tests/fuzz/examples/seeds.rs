@@ -194,7 +194,7 @@ fn messages() {
     save("message", "hello", &[&[2], &hello.encode().unwrap()]);
     save("message", "client_hello", &[&[3], &ClientHello::CURRENT.encode().unwrap()]);
     let timing = ServerTiming { heartbeat_ms: 10, election_min_ms: 50 };
-    let welcome = ServerWelcome { node: NodeId(7), era: 0, cluster: None, timing };
+    let welcome = ServerWelcome { node: NodeId(7), era: 0, cluster: None, timing, history: None };
     save("message", "server_hello", &[&[4], &welcome.encode().unwrap()]);
     save("message", "limits", &[&[7], &Limits::default().encode().unwrap()]);
     let limits = Bytes::from(Limits::default().encode().unwrap());

@@ -13,14 +13,14 @@ use raftmap::raft::{Append, Message, MessageBody};
 use raftmap::replica::membership::files::{self, ClusterRecord};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
-    ClientHello, RequestBody, ResponseBody, ServerTiming, ServerWelcome, decode_request, decode_response,
-    encode_request, encode_response,
+    ClientHello, Leadership, RequestBody, ResponseBody, ServerHistory, ServerTiming, ServerWelcome,
+    decode_request, decode_response, encode_request, encode_response,
 };
 use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::MemberHello;
 use raftmap::wire::pack;
 use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
-use raftmap_storage::types::{DiskId, NodeId, Position, SnapshotId, StaticMembership, Term};
+use raftmap_storage::types::{DiskId, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 
 use crate::input::Input;
 use crate::{client_messages, memory, messages};
@@ -265,6 +265,10 @@ fn check_generated_message(input: &mut Input<'_>) {
                 era: input.number() as u32,
                 cluster: None,
                 timing,
+                history: (input.below(2) == 1).then(|| ServerHistory {
+                    restored_from: None,
+                    leaderships: [Leadership { first: Index(input.number()), id: input.number() }].into(),
+                }),
             };
             assert_round_trip(&welcome, ServerWelcome::encode, ServerWelcome::decode);
         }

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use raftmap::clerk::machine::{
     CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerClusterInfo, ServerId,
 };
+use raftmap::cluster::ClusterUuid;
 use raftmap::kv::{Command, Reply, SessionOwner};
 use raftmap::wire::client::{
-    Query, Request, RequestBody, Response, ResponseBody, ServerTiming, decode_request, encode_request,
+    Query, Request, RequestBody, Response, ResponseBody, ServerHistory, ServerTiming, decode_request,
+    encode_request,
 };
 use raftmap::wire::pack;
 
@@ -44,11 +46,25 @@ pub struct Client {
     open_packs: BTreeMap<u64, Vec<u8>>,
     /// Calls in flight, each with its index in the history.
     calls: BTreeMap<CallId, usize>,
+    /// What this process has been answered.
+    answers: SeenAnswers,
+    /// Whether a call has told this process to connect anew.
+    must_connect_anew: bool,
     tokens_issued: u64,
     wake_at: Option<Duration>,
     /// The number of restarts so far.
     pub process_number: u64,
     pub stopped: bool,
+}
+
+/// The answers that a client has had from one cluster, each as its index in the history.
+#[derive(Default)]
+struct SeenAnswers {
+    cluster: Option<ClusterUuid>,
+    /// The answer with the highest log index, and that index.
+    highest: Option<(usize, u64)>,
+    /// The latest append to each key that gets only appends.
+    appends: BTreeMap<String, usize>,
 }
 
 fn new_client_machine(setup: &Setup, rng: &mut SimRng) -> ClientMachine {
@@ -73,6 +89,8 @@ impl Client {
             server_infos: BTreeMap::new(),
             open_packs: BTreeMap::new(),
             calls: BTreeMap::new(),
+            answers: SeenAnswers::default(),
+            must_connect_anew: false,
             tokens_issued: 0,
             recipes: RecipeState::default(),
             wake_at: None,
@@ -187,6 +205,10 @@ impl World {
                 }
             }
         }
+        if self.clients[client_index].must_connect_anew {
+            self.trace.sometimes("a client refused its servers, and connected anew");
+            self.restart_client_at(client_index);
+        }
         self.check_lent_map_staleness(client_index);
         let client = &mut self.clients[client_index];
         let flush =
@@ -240,6 +262,8 @@ impl World {
             .set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
         let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
         self.clients[client].machine.on_welcome(server, self.nodes[node].id(), Some(timing));
+        let history = self.server_history(node);
+        self.clients[client].machine.on_server_history(server, history);
         self.clients[client].machine.on_server_cluster_info(self.now, server, info);
         self.run_client_outputs(client);
     }
@@ -250,6 +274,17 @@ impl World {
         let era = admission.and_then(|admission| admission.restore_epoch());
         let cluster = admission.and_then(|admission| admission.cluster_id());
         ServerClusterInfo { era, cluster }
+    }
+
+    /// The history that a node reports to clients.
+    pub fn server_history(&self, node: usize) -> ServerHistory {
+        let process = self.nodes[node].process.as_ref();
+        ServerHistory {
+            restored_from: self.admission(node).and_then(|admission| admission.restored_from_cluster_id()),
+            leaderships: process
+                .map(|process| process.replica.reported_leaderships().clone())
+                .unwrap_or_default(),
+        }
     }
 
     /// Closes the connection to a server that the client refuses because it belongs to another cluster.
@@ -344,6 +379,7 @@ impl World {
         let client = &mut self.clients[client_index];
         let calls: Vec<CallId> = client.calls.keys().copied().collect();
         client.process_number += 1;
+        (client.answers, client.must_connect_anew) = Default::default();
         client.machine = new_client_machine(&self.setup, &mut client.rng);
         for connection in std::mem::take(&mut client.connections).into_values() {
             self.connections.open.remove(&connection);
@@ -368,6 +404,14 @@ impl World {
         if matches!(ending, CallOutcome::Done(ResponseBody::Members(_))) {
             self.trace.sometimes("a clerk was told who the members are");
         }
+        if let CallOutcome::HistoryLost(why) = &ending {
+            self.check_history_may_be_lost(client_index, why);
+        }
+        // While some servers are silent, the advice comes in an ordinary error.
+        self.clients[client_index].must_connect_anew |= match &ending {
+            CallOutcome::Unreached(why) => why.contains("connect anew"),
+            ending => matches!(ending, CallOutcome::HistoryLost(_)),
+        };
         if let CallOutcome::Done(answer) = &ending {
             let seen = &mut self.clients[client_index].recipes.seen_index;
             *seen = answer.index().unwrap_or_default().0.max(*seen);
@@ -376,12 +420,16 @@ impl World {
             return self.on_recipe_call_finished(client_index, call, ending);
         };
         let end = match ending {
-            CallOutcome::Done(answer) => self.outcome_of_answer(number, answer),
+            CallOutcome::Done(answer) => {
+                self.check_answer_is_no_older(client_index, number, &answer);
+                self.outcome_of_answer(number, answer)
+            }
             CallOutcome::NotDone(_)
             | CallOutcome::NoAnswer
             | CallOutcome::Unreached(_)
             | CallOutcome::LeaderUnreached { .. }
             | CallOutcome::ClusterChanged
+            | CallOutcome::HistoryLost(_)
             | CallOutcome::ReadOnly
             | CallOutcome::Full(_) => RecordedOutcome::NotDone,
             CallOutcome::Expired => {
@@ -391,6 +439,54 @@ impl World {
             CallOutcome::Unknown => return self.retry_or_abandon_unknown_call(client_index, call),
         };
         self.record_call_end(client_index, call, end);
+    }
+
+    /// Checks that a client refuses its servers only after an operator's mistake, and ends only if its cluster may have two
+    /// histories.
+    fn check_history_may_be_lost(&self, client_index: usize, why: &str) {
+        let machine = &self.clients[client_index].machine;
+        let has_reason = match machine.history_loss() {
+            Some(_) => machine.cluster_id().is_some_and(|id| self.may_have_two_histories(id)),
+            None => self.has_operator(),
+        };
+        let has_reason = has_reason || self.setup.planted_bug.is_some();
+        assert!(has_reason, "client {client_index} refuses servers that have lost nothing: {why}");
+    }
+
+    /// Checks that `answer`, to the call at index `number` of the history, lacks nothing that the same cluster had answered
+    /// to this client before. No rollback excuses that.
+    fn check_answer_is_no_older(&mut self, client_index: usize, number: usize, answer: &ResponseBody) {
+        let client = &mut self.clients[client_index];
+        let (seen, cluster) = (&mut client.answers, client.machine.cluster_id());
+        if seen.cluster != cluster {
+            *seen = SeenAnswers { cluster, ..SeenAnswers::default() };
+        }
+        let call = &self.history[number];
+        let is_earlier = |other: usize| self.history[other].returned.is_some_and(|at| at < call.invoked);
+
+        let index = answer.index().unwrap_or_default().0;
+        match seen.highest {
+            Some((other, highest)) if index < highest => assert!(
+                !is_earlier(other),
+                "client {client_index} goes back in time, from index {highest} to index {index}"
+            ),
+            Some(_) | None => seen.highest = Some((number, index)),
+        }
+
+        // A second history may have passed that index.
+        if let ResponseBody::Got { found, .. } = answer
+            && let Some(append) = seen.appends.get(&call.key).filter(|append| is_earlier(**append))
+            && let RecordedCallKind::Append { token } = &self.history[*append].kind
+        {
+            let value = found.as_ref().map(|found| String::from_utf8_lossy(&found.value)).unwrap_or_default();
+            assert!(
+                value.contains(token),
+                "client {client_index} goes back in time, to before its append {token}"
+            );
+        }
+        if call.key.starts_with("log-") && matches!(call.kind, RecordedCallKind::Append { .. }) {
+            seen.appends.insert(call.key.clone(), number);
+        }
     }
 
     fn record_call_end(&mut self, client_index: usize, call: CallId, end: RecordedOutcome) {

@@ -170,6 +170,10 @@ impl World {
             return self.schedule_after(delay, Event::Disconnect { connection });
         }
 
+        // The history arrives early, which is harmless: the client only records it, and judges it with the response.
+        let history = self.server_history(node_index);
+        self.clients[open.client].machine.on_server_history(open.server, history);
+
         let info = self.server_info(node_index);
         self.schedule_after(delay, Event::Response { connection, response: Box::new(response), info });
     }

@@ -1,4 +1,4 @@
-//! Records what each server has reported about its cluster.
+//! Records what each server has reported about its cluster and its history.
 //!
 //! The cluster id lets the client notice that an address now leads to another cluster; `machine/cluster.rs` decides what
 //! to do then, and asks this module whether any server of the old cluster may still respond.
@@ -11,7 +11,8 @@
 
 use std::time::Duration;
 
-use super::{ConnectFailureKind, KnownServer, LinkState, ServerId, ServerList};
+use super::{ConnectFailure, ConnectFailureKind, KnownServer, LinkState, ServerId, ServerList};
+use crate::wire::client::ServerHistory;
 use crate::wire::cluster::ClusterUuid;
 
 /// How long a failed connection attempt counts as evidence that a server is down. This is longer than the longest
@@ -29,6 +30,45 @@ impl ServerList {
         if let Some(known) = self.list.get_mut(server.0) {
             known.cluster = cluster;
         }
+    }
+
+    /// Returns what the server last reported about its history.
+    #[inline]
+    pub fn reported_history(&self, server: ServerId) -> Option<&ServerHistory> {
+        Some(&self.list.get(server.0)?.history)
+    }
+
+    /// Records what the server reports about its history.
+    pub fn set_reported_history(&mut self, server: ServerId, history: ServerHistory) {
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.history = history;
+        }
+    }
+
+    /// Returns the latest attempt to connect to each server that may be dialed, if that attempt has recently failed.
+    fn recent_failures(&self, now: Duration) -> impl Iterator<Item = Option<&ConnectFailure>> {
+        self.list.iter().filter(|server| server.link != LinkState::Gone).map(move |server| {
+            let attempt = server.failed_attempt.as_ref()?;
+            (now < attempt.at + CONNECT_FAILURE_REMEMBERED_FOR).then_some(&attempt.failure)
+        })
+    }
+
+    /// Returns whether the client has recently refused every server for its cluster or its history.
+    pub fn are_all_foreign(&self, now: Duration) -> bool {
+        use ConnectFailureKind::{OtherCluster, OtherHistory};
+        let is_foreign = |failure: &ConnectFailure| matches!(failure.cause, OtherCluster | OtherHistory);
+        !self.are_all_gone() && self.recent_failures(now).all(|failure| failure.is_some_and(is_foreign))
+    }
+
+    /// Returns the reason for one of the refusals, if the client has recently refused most servers for their history.
+    pub fn why_most_have_other_history(&self, now: Duration) -> Option<&str> {
+        let refused = || {
+            self.recent_failures(now)
+                .flatten()
+                .filter(|failure| failure.cause == ConnectFailureKind::OtherHistory)
+        };
+        let is_majority = 2 * refused().count() > self.recent_failures(now).count();
+        refused().next().filter(|_| is_majority).map(|failure| &*failure.why)
     }
 
     /// Marks the server as *foreign*: it was refused because of its cluster, and its responses are ignored until its

@@ -70,13 +70,16 @@ pub(super) async fn put_batch(
     failed.map_or(Ok(()), Err)
 }
 
-/// Returns whether `error` arose because the servers now belong to another cluster, as after a restore.
+/// Returns the cause of `error`, if it arose because the servers now belong to another cluster or have lost their history.
 ///
-/// A put that was in flight during the change reports only an expired session, so this makes one more call, which
+/// A put that was in flight meanwhile reports only that its outcome is unknown, so this makes one more call, which
 /// reveals the cause.
-pub(super) async fn is_cluster_change(clerk: &Clerk, error: &raftmap::Error) -> bool {
-    use raftmap::Error::{ClusterChanged, SessionExpired};
-    matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
+pub(super) async fn find_cluster_change(clerk: &Clerk, error: &raftmap::Error) -> Option<raftmap::Error> {
+    use raftmap::Error::{ClusterChanged, HistoryLost, SessionExpired};
+    if !matches!(error, ClusterChanged | SessionExpired) && !clerk.is_refused_by_all() {
+        return None;
+    }
+    clerk.len().await.err().filter(|cause| matches!(cause, ClusterChanged | HistoryLost { .. }))
 }
 
 /// Writes a pair that has a TTL, or whose key must be absent. Returns `false` if nothing was stored because `if_absent`

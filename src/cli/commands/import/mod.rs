@@ -39,7 +39,7 @@ use raftmap::lines::pairs::ImportedPair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batches::{BatchFailure, is_cluster_change, put_batch};
+use self::batches::{BatchFailure, find_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
 use self::versions::{LogIndexAdvancer, inserted_key_version};
 use crate::cli::args::files::TextReader;
@@ -264,9 +264,9 @@ async fn batch_failure(
     done: &ImportCounts,
 ) -> CliFailure {
     let BatchFailure { line, error } = failed;
-    if is_cluster_change(clerk, &error).await {
+    if let Some(cause) = find_cluster_change(clerk, &error).await {
         // Resuming would not help, because the earlier lines went into the old cluster.
-        return CliFailure::from(raftmap::Error::ClusterChanged)
+        return CliFailure::from(cause)
             .append_message("import the whole file again")
             .with_exit(CliExitCode::Unknown);
     }

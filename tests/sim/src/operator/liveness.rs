@@ -50,6 +50,11 @@ impl World {
         self.schedule_after(SETTLE_DELAY, Event::Operator(OperatorStep::CheckLiveness));
     }
 
+    /// Whether a rollback may have given the cluster a second history, so that its clients may refuse it.
+    pub fn may_have_two_histories(&self, id: ClusterUuid) -> bool {
+        self.ledger.clusters.get(&id).is_some_and(|cluster| cluster.may_diverge)
+    }
+
     pub(super) fn note_served(&mut self, node_index: usize) {
         let now = self.now;
         self.nodes[node_index]
@@ -139,7 +144,7 @@ impl World {
         (ending.since, ending.responses_at_wipe, ending.member_machines) =
             (self.now, Some(self.answered_calls), (0..self.setup.nodes).collect());
         self.wipe_all();
-        // A client that has connected to a restored cluster refuses earlier restore epochs.
+        // A client refuses a cluster that is not a restore of the one that it has used.
         (0..self.clients.len()).for_each(|client| self.restart_client_at(client));
     }
 
