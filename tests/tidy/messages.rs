@@ -107,6 +107,7 @@ const INTERNAL_ERRORS: &[&str] = &[
     "SnapshotDecodeError",
     "SnapshotLoadError",
     "StreamSendError",
+    "Suspicion",
     "WireError",
 ];
 
