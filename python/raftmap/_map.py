@@ -215,23 +215,25 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         return Backup(*block(self._reader().backup(os.path.abspath(file))))
 
     def wait_serving(self, timeout: Seconds = 60) -> None:
-        """Waits until calls work, even if this machine's own disk is full or new. Call it when the program starts.
+        """Waits until calls work, even if this machine's own disk is full or new.
 
-        The exception says what is missing.
+        Call it when the program starts. The exception says what is missing.
         """
         block(self._client.connection().native.wait_serving(timeout))
 
     def wait_ready(self, timeout: Seconds = 60) -> None:
         """Waits until calls work, and after `start` until the next machine may be stopped or replaced.
 
-        This machine's member then votes and has caught up, and a cluster of three or more tolerates a failure. Call
-        `wait_serving` first. Until one of the two has succeeded, this call is taken for the program's start, and does
-        not wait for other members that are down or behind. The exception says what is missing.
+        This machine's member then votes and has caught up, and a cluster of three or more tolerates a
+        failure. The exception says what is missing.
+
+        Call `wait_serving` first. Until one of the two has succeeded, this call is taken for the program's
+        start, and does not wait for other members that are down or behind.
         """
         block(self._client.connection().native.wait_ready(timeout))
 
     def readiness(self) -> Readiness:
-        """Checks once whether this machine's member votes and has caught up. If not, this takes a second or more."""
+        """Checks once whether this machine's member has caught up. If not, this takes a second or more."""
         return Readiness(to_reason(block(self._observer().why_not_ready())))
 
     def status(self) -> Status:
