@@ -412,7 +412,13 @@ impl World {
             CallOutcome::Unreached(why) => why.contains("connect anew"),
             ending => matches!(ending, CallOutcome::HistoryLost(_)),
         };
-        if let CallOutcome::Done(answer) = &ending {
+        // The answer that a snapshot is gone shows no state, and only repeats the index in its request.
+        if let CallOutcome::Done(answer) = &ending
+            && !matches!(
+                answer,
+                ResponseBody::Snapshot { response: raftmap::kv::ReadSnapshotResponse::Gone, .. }
+            )
+        {
             let seen = &mut self.clients[client_index].recipes.seen_index;
             *seen = answer.index().unwrap_or_default().0.max(*seen);
         }

@@ -28,8 +28,9 @@ pub fn run_seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) ->
     let (first, end) = match (env_number("RAFTMAP_SEED"), env_number("RAFTMAP_SEEDS")) {
         (Some(seed), _) => (seed, seed + 1),
         (None, Some(seeds)) => (0, seeds),
-        // One world in ten may be vacuous, as in a soak run. A small sample varies more, and gets at least five extra seeds.
-        (None, None) => (0, (count * 10 / 9).max(count + 5)),
+        // One world in ten may be vacuous, as in a soak run. A sample varies by about the root of that number, and
+        // gets five extra seeds for it.
+        (None, None) => (0, count * 10 / 9 + 5),
     };
     assert!(first < end, "no seed, no test");
     let fixed = env_number("RAFTMAP_SEED").or(env_number("RAFTMAP_SEEDS")).is_some();

@@ -84,13 +84,15 @@ fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
         let report = World::run(Setup::draw_with_static_members(seed).on_slow_disks());
         assert!(report.marks.contains_key("a leader was elected"), "seed {seed}");
     }
-    // Healthy disks make no leader step down. On the slowest, more than one election may fail. Seed 11 has the
-    // open fault D79 of `tests/FAULTS.md`.
-    for seed in (0..=12).filter(|seed| *seed != 11) {
-        let mut setup = Setup::draw_with_static_members(seed).on_slow_disks();
+    // Healthy disks make no leader step down. On the slowest, more than one election may fail. Segments
+    // below 64 KiB have the open fault D79 of `tests/FAULTS.md`.
+    let setups = (0..).map(|seed| Setup::draw_with_static_members(seed).on_slow_disks());
+    for mut setup in setups.filter(|setup| setup.sizes.log.segment_bytes >= 64 << 10).take(12) {
         (setup.faults, setup.net.loss, setup.net.late) = (EnabledFaults::none(), 0, 0);
-        let elected = World::run(setup).marks["a leader was elected"];
+        let (seed, marks) = (setup.seed, World::run(setup).marks);
+        let elected = marks["a leader was elected"];
         assert!(elected <= 3, "seed {seed}: {elected} elections");
+        assert!(!marks.contains_key("a leader with a stuck disk stepped down"), "seed {seed}");
     }
 }
 

@@ -31,7 +31,7 @@ fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
 #[test]
 fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
-    assert_shared_world_reaches(4_001_003, "a write waited for the space that a job was returning");
+    assert_reaches(redrawn(4_001_003, 4_041_323), "a write waited for the space that a job was returning");
 }
 
 /// The log kept the bound of a disk that was full at its start.
@@ -87,7 +87,7 @@ fn the_budget_counts_what_the_log_takes_during_a_measurement() {
 /// The log took the last space of a full merge. Flushes went on during the pause after that failure, until no merge fit.
 #[test]
 fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
-    let mut setup = Setup::draw(308_443);
+    let mut setup = redrawn(308_443, 335_323);
     setup.tables.as_mut().expect("the world has tables").failing = 50;
     assert_reaches(setup, "a flush waited for the retry of a failed merge");
 }
@@ -120,7 +120,7 @@ fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
 #[test]
 fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
     assert_reaches(
-        redrawn(20_001_065, 20_095_145),
+        redrawn(20_001_065, 20_148_905),
         "many ranges of the log were read before any member had moved",
     );
 }

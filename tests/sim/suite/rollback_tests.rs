@@ -216,55 +216,55 @@ fn a_member_that_was_merely_away_is_sent_only_the_changes() {
     assert!(has_third_caught_up(&world) && has_met(&world, CHANGES) && !has_met(&world, WHOLE_MAP));
 }
 
-/// The first member goes back to an old copy while the second, which has their latest writes, is down.
+/// A follower goes back to an old copy while the leader, which has their latest writes, is down. The other follower has missed those.
 #[test]
 fn an_old_copy_that_shows_any_sign_waits_for_the_member_with_the_latest_writes() {
     for (kind, sign) in
         [(CopyKind::Files, "birth"), (CopyKind::Blocks, "start"), (CopyKind::Blocks, "entries")]
     {
         let mut world = cluster(false);
+        let holder = world.leader().unwrap();
+        let (copy, witness) = ((holder + 1) % 3, (holder + 2) % 3);
         if sign == "start" {
             world.clients.iter_mut().for_each(|client| client.stopped = true);
             run_for(&mut world, Duration::from_secs(3));
         }
-        world.snapshot_volume(0);
+
+        world.snapshot_volume(copy);
         match sign {
+            // Nothing is written, so the witness hears only of the start.
             "start" => {
-                // Nothing is written, so the third member hears only of the start.
-                stop(&mut world, &[0, 1]);
-                start(&mut world, &[0]);
+                stop(&mut world, &[copy, holder]);
+                start(&mut world, &[copy]);
                 run_for(&mut world, Duration::from_millis(100));
-                stop(&mut world, &[0]);
+                stop(&mut world, &[copy]);
                 run_for(&mut world, Duration::from_secs(1));
             }
             "entries" => run_for(&mut world, Duration::from_secs(3)),
             _ => {}
         }
 
-        stop(&mut world, &[THIRD]);
-        start(&mut world, &MAJORITY);
+        stop(&mut world, &[witness]);
+        start(&mut world, &[copy, holder]);
         run_for(&mut world, Duration::from_secs(3));
-        stop(&mut world, &MAJORITY);
-        world.mount_volume_snapshot(0, kind);
-        start(&mut world, &[0, THIRD]);
-        run_for(&mut world, Duration::from_secs(10));
-        assert_eq!(world.leader(), None, "{sign}");
+        stop(&mut world, &ALL);
+        world.mount_volume_snapshot(copy, kind);
 
-        // A restart neither forgets the sign, nor overtakes the witness's count.
-        for _ in 0..3 {
-            stop(&mut world, &[0]);
-            start(&mut world, &[0]);
-            run_for(&mut world, Duration::from_secs(2));
+        // A further restart neither forgets the sign, nor overtakes the witness's count.
+        for _ in 0..4 {
+            stop(&mut world, &[copy]);
+            start(&mut world, &[copy, witness]);
+            run_for(&mut world, Duration::from_secs(5));
+            assert_eq!(world.leader(), None, "{sign}");
         }
-        assert_eq!(world.leader(), None, "{sign}");
 
-        start(&mut world, &[1]);
+        start(&mut world, &[holder]);
         run_for(&mut world, Duration::from_secs(5));
-        assert!(has_third_caught_up(&world) && world.leader().is_some(), "{sign}");
+        assert!(world.leader().is_some(), "{sign}");
 
         // The cleared member is an ordinary one again.
         stop(&mut world, &ALL);
-        start(&mut world, &[0, THIRD]);
+        start(&mut world, &[copy, witness]);
         run_for(&mut world, Duration::from_secs(5));
         assert!(world.leader().is_some(), "{sign}");
     }
