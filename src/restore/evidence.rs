@@ -44,7 +44,7 @@ use crate::raft::membership::configuration::{
     ClusterUuid, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, WILDCARD_DISK_ID,
 };
 use crate::raft::{Leadership, Leaderships};
-use crate::replica::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
+use crate::replica::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_marks};
 use crate::replica::membership::id_entry;
 use crate::server::io::state_files::read_cluster_id;
 
@@ -245,16 +245,18 @@ impl RestoreSourceFacts {
         })
     }
 
-    /// Returns the position of the committed entry that the file `COMMIT` names, provided that the log has exactly that
+    /// Returns the position of the latest entry that the file `COMMIT` names, provided that the log has exactly that
     /// entry. A running node regularly writes a recent committed entry to that file.
     fn read_commit_mark(&self, fs: &impl Fs, dir: &Path) -> Option<Position> {
         let file = fs.open(&dir.join(COMMIT), false).ok()?;
         let mut bytes = vec![0; file.len().ok()?.min(STATE_FILE_BYTES_MAX as u64) as usize];
         read_exact_at(&file, &mut bytes, 0).ok()?;
-        let (_, mark) = decode_commit_file(&bytes)?;
 
-        let found = self.entries.get(&mark.position.index)?;
-        (found.term == mark.position.term && found.checksum == mark.checksum).then_some(mark.position)
+        let marks = decode_commit_marks(&bytes).map(|(_, mark)| mark).filter(|mark| {
+            let found = self.entries.get(&mark.position.index);
+            found.is_some_and(|found| found.term == mark.position.term && found.checksum == mark.checksum)
+        });
+        marks.map(|mark| mark.position).max_by_key(|position| position.index)
     }
 
     /// Determines the source's cluster id by the table in the module documentation, and notes which entries are thereby

@@ -414,6 +414,12 @@ fn a_restore_refuses_a_newest_log_that_lacks_an_entry_committed_in_another_sourc
         files::encode_commit_file(disk, CommittedEntryFingerprint::of(&log.0[9]))
     });
     sources.check(&["marked", "shorter"], Diverged(10));
+
+    // A leader's second mark counts too.
+    sources.file("marked", COMMIT, |disk| {
+        [2, 9].map(|at| files::encode_commit_file(disk, CommittedEntryFingerprint::of(&log.0[at]))).concat()
+    });
+    sources.check(&["marked", "shorter"], Diverged(10));
 }
 
 #[test]

@@ -134,7 +134,7 @@ fn raft_messages_have_their_golden_bytes() {
     );
     let testimony = Some(Testimony {
         seen: SEEN,
-        is_suspect: true,
+        is_intact: true,
         run: Some(NodeRunId { count: 1, mark: 2 }),
         last_leadership: leadership,
         last_checksum: Some(0x0a),

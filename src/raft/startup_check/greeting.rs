@@ -74,8 +74,9 @@ pub struct Greeting {
 pub struct Testimony {
     /// What the members have witnessed of the requester's data directory.
     pub seen: Witnessed,
-    /// Whether the sender is suspect.
-    pub is_suspect: bool,
+    /// Whether the sender is *intact*: it is not suspect, and has known a leader since it last was, or since its start.
+    /// Until then, the peer that would make it suspect may be yet to come.
+    pub is_intact: bool,
     /// The sender's run, unless its directory is suspect or has not stored the run's boot counter.
     pub run: Option<NodeRunId>,
     /// The leadership that wrote the sender's last entry.
@@ -97,6 +98,10 @@ pub(in crate::raft) struct StartupCheckState {
     pub(in crate::raft) others: RememberedPeers,
     /// What the members have witnessed of each other's data directories.
     pub(super) witnessed: WitnessedMembers,
+    /// Whether one of those records has gained a run since they were last read.
+    pub(super) has_new_run: bool,
+    /// Whether this run has known a leader since it was last made suspect.
+    pub(super) has_known_leader: bool,
     /// Why this node is suspect, until it is cleared.
     pub(super) suspicion: Option<Suspicion>,
     /// The highest boot counter for which this run has been made suspect.
@@ -193,7 +198,7 @@ impl RaftCore {
         let last = self.log.last().index;
         self.hellos.get(&peer.id)?.max_protocol.has_witnesses().then(|| Testimony {
             seen: self.greetings.witnessed.get(&peer).copied().unwrap_or_default(),
-            is_suspect,
+            is_intact: !is_suspect && self.greetings.has_known_leader,
             run: (self.greetings.is_run_counted && !is_suspect).then_some(self.config.start),
             last_leadership: self.leaderships.at(last),
             last_checksum: self.log.checksum_in_memory(last),
@@ -346,6 +351,8 @@ impl Raft {
             }
         }
 
+        self.core.greetings.has_known_leader |= self.leader().is_some();
+        self.ask_doubtful_peers_again();
         self.maybe_end_startup_wait();
         self.maybe_clear_suspicion();
         self.maybe_expire_vote_restriction();

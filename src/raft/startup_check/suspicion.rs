@@ -4,8 +4,8 @@
 //! in which one machine dies. That voter may hold the only copy of a write that a suspect node has lost. So the check
 //! of a suspect node has no timeouts:
 //!
-//! 1. The node waits until all voters have greeted it, or at least half of them that are not suspect. Those
-//!    share an intact member with every quorum.
+//! 1. The node waits until all voters have greeted it, or at least half of them that are
+//!    [intact](super::greeting::Testimony::is_intact). Those share a member with every quorum.
 //! 2. It then supports no log that is behind the longest that it has heard of.
 //! 3. It is cleared once its own log is that long, and durable.
 //!
@@ -89,13 +89,14 @@ impl Raft {
             && seen.run.count >= own.count
             && seen.run.count > core.greetings.forgotten_starts_through;
         let has_lost_entry = log_rank(seen.held) > log_rank(core.log.last());
-        if !has_forgotten_start && !has_lost_entry {
+        if !(has_forgotten_start || has_lost_entry) || !seen.is_plausible(core.term()) {
             return;
         }
 
         sometimes!("a witness showed that a data directory is an old copy");
         let sign =
             if has_lost_entry { Suspicion::Entry { by, held: seen.held } } else { Suspicion::Start { by } };
+        core.greetings.has_known_leader = false;
         let was_suspect = core.greetings.suspicion.replace(sign).is_some();
         core.greetings.forgotten_starts_through = core.greetings.forgotten_starts_through.max(seen.run.count);
 
@@ -111,6 +112,19 @@ impl Raft {
         // The entry is committed, so no log without it may lead, even if no log has it any more.
         if let Some(check) = &mut self.core.greetings.startup_check {
             check.require(seen.held);
+        }
+    }
+
+    /// While this node waits, regularly asks the peers that were not intact for another greeting.
+    pub(super) fn ask_doubtful_peers_again(&mut self) {
+        let core = &mut self.core;
+        if core.greetings.suspicion.is_some()
+            && core.now.is_multiple_of(core.config.election_timeout_min().into())
+            && let Some(check) = core.greetings.startup_check.as_ref().filter(|check| check.is_open)
+        {
+            for peer in check.doubtful.clone() {
+                core.send_greeting_request(peer.id);
+            }
         }
     }
 

@@ -28,8 +28,8 @@ use crate::raft::membership::configuration::{Configuration, Incarnation, WILDCAR
 pub(in crate::raft) struct StartupCheck {
     /// The peers whose greetings have arrived.
     greeted: BTreeSet<Incarnation>,
-    /// Those of them that were suspect themselves.
-    suspects: BTreeSet<Incarnation>,
+    /// Those of them that were not intact.
+    pub(super) doubtful: BTreeSet<Incarnation>,
     /// The voters in those peers' configurations. This node's own configuration may be outdated.
     voters: BTreeSet<Incarnation>,
     /// The highest term of any greeting.
@@ -50,7 +50,7 @@ impl StartupCheck {
     pub(in crate::raft) fn new(until: u64) -> Self {
         Self {
             greeted: BTreeSet::new(),
-            suspects: BTreeSet::new(),
+            doubtful: BTreeSet::new(),
             newest: (Position::ZERO, Vec::new()),
             voters: BTreeSet::new(),
             term: Term(0),
@@ -63,10 +63,10 @@ impl StartupCheck {
     /// Records a greeting from the peer `by`, which is in `term`.
     pub(in crate::raft) fn on_greeting(&mut self, by: Incarnation, term: Term, greeting: &Greeting) {
         self.greeted.insert(by);
-        if greeting.testimony.is_some_and(|testimony| testimony.is_suspect) {
-            self.suspects.insert(by);
+        if greeting.testimony.is_some_and(|testimony| !testimony.is_intact) {
+            self.doubtful.insert(by);
         } else {
-            self.suspects.remove(&by);
+            self.doubtful.remove(&by);
         }
 
         self.voters.extend(&greeting.voters);
@@ -99,7 +99,7 @@ impl StartupCheck {
         let voters = if log_rank(self.newest.0) > log_rank(last) { &self.newest.1 } else { &own_voters };
 
         // The two sets of a joint configuration are sorted, and share their leader, so the second begins where ids stop rising.
-        let is_intact = |voter: &&Incarnation| self.has_greeted(**voter) && !self.suspects.contains(voter);
+        let is_intact = |voter: &&Incarnation| self.has_greeted(**voter) && !self.doubtful.contains(voter);
         let is_half_intact = |set: &[Incarnation]| 2 * set.iter().filter(is_intact).count() >= set.len();
         if voters.chunk_by(|one, next| one.id < next.id).all(is_half_intact) {
             return Vec::new();

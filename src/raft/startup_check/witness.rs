@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use raftmap_storage::types::Position;
+use raftmap_storage::types::{Position, Term};
 use serde::{Deserialize, Serialize};
 
 use super::remembered::NodeRunId;
@@ -14,6 +14,7 @@ use super::wait::log_rank;
 use crate::raft::Raft;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
+use crate::raft::message::{INDEX_MAX, TERM_JUMP_MAX};
 
 /// How far one data directory is known to have come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,19 +25,29 @@ pub struct Witnessed {
     pub held: Position,
 }
 
+impl Witnessed {
+    /// Returns whether a correct peer could have sent these numbers to a node in `term`.
+    pub(super) fn is_plausible(&self, term: Term) -> bool {
+        self.run.count <= INDEX_MAX.0
+            && self.held.index <= INDEX_MAX
+            && self.held.term.0 <= term.0 + TERM_JUMP_MAX
+    }
+}
+
 /// The records of the members of one cluster.
 pub type WitnessedMembers = BTreeMap<Incarnation, Witnessed>;
 
 impl RaftCore {
     /// Raises the record of `member` to `seen`. Of two runs with one boot counter, the first stays.
     pub(super) fn witness(&mut self, member: Incarnation, seen: Witnessed) {
-        if self.configuration().disk_of(member.id) != Some(member.disk) {
+        if self.configuration().disk_of(member.id) != Some(member.disk) || !seen.is_plausible(self.term()) {
             return;
         }
 
         let record = self.greetings.witnessed.entry(member).or_default();
         if seen.run.count > record.run.count {
             record.run = seen.run;
+            self.greetings.has_new_run = true;
         }
         if log_rank(seen.held) > log_rank(record.held) {
             record.held = seen.held;
@@ -52,10 +63,16 @@ impl Raft {
         }
     }
 
+    /// Returns whether a record has gained a run since the last call of [`Self::witnessed`].
+    pub fn has_witnessed_new_run(&self) -> bool {
+        self.core.greetings.has_new_run
+    }
+
     /// Brings the records up to date with what this run knows, and returns them.
     pub fn witnessed(&mut self) -> &WitnessedMembers {
         self.remember_progress();
         let core = &mut self.core;
+        core.greetings.has_new_run = false;
         let configuration = core.configurations.newest().1.clone();
         core.greetings.witnessed.retain(|member, _| configuration.disk_of(member.id) == Some(member.disk));
 

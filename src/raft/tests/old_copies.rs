@@ -46,6 +46,10 @@ fn greet(raft: &mut Raft, from: u64, last: Position, testimony: Testimony) {
     greet_with_voters(raft, from, last, &voters, testimony);
 }
 
+fn intact() -> Testimony {
+    Testimony { is_intact: true, ..Testimony::default() }
+}
+
 fn seen(run: NodeRunId, held: Position) -> Testimony {
     Testimony { seen: Witnessed { run, held }, ..Testimony::default() }
 }
@@ -66,6 +70,7 @@ fn only_a_sign_of_an_old_copy_makes_a_node_wait_for_a_silent_voter() {
     for (is_marked, testimony, expected) in [
         (false, seen(NodeRunId { count: 4, mark: 9 }, LAST), None),
         (false, seen(RUN, LAST), None),
+        (false, seen(NodeRunId { count: u64::MAX, mark: 0 }, LATER), None),
         (true, Testimony::default(), Some(Suspicion::Marked)),
         (false, seen(NodeRunId { count: 6, ..RUN }, LAST), Some(Suspicion::Start { by })),
         (false, seen(NodeRunId { mark: 2, ..RUN }, LAST), Some(Suspicion::Start { by })),
@@ -94,15 +99,15 @@ fn a_node_that_has_given_up_its_wait_begins_again_when_a_witness_arrives() {
 }
 
 #[test]
-fn a_majority_clears_a_suspect_node_only_if_it_is_not_suspect_itself() {
-    for is_suspect in [false, true] {
+fn a_majority_clears_a_suspect_node_only_if_it_is_intact() {
+    for is_intact in [false, true] {
         let mut raft = start(5, true);
-        greet(&mut raft, 2, LAST, Testimony { is_suspect, ..Testimony::default() });
-        greet(&mut raft, 3, LAST, Testimony::default());
-        greet(&mut raft, 4, LAST, Testimony::default());
-        assert_eq!(supports(&mut raft, LAST), !is_suspect);
+        greet(&mut raft, 2, LAST, Testimony { is_intact, ..Testimony::default() });
+        greet(&mut raft, 3, LAST, intact());
+        greet(&mut raft, 4, LAST, intact());
+        assert_eq!(supports(&mut raft, LAST), is_intact);
 
-        greet(&mut raft, 5, LAST, Testimony { is_suspect, ..Testimony::default() });
+        greet(&mut raft, 5, LAST, Testimony { is_intact, ..Testimony::default() });
         assert!(supports(&mut raft, LAST) && raft.suspicion().is_none());
     }
 }
@@ -110,9 +115,9 @@ fn a_majority_clears_a_suspect_node_only_if_it_is_not_suspect_itself() {
 #[test]
 fn two_intact_voters_of_four_clear_a_suspect_node() {
     let mut raft = start(4, true);
-    greet(&mut raft, 2, LAST, Testimony::default());
+    greet(&mut raft, 2, LAST, intact());
     assert!(!supports(&mut raft, LAST));
-    greet(&mut raft, 3, LAST, Testimony::default());
+    greet(&mut raft, 3, LAST, intact());
     assert!(supports(&mut raft, LAST));
 }
 
@@ -120,10 +125,33 @@ fn two_intact_voters_of_four_clear_a_suspect_node() {
 fn a_suspect_node_waits_for_the_voters_of_the_newest_log() {
     for (voters, waits) in [(&[1, 2, 4][..], false), (&[1, 2, 4, 1, 2, 3], true)] {
         let mut raft = start(3, true);
-        greet_with_voters(&mut raft, 2, LATER, voters, Testimony::default());
-        greet_with_voters(&mut raft, 4, LATER, voters, Testimony::default());
+        greet_with_voters(&mut raft, 2, LATER, voters, intact());
+        greet_with_voters(&mut raft, 4, LATER, voters, intact());
         assert_eq!(supports(&mut raft, LATER), !waits, "{voters:?}");
     }
+}
+
+#[test]
+fn a_node_is_intact_only_once_it_has_known_a_leader_and_is_then_asked_again() {
+    let is_intact = |raft: &mut Raft| {
+        step(raft, 2, TERM, MessageBody::GreetingRequest { start: RUN });
+        drain_messages(raft).into_iter().find_map(|sent| match sent.message.body {
+            MessageBody::Greeting(greeting) => Some(greeting.testimony?.is_intact),
+            _ => None,
+        })
+    };
+    let mut raft = start(5, false);
+    greet(&mut raft, 2, LAST, intact());
+    assert!(supports(&mut raft, LAST) && is_intact(&mut raft) == Some(false));
+    step(&mut raft, 2, TERM, MessageBody::Heartbeat { commit: Index(0), round: 0 });
+    raft.tick();
+    assert_eq!(is_intact(&mut raft), Some(true));
+
+    let mut raft = start(5, true);
+    greet(&mut raft, 2, LAST, Testimony::default());
+    greet(&mut raft, 3, LAST, intact());
+    assert!(!supports(&mut raft, LAST));
+    assert_eq!([2, 3].map(|id| raft.awaits_greeting_from(NodeId(id))), [true, false]);
 }
 
 #[test]

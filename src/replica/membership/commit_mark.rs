@@ -5,7 +5,8 @@
 //! entry under the same index and term. That leader would overwrite the remaining copies. The mark prevents this:
 //!
 //! 1. While the node runs, it regularly writes the position and checksum of a recent committed entry to the file
-//!    `COMMIT`. A leader also does so before it acknowledges a write, so that a kill makes it forget none.
+//!    `COMMIT`. A leader also does so before it acknowledges a write, or once it has synced a write that the followers
+//!    synced first. So a kill makes it forget none of which it has a durable copy.
 //! 2. After a restart, the node holds back a leader's messages, and asks the leader whether its log has that entry.
 //! 3. If the leader has the entry, the node follows it.
 //! 4. If the leader lacks the entry, this node may hold the last copy. It is then *fenced*: it stops, keeps its files,

@@ -185,10 +185,9 @@ pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerp
     ))
 }
 
-/// Returns the intact marks in `COMMIT` that were written for the data directory `disk`.
-pub fn decode_commit_marks(bytes: &[u8], disk: DiskId) -> impl Iterator<Item = CommittedEntryFingerprint> {
-    let marks = bytes.chunks(COMMIT_MARK_BYTES).take(2).filter_map(decode_commit_file);
-    marks.filter(move |(named, _)| *named == disk).map(|(_, mark)| mark)
+/// Returns the intact marks in `COMMIT`, each with the disk id that it was written for.
+pub fn decode_commit_marks(bytes: &[u8]) -> impl Iterator<Item = (DiskId, CommittedEntryFingerprint)> {
+    bytes.chunks(COMMIT_MARK_BYTES).take(2).filter_map(decode_commit_file)
 }
 
 /// Encodes a file that is a list of records with `N` numbers each: the magic, the disk id, the count, and the records.

@@ -3,7 +3,7 @@
 //! | file | content | written |
 //! |---|---|---|
 //! | `BOOT` | whether this node is *suspect*: its directory shows a sign of being an old copy | when that changes |
-//! | `RAFTMAP-SEEN` | what is known of each member's directory, which a leader also sends to the others | at most once a second |
+//! | `RAFTMAP-SEEN` | what is known of each member's directory, which a leader also sends to the others | once a second, and when a member has started |
 //! | `RAFTMAP-LEADERS` | the committed leaderships, of which a snapshot keeps only the latest | after each election |
 
 use super::Membership;
@@ -44,7 +44,7 @@ impl Membership {
             return;
         }
 
-        if self.now_tick.is_multiple_of(WITNESS_INTERVAL_TICKS) {
+        if self.now_tick.is_multiple_of(WITNESS_INTERVAL_TICKS) || raft.has_witnessed_new_run() {
             self.store_witnessed(raft, effects);
         }
 

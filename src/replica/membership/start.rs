@@ -27,7 +27,7 @@ use super::roster::Roster;
 use super::siblings::Siblings;
 use super::{Membership, NewCluster};
 use crate::raft::membership::request::JoinerWantedRole;
-use crate::raft::{Incarnation, Leaderships, Raft, Witnessed};
+use crate::raft::{Incarnation, Leaderships, NodeRunId, Raft, Witnessed};
 use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// The membership settings that a node starts with.
@@ -91,6 +91,15 @@ impl Membership {
         let begins_alone = is_empty && settings.is_standalone && !history.has_heard_of_cluster;
         let joins = is_empty && !begins_alone;
 
+        raft.add_witnessed(found.witnessed);
+
+        // `PEERS` knows of starts too, also of those under release 0.8.0. It does not say whether a start was counted on
+        // its own disk, so it proves only the one before.
+        raft.add_witnessed(found.last_starts.iter().map(|(id, start)| {
+            let run = NodeRunId { count: start.boot.saturating_sub(1), mark: 0 };
+            (Incarnation { id: *id, disk: start.disk }, Witnessed { run, ..Witnessed::default() })
+        }));
+
         // Build the state from which handshakes are made and checked.
         let log = history.summarize(raft, raft.configuration_positions());
         let admission =
@@ -128,7 +137,6 @@ impl Membership {
 
         raft.set_cluster_id(membership.cluster_id());
         raft.set_start_record(found.boot.is_suspect, found.boot.is_stored);
-        raft.add_witnessed(found.witnessed);
         raft.add_earlier_leaderships(&found.leaderships.unwrap_or_default());
         if let Some(mark) = found.commit_mark {
             raft.set_earlier_commit(mark.position.index);

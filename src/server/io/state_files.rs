@@ -377,7 +377,8 @@ pub(crate) fn read_commit_marks(
     disk: DiskId,
 ) -> io::Result<Vec<CommittedEntryFingerprint>> {
     let bytes = read_state_file(fs, dir, COMMIT)?.unwrap_or_default();
-    let mut marks: Vec<_> = files::decode_commit_marks(&bytes, disk).collect();
+    let mut marks: Vec<_> =
+        files::decode_commit_marks(&bytes).filter_map(|mark| content_if_of_disk(Some(mark), disk)).collect();
     marks.sort_by_key(|mark| std::cmp::Reverse(mark.position.index));
     Ok(marks)
 }

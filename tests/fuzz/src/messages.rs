@@ -63,7 +63,7 @@ fn body(input: &mut Input<'_>, term: Term) -> MessageBody {
             let run = NodeRunId { count: input.number(), mark: 0 };
             let seen = Witnessed { run, held: position(input) };
             let testimony =
-                Testimony { seen, is_suspect: input.coin(), run: Some(run), ..Testimony::default() };
+                Testimony { seen, is_intact: input.coin(), run: Some(run), ..Testimony::default() };
             let testimony = input.coin().then_some(testimony);
             MessageBody::Greeting(Box::new(Greeting { to, last, voters: Vec::new(), known, testimony }))
         }

@@ -142,3 +142,11 @@ fn the_commit_mark_records_a_durable_entry_of_the_current_term_and_is_synced_at_
     check(voter(1), entry(7, 2), 3, false);
     check(voter(1), entry(8, 2), 2, false);
 }
+
+/// Release 0.8.0 has stored nothing else about a peer's starts.
+#[test]
+fn the_starts_in_the_peers_file_count_as_witnessed() {
+    let configuration = configuration_with_disks(CLUSTER_A, THREE_VOTERS);
+    let mut node = NodeSetup::with_snapshot(1, configuration).with_known_peer(2, 2).start();
+    assert_eq!(node.raft.witnessed()[&incarnation(2)].run.count, 3);
+}

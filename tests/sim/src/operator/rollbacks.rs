@@ -1,6 +1,7 @@
 //! The promise after a rollback: no acknowledged write is lost, unless no node could have known, and then its last copy is kept.
 //!
-//! - A directory that was copied file by file shows that, and so does one that a peer has made suspect. It costs no write, unless another member's directory is stale too.
+//! - A directory that was copied file by file shows that, and so does one that a peer has made suspect. It costs no write, unless another member's directory
+//!   is stale without a sign, or all voters have answered and every copy of the write was stale.
 //! - An intact directory is never suspected, so crashes and power cuts need no operator.
 //! - A leader keeps every write that it had synced when it acknowledged it, whatever history the others go on with. Only a power cut or
 //!   a failing disk may take the record of its latest ones.
@@ -32,17 +33,22 @@ impl CopySign {
 }
 
 impl World {
-    /// Whether the node's stale directory shows that it is a copy, and all members that could clear it are intact.
+    /// Whether the node's stale directory shows that it is a copy, and so must have waited for a member that has all writes.
     pub(super) fn must_have_been_cleared(&self, node_index: usize) -> bool {
         let node = &self.nodes[node_index];
-        let has_other_voters =
-            node.configuration.as_ref().is_some_and(|of| of.voters().any(|voter| voter.id != node.id()));
-        let is_stale_too = |other: usize| {
+        let voters = node.configuration.iter().flat_map(|of| of.voters()).map(|voter| voter.id);
+        let others: Vec<_> = voters.filter(|id| *id != node.id()).collect();
+        let has_met_all = node
+            .process
+            .as_ref()
+            .is_some_and(|process| others.iter().all(|id| process.fencing.met.contains(id)));
+        let excuses = |other: usize| {
             self.nodes[other].id() != node.id()
                 && self.cluster_of(other) == self.cluster_of(node_index)
                 && self.is_stale(other)
+                && (has_met_all || self.nodes[other].volume.sign == CopySign::None)
         };
-        node.volume.sign == CopySign::Used && has_other_voters && !(0..self.nodes.len()).any(is_stale_too)
+        node.volume.sign == CopySign::Used && !others.is_empty() && !(0..self.nodes.len()).any(excuses)
     }
 
     pub(super) fn is_suspect(&self, node_index: usize) -> bool {

@@ -1,11 +1,12 @@
 //! Which node must stop, and which must not. The world decides from its own record of each data directory, and not from the
 //! nodes' handshakes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftmap::raft::MessageBody;
 use raftmap::replica::membership::{MemberRecord, PeerHandshake, check_may_quarantine};
-use raftmap::storage::types::{Index, Term};
+use raftmap::storage::types::{Index, NodeId, Term};
 use raftmap::storage::{disk_of, quarantine_log};
 
 use super::Volume;
@@ -28,6 +29,8 @@ pub struct FencingState {
     /// The machine of the leader to which the process last acknowledged entries, and the number of its process.
     pub(super) followed: Option<(usize, u64)>,
     pub(super) has_bootstrapped_alone: bool,
+    /// The ids of the peers to which the process has been connected.
+    pub(super) met: BTreeSet<NodeId>,
     /// A description of the peer whose handshake requires fencing, and the time of that handshake.
     must_be_fenced: Option<(&'static str, Duration)>,
     /// Whether the process has met a peer that permits fencing.
@@ -175,6 +178,7 @@ impl World {
         let Some(run) = self.nodes[node_index].process.as_mut().map(|process| &mut process.fencing) else {
             return;
         };
+        run.met.insert(id);
         run.has_met_existing_log |= names_directories;
         run.refused_by.take_if(|_| refusing == Some(id));
     }
