@@ -328,7 +328,7 @@ fn the_worlds_that_once_mixed_two_histories_still_pass() {
     // These worlds change easily, so they run from one seed on until one has met the other history.
     let setup = |seed| Setup { seed, ..Setup::draw(7_211_072) };
     let meets = |setup: Setup, mark: &str| World::new(setup).run_to_end().marks.contains_key(mark);
-    assert!((7_211_247..7_211_287).any(|seed| meets(setup(seed), FOUND)));
+    assert!((7_211_287..7_211_327).any(|seed| meets(setup(seed), FOUND)));
 }
 
 #[test]

@@ -133,7 +133,7 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
         let with = |hello| Handshake { hello, extension: extension.clone() }.encode().unwrap();
         let too_old = MemberHello { protocol_min: Version::V1, protocol_max: Version::V5, ..sound.clone() };
         let too_new =
-            MemberHello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() };
+            MemberHello { protocol_min: Version(8), protocol_max: Version(u32::MAX), ..sound.clone() };
         let another_id = "000102030405060708090a0b0c0d0e0f".parse().unwrap();
         let cluster_id = extension.cluster_id.map(|(_, location)| (another_id, location));
         let of_another_cluster = Handshake {
