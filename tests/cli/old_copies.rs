@@ -25,7 +25,7 @@ async fn a_member_on_an_old_copy_waits_for_the_other_holder_of_a_write_and_its_a
     assert!(read.is_err(), "{read:?}");
     eventually("the reason in `status`", async || {
         let status = cluster.call_at(&[2], TIMEOUT, &["status"]);
-        let words = ["does not vote until it hears from node 1,", "may be an old copy", "raftmap restore"];
+        let words = ["(missing: node 1)", "may be an old copy", "raftmap restore"];
         words.iter().all(|words| status.stdout_text().contains(words))
     })
     .await;

@@ -22,7 +22,7 @@ fn a_member_that_listens_beyond_loopback_refuses_memory_unless_that_is_allowed()
 
     // The path does not show where the directory would be.
     std::os::unix::fs::symlink(memory.path(), deployment.data(1)).unwrap();
-    let dir = deployment.data(1).join("new/data");
+    let dir = deployment.data(2).join("..").join(deployment.data(1).file_name().unwrap()).join("new/data");
     let address = support::free_address();
     let on_loopback = NodeOptions::for_member(&dir, 1, [(1, address)], deployment.secret()).unwrap();
     let everywhere = on_loopback.clone().listen((Ipv4Addr::UNSPECIFIED, address.port()).into());

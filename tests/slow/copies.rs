@@ -35,15 +35,13 @@ async fn old_members_that_come_back_after_a_restore_are_fenced() {
     assert_eq!(cluster.keys(&[2, 3]), ["old"]);
 }
 
-/// Node 2 is down. Nodes 1 and 3 take a write; then node 3 is set back, and serves with node 2 before node 1 has booted.
+/// Node 2 is down. Nodes 1 and 3 take a write; then node 3 is set back without a trace, and serves with node 2 before node 1 has booted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_member_keeps_a_write_that_a_rolled_back_member_and_a_lagging_member_lack() {
     let mut cluster = Cluster::start_with_peers().await;
-    cluster.stop_each(&[3]).await;
-    cluster.copy_volume(3);
+    cluster.stop_each(&[2, 3]).await;
+    cluster.snapshot_volume(3);
     cluster.spawn(3);
-    cluster.wait_all_voting(3).await;
-    cluster.stop_each(&[2]).await;
     cluster.put(&[1, 3], "acknowledged");
     cluster.wait_equal_digests().await;
     cluster.stop_each(&[1, 3]).await;

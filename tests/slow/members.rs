@@ -417,9 +417,6 @@ async fn a_long_startup_check_saves_a_write_whose_only_holder_starts_late() {
     let clerk = cluster.clerk();
     clerk.add("early", 1).await.unwrap();
     cluster.wait_equal_digests().await;
-    cluster.kill_all();
-    cluster.snapshot_volume(2);
-    cluster.spawn_all().await;
     let waits = async |cluster: &Cluster, id| {
         status_json_of(cluster, cluster.addresses[&id]).await["waits_for"]
             .to_string()
@@ -430,6 +427,9 @@ async fn a_long_startup_check_saves_a_write_whose_only_holder_starts_late() {
     })
     .await;
     cluster.kill(3);
+    cluster.signal(2, "STOP");
+    cluster.snapshot_volume(2);
+    cluster.signal(2, "CONT");
     clerk.put("k", "acknowledged").await.unwrap();
     cluster.kill_all();
     cluster.mount(2);

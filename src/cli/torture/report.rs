@@ -240,6 +240,7 @@ impl TortureReport {
             "clients": self.clients,
             "faults": self.fault_kinds.iter().map(|kind| kind.json_name()).collect::<Vec<_>>(),
             "tables": self.is_large.then(|| stats.tables.json()),
+            "bootstrap": "init",
             "peer_flag": if self.peer_flags == PeerFlags::Join { "join" } else { "peers" },
             "cluster_id": stats.cluster_id.map(|id| id.to_string()),
             "seconds": self.ran.as_secs(),

@@ -76,7 +76,13 @@ impl Raft {
     /// Tells a new core what its start has found: whether the data directory is marked as suspect, and whether it has
     /// stored this run's boot counter.
     pub fn set_start_record(&mut self, is_suspect: bool, is_counted: bool) {
+        let has_other_members = !self.core.other_members().is_empty();
         let greetings = &mut self.core.greetings;
+
+        // The only voter has no startup check otherwise, but its learners may have seen more.
+        if is_suspect && has_other_members {
+            greetings.startup_check.get_or_insert_with(|| StartupCheck::new(0));
+        }
         greetings.suspicion = (is_suspect && greetings.startup_check.is_some()).then_some(Suspicion::Marked);
         greetings.is_run_counted = is_counted;
     }

@@ -98,6 +98,16 @@ impl StartupCheck {
         let own_voters: Vec<_> = configuration.voters().chain(configuration.outgoing()).collect();
         let voters = if log_rank(self.newest.0) > log_rank(last) { &self.newest.1 } else { &own_voters };
 
+        // The only voter has no witness but its learners.
+        if *voters == [own] {
+            let members =
+                configuration.members.iter().map(|(id, member)| Incarnation { id: *id, disk: member.disk });
+            return members
+                .filter(|member| *member != own && !self.has_greeted(*member))
+                .map(|member| member.id)
+                .collect();
+        }
+
         // The two sets of a joint configuration are sorted, and share their leader, so the second begins where ids stop rising.
         let is_intact = |voter: &&Incarnation| self.has_greeted(**voter) && !self.doubtful.contains(voter);
         let is_half_intact = |set: &[Incarnation]| 2 * set.iter().filter(is_intact).count() >= set.len();

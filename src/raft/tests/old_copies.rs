@@ -5,6 +5,7 @@ use raftmap_storage::types::{Index, NodeId, Position, Term};
 use super::harness::cluster::{config, configuration_of_voters};
 use super::harness::steady::incarnation;
 use super::units::{NoStore, drain_messages, restored};
+use crate::raft::membership::configuration::{Configuration, Role};
 use crate::raft::{
     DetectedDataLoss, Greeting, Message, MessageBody, NodeRunId, PersistedRaftState, Raft, RaftConfig,
     RoleKind, SuspectWait, Suspicion, Testimony, Version, Witnessed, entry,
@@ -18,7 +19,10 @@ const LATER: Position = Position { index: Index(9), term: Term(TERM) };
 
 /// Starts node 1 of `voters` voters.
 fn start(voters: u64, is_marked: bool) -> Raft {
-    let configuration = configuration_of_voters(Version::NEWEST, &(1..=voters).map(NodeId).collect());
+    start_with(configuration_of_voters(Version::NEWEST, &(1..=voters).map(NodeId).collect()), is_marked)
+}
+
+fn start_with(configuration: Configuration, is_marked: bool) -> Raft {
     let restored = PersistedRaftState {
         membership: configuration.membership(),
         configurations: vec![(Index(0), configuration.into())],
@@ -119,6 +123,21 @@ fn two_intact_voters_of_four_clear_a_suspect_node() {
     assert!(!supports(&mut raft, LAST));
     greet(&mut raft, 3, LAST, intact());
     assert!(supports(&mut raft, LAST));
+}
+
+#[test]
+fn the_only_voter_on_a_copy_leads_only_once_its_learner_has_shown_no_later_entry() {
+    for (last, leads) in [(LAST, true), (LATER, false)] {
+        let mut configuration = configuration_of_voters(Version::NEWEST, &[NodeId(1), NodeId(2)].into());
+        configuration.members.get_mut(&NodeId(2)).unwrap().role = Role::Learner;
+        let mut raft = start_with(configuration, true);
+        supports(&mut raft, LAST);
+        assert_eq!(raft.suspect_wait(), Some(SuspectWait::Greetings(vec![NodeId(2)])));
+
+        greet(&mut raft, 2, last, Testimony::default());
+        supports(&mut raft, LAST);
+        assert_eq!(raft.soft_state().role == RoleKind::Leader, leads);
+    }
 }
 
 #[test]

@@ -112,15 +112,15 @@ impl Membership {
         let wait = match raft.suspect_wait()? {
             SuspectWait::Greetings(voters) => {
                 let voters: Vec<String> = voters.iter().map(|id| format!("node {id}")).collect();
-                format!("does not vote until it hears from {}", voters.join(" and "))
+                format!("does not vote until more members have answered (missing: {})", voters.join(", "))
             }
             SuspectWait::Entry(_) if raft.soft_state().leader.is_some() => return None,
             SuspectWait::Entry(entry) => format!("votes only for a member that has entry {entry}"),
         };
         Some(format!(
-            "node {own} {wait}, because {dir} may be an old copy: {sign}; start the other members on their latest data \
-             directories; if a directory is gone for good, stop all members and restore from the remaining ones with \
-             `raftmap::restore`"
+            "node {own} {wait}, because {dir} may be an old copy: {sign}; start each member on its latest data \
+             directory, this one too; if the missing ones are gone for good, stop all members and restore from the remaining \
+             directories with `raftmap::restore`"
         ))
     }
 }

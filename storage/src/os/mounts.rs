@@ -180,8 +180,16 @@ pub fn ephemeral_storage(dir: &Path) -> Option<String> {
     const OVERLAY: u32 = 0x794C_7630;
 
     // `O_PATH` needs no permission to read the directory.
-    let open = |path| BaseDir::CURRENT.open_with(path, OFlags::PATH, Mode::empty()).ok();
-    let nearest = Path::new(".").join(dir);
+    let open = |path: &Path| BaseDir::CURRENT.open_with(path, OFlags::PATH, Mode::empty()).ok();
+    let mut nearest = PathBuf::from(".");
+    for part in dir.components() {
+        // A folder that is still to be created will be an ordinary one, so `..` leads back from it.
+        if part == std::path::Component::ParentDir && open(&nearest).is_none() {
+            nearest.pop();
+        } else {
+            nearest.push(part);
+        }
+    }
     let nearest = nearest.ancestors().find_map(open)?;
 
     let list = read_mount_list().unwrap_or_default();

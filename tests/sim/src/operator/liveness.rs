@@ -181,7 +181,12 @@ impl World {
         let (_, committed) = cluster.configuration.as_ref()?;
         // A copy of a directory waits for all voters.
         let is_sound_voter = |voter| sound.iter().any(|at| self.nodes[*at].is_incarnation(voter));
-        let has_all_voters = |of: &Configuration| of.voters().chain(of.outgoing()).all(is_sound_voter);
+        let has_all_voters = |of: &Configuration| {
+            let mut members =
+                of.members.iter().map(|(id, member)| Incarnation { id: *id, disk: member.disk });
+            of.voters().chain(of.outgoing()).all(is_sound_voter)
+                && (of.voters().count() > 1 || members.all(is_sound_voter))
+        };
         let can_be_cleared =
             sound.iter().all(|at| self.nodes[*at].configuration.as_deref().is_some_and(has_all_voters));
         let must_serve = !cluster.may_diverge
