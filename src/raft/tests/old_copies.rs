@@ -55,7 +55,7 @@ fn intact() -> Testimony {
 }
 
 fn seen(run: NodeRunId, held: Position) -> Testimony {
-    Testimony { seen: Witnessed { run, held }, ..Testimony::default() }
+    Testimony { seen: Witnessed { run, held }, ..intact() }
 }
 
 /// Outlasts every timeout of the startup check, and returns whether the node then supports node 2 with a log up to `last`.
@@ -75,7 +75,7 @@ fn only_a_sign_of_an_old_copy_makes_a_node_wait_for_a_silent_voter() {
         (false, seen(NodeRunId { count: 4, mark: 9 }, LAST), None),
         (false, seen(RUN, LAST), None),
         (false, seen(NodeRunId { count: u64::MAX, mark: 0 }, LATER), None),
-        (true, Testimony::default(), Some(Suspicion::Marked)),
+        (true, intact(), Some(Suspicion::Marked)),
         (false, seen(NodeRunId { count: 6, ..RUN }, LAST), Some(Suspicion::Start { by })),
         (false, seen(NodeRunId { mark: 2, ..RUN }, LAST), Some(Suspicion::Start { by })),
         (false, seen(RUN, LATER), Some(Suspicion::Entry { by, held: LATER })),
@@ -106,8 +106,8 @@ fn a_node_that_has_given_up_its_wait_begins_again_when_a_witness_arrives() {
 fn a_majority_clears_a_suspect_node_only_if_it_is_intact() {
     for is_intact in [false, true] {
         let mut raft = start(5, true);
-        greet(&mut raft, 2, LAST, Testimony { is_intact, ..Testimony::default() });
-        greet(&mut raft, 3, LAST, intact());
+        greet(&mut raft, 2, LAST, intact());
+        greet(&mut raft, 3, LAST, Testimony { is_intact, ..Testimony::default() });
         greet(&mut raft, 4, LAST, intact());
         assert_eq!(supports(&mut raft, LAST), is_intact);
 
@@ -167,10 +167,10 @@ fn a_node_is_intact_only_once_it_has_known_a_leader_and_is_then_asked_again() {
     assert_eq!(is_intact(&mut raft), Some(true));
 
     let mut raft = start(5, true);
-    greet(&mut raft, 2, LAST, Testimony::default());
-    greet(&mut raft, 3, LAST, intact());
+    greet(&mut raft, 2, LAST, intact());
+    greet(&mut raft, 3, LAST, Testimony::default());
     assert!(!supports(&mut raft, LAST));
-    assert_eq!([2, 3].map(|id| raft.awaits_greeting_from(NodeId(id))), [true, false]);
+    assert_eq!([2, 3].map(|id| raft.awaits_greeting_from(NodeId(id))), [false, true]);
 }
 
 #[test]
