@@ -66,6 +66,20 @@ fn a_member_is_sent_changes_a_whole_stream_or_a_file_by_its_report() {
 }
 
 #[test]
+fn changes_go_only_onto_a_base_that_is_proven_to_be_of_this_history() {
+    let base = Leader::new().member.map.tables()[0].name().through;
+    for (proven, after) in [(base, base), (base - 1, 0)] {
+        let mut leader = Leader::new();
+        leader.report(base, Some(0));
+        let snapshot = leader.snapshot();
+        let source = leader.member.tables.transfer_source(&leader.member.map, snapshot.position.index);
+        let transfer =
+            leader.transfers.begin(leader.to, Index(proven), snapshot, leader.configuration, source);
+        assert_eq!(transfer.unwrap().stream.map(|stream| stream.base_index()), Some(after));
+    }
+}
+
+#[test]
 fn transfers_wait_for_the_first_report_on_a_connection_until_it_comes_or_is_overdue() {
     let mut leader = Leader::new();
     leader.transfers.on_connected(PEER, true);

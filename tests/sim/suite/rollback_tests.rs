@@ -292,6 +292,31 @@ fn a_member_that_has_missed_more_elections_than_a_snapshot_keeps_is_still_compar
     }
 }
 
+/// The write is so recent that only the mark which preceded its reply shows it to be committed.
+#[test]
+fn a_leader_that_is_killed_after_a_reply_keeps_that_write_when_the_others_are_rolled_back() {
+    for pause in [0, 30, 60] {
+        let mut world = cluster(false);
+        run_for(&mut world, Duration::from_millis(pause));
+        let leader = world.leader().unwrap();
+        let others = [(leader + 1) % 3, (leader + 2) % 3];
+        others.into_iter().for_each(|at| world.snapshot_volume(at));
+
+        let last = replica(&world, leader).unwrap().raft().last_index();
+        while world.nodes[leader].volume.acknowledged.is_none_or(|(index, _)| index <= last) {
+            assert!(world.step_until(Duration::from_secs(500)), "the leader acknowledges nothing");
+        }
+        stop(&mut world, &ALL);
+        others.into_iter().for_each(|at| world.mount_volume_snapshot(at, CopyKind::Blocks));
+        start(&mut world, &others);
+        run_for(&mut world, Duration::from_secs(5));
+
+        start(&mut world, &[leader]);
+        run_for(&mut world, Duration::from_secs(3));
+        assert!(has_met(&world, FENCED) && replica(&world, leader).is_none(), "after {pause} ms");
+    }
+}
+
 /// All three go back to their snapshots and go on. The third then gets its later directory again, which the others take for stale.
 #[test]
 fn a_rebuilt_member_keeps_its_old_files_only_if_they_are_of_another_history() {
