@@ -253,8 +253,8 @@ impl Siblings {
             let needs_operator = sighting.relation.is_sibling_that_may_have_acknowledged_writes()
                 && sighting.verdict_without_calls(ours) == Verdict::AwaitOperator;
 
-            // Any other sibling may merely be cut off, and about to forget this node too.
-            if !needs_operator && matches!(sighting.relation, Relation::Sibling(_)) {
+            // Any other cluster may merely be cut off, and about to forget this node too.
+            if !needs_operator {
                 seeds.await_again(address.clone());
             }
             needs_operator

@@ -89,12 +89,9 @@ pub(super) fn judge(ours: RestoredNode, other: Relation, dials_us: DialsUs) -> V
             judge_lower_sibling(ours, theirs, dials_us)
         }
         Relation::Sibling(theirs) => judge_higher_sibling(ours, theirs, dials_us),
-        // Clusters that were restored from different originals cannot be ranked.
-        Relation::OtherParent if dials_us == DialsUs::Now && !ours.has_writes() => Verdict::AwaitOperator,
-        Relation::OtherParent => Verdict::Serve,
-        // Clients that list the same addresses would reach both clusters.
-        Relation::NeverRestored if ours.has_writes() => Verdict::Serve,
-        Relation::NeverRestored => Verdict::AwaitOperator,
+        // Such clusters cannot be ranked, and clients that list the same addresses would reach both.
+        Relation::OtherParent | Relation::NeverRestored if ours.has_writes() => Verdict::Serve,
+        Relation::OtherParent | Relation::NeverRestored => Verdict::AwaitOperator,
     }
 }
 

@@ -241,7 +241,7 @@ fn a_restored_node_with_writes_keeps_serving_beside_an_unrelated_restored_cluste
             (ClusterUuid::from_bytes([1; 16]).concat_with_parent_id(parent), era);
         setup
     };
-    check_outcomes(&restored_node(2, 5), &of(Some(CLUSTER_B), 1), [Serves, Serves, Waits]);
+    check_outcomes(&restored_node(2, 5), &of(Some(CLUSTER_B), 1), [Serves, Waits, Waits]);
     check_outcomes(&with_own_writes(restored_node(2, 5)), &of(Some(CLUSTER_B), 1), [Serves, Serves, Serves]);
     // What is left of the cluster that this one was restored from.
     let parent = NodeSetup::with_snapshot(
