@@ -316,6 +316,16 @@ impl World {
         if matches!(found, RecoveryOutcome::Refused(_)) || !self.is_damage_allowed(node_index, &found) {
             return false;
         }
+
+        // A copy that lacks nothing counts as no failure, so it must not make its node suspect by a forgotten start.
+        let node = &self.nodes[node_index];
+        let count = node
+            .disk
+            .peek(&node.dir().join(boots::FILE_NAME))
+            .and_then(|bytes| Some(u64::from_le_bytes(*bytes.first_chunk()?)));
+        if let (RecoveryOutcome::Intact, Some(count)) = (&found, count) {
+            disk.put(&node.dir().join(boots::FILE_NAME), boots::encode(count, false, None));
+        }
         self.nodes[node_index].directory_copies.clear();
         self.trace.record_event(self.now, node_index, "directory", swap as u64, 0);
         self.trace.sometimes(match swap {

@@ -292,8 +292,9 @@ impl World {
             let [voters, outgoing] = [configuration.voters().collect(), configuration.outgoing().collect()]
                 .map(|all: Vec<_>| Vec::from_iter(all.iter().map(|voter| voter.id.0)));
             eprintln!(
-                "{:?}, voters {voters:?}, outgoing {outgoing:?}, {:?}",
+                "{:?}, voters {voters:?}, outgoing {outgoing:?}, {:?}, {:?}",
                 raft.status(),
+                raft.suspicion(),
                 replica.tables().damage()
             );
         }

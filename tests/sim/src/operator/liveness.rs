@@ -116,7 +116,9 @@ impl World {
     /// machine's address.
     fn drop_dead_addresses_of_restored_nodes(&mut self) {
         let is_dead = |node: &&SimNode| {
-            node.process.is_none() && (node.is_retired || node.refuses_to_start || node.volume.is_damaged)
+            let is_stale = node.disk.peek(&node.dir().join("FORGOT")).is_some();
+            node.process.is_none()
+                && (node.is_retired || node.refuses_to_start || node.volume.is_damaged || is_stale)
         };
         let dead: Vec<SocketAddr> =
             self.nodes.iter().filter(is_dead).map(|node| node.config.listen).collect();
