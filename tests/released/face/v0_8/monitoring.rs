@@ -118,7 +118,12 @@ async fn every_released_http_path_and_metric_is_served() {
     let counters = COUNTERS.split(' ').map(|name| format!(" counters.{name}#"));
     let fields = format!("{NODE_FIELDS}{}", String::from_iter(tables.chain(counters)));
     assert_json_fields("/status", &get("/status", &[]), &fields);
-    assert_json_fields("/status/cluster", &get("/status/cluster", &["is_new_leader"]), CLUSTER_FIELDS);
+    // Node 1 has moved, and so lists the silent node 3 only once the cluster has recorded that.
+    assert_json_fields(
+        "/status/cluster",
+        &get("/status/cluster", &["is_new_leader", r#""reachable":false"#]),
+        CLUSTER_FIELDS,
+    );
     let metrics = get("/metrics", &["\nraftmap_is_leader 1", "\nraftmap_failures_tolerated "]);
     for sample in SAMPLES.split_whitespace() {
         let start = format!("\nraftmap_{sample}{}", if sample.ends_with('=') { "" } else { " " });
