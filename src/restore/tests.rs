@@ -111,7 +111,8 @@ fn member(dir: &Path, id: u64, random: &mut SplitMix64, last: u64, maps: &BTreeM
 
 /// Corrupts some bytes of some files.
 fn damage(dir: &Path, random: &mut SplitMix64) {
-    let files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    files.sort();
     let files: Vec<&PathBuf> = files.iter().filter(|path| path.extension().is_some()).collect();
     for _ in 0..=random.below(3) {
         let path = files[random.below(files.len() as u64) as usize];
@@ -129,7 +130,7 @@ fn damage(dir: &Path, random: &mut SplitMix64) {
 fn a_restore_from_damaged_logs_yields_only_committed_state() {
     let maps = maps();
     let (mut short, mut healed) = (0, 0);
-    for seed in 0..12 {
+    for seed in 0..48 {
         let random = &mut SplitMix64(seed);
         let temp = tempfile::tempdir().unwrap();
         let dirs: Vec<PathBuf> = (1..=3).map(|id| temp.path().join(id.to_string())).collect();
@@ -139,7 +140,14 @@ fn a_restore_from_damaged_logs_yields_only_committed_state() {
         }
         let all_damaged = random.below(2) == 0;
         dirs.iter().skip(usize::from(!all_damaged)).for_each(|dir| damage(dir, random));
-        let found = match look(&dirs) {
+        // Damage may erase what shows that a newer source contains an older. The refusal advises leaving that one out.
+        let mut dirs = dirs;
+        let mut found = look(&dirs);
+        while let Err(RestoreError::Incomparable { older, .. }) = &found {
+            dirs.remove(dirs.iter().position(|dir| dir == older).unwrap());
+            found = look(&dirs);
+        }
+        let found = match found {
             Ok(found) => found,
             Err(RestoreError::Damaged { .. }) if all_damaged => continue,
             Err(error) => panic!("seed {seed}: {error}"),

@@ -14,7 +14,10 @@ const WINDOW: Duration = Duration::from_millis(600);
 
 /// Starts a node as a program does. `Member::start` would let a lone node create its cluster.
 async fn start(config: NodeConfig) -> Member {
-    Node::start(NodeOptions::of(config).wait_unit(WAIT_UNIT / 10)).await.unwrap().into()
+    Node::start(NodeOptions::of(config).wait_unit(WAIT_UNIT / 10).allow_ephemeral_storage())
+        .await
+        .unwrap()
+        .into()
 }
 
 async fn assert_waits_for_init(member: &Member, address: SocketAddr) {

@@ -199,7 +199,7 @@ fn figure_8_2c_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas
         let mut lab = LabBuilder::new(seed, 5).start();
         lab.commit_command_with_retries(1);
         // A member that restarts must connect and pass its startup check before it votes, which takes many iterations.
-        for _ in 0..2 * ITERATIONS {
+        for _ in 0..5 * ITERATIONS / 2 {
             lab.cut_some_leader_links();
             let leader = lab.propose_to_any_leader();
             lab.run_for_random_time();
