@@ -316,7 +316,7 @@ mod tests {
         let begun = hello().with_receiver_disk(Some(DiskId([0xAB; 16]))).with_log_state(&first, &first);
         assert_eq!((begun.features, begun.protocol_min.0, begun.has_log()), (0xABAB_ABAB_0000_0001, 1, true));
         let named = hello_with_origin(hello(), 7);
-        assert_eq!((named.features, named.protocol_min.0, named.protocol_max.0), (0x0007_0707, 2, 6));
+        assert_eq!((named.features, named.protocol_min.0, named.protocol_max.0), (0x0007_0707, 2, 7));
         assert_eq!(hello_with_origin(hello(), 0).features, 3, "an origin of zeros is still an origin");
     }
 

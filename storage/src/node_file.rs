@@ -31,7 +31,7 @@ pub(crate) const NODE_FILE_NAME: &str = "NODE";
 const NODE_FILE_LEN: usize = 64;
 const NODE_FILE_MAGIC: [u8; 8] = *b"RAFTNODE";
 const FIRST_FORMAT_VERSION: u32 = DataDirFormat::First as u32;
-const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Sixth as u32;
+const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Seventh as u32;
 
 /// The format versions of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +51,9 @@ pub enum DataDirFormat {
     /// The log and the snapshots may hold the random ids of the leaderships that wrote them.
     #[doc(hidden)]
     Sixth = 6,
+    /// The log may hold entries that end an outage, and the map may hold internal keys.
+    #[doc(hidden)]
+    Seventh = 7,
 }
 
 /// The cluster and node that a data directory belongs to.
@@ -264,15 +267,16 @@ mod tests {
             (DataDirFormat::Fourth, 4),
             (DataDirFormat::Fifth, 5),
             (DataDirFormat::Sixth, 6),
+            (DataDirFormat::Seventh, 7),
         ] {
             let later = NodeFile { version: format as u32, ..node };
             assert_eq!(later.encode()[8..12], [byte, 0, 0, 0]);
             assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);
         }
-        let unknown = NodeFile { version: 7, ..node }.encode();
+        let unknown = NodeFile { version: 8, ..node }.encode();
         let refused = NodeFile::decode(&unknown, Path::new("NODE")).unwrap_err().to_string();
         assert!(
-            refused.contains("version 7, this program reads 6; use the program that wrote it"),
+            refused.contains("version 8, this program reads 7; use the program that wrote it"),
             "{refused}"
         );
     }

@@ -29,12 +29,12 @@ impl Version {
     pub const V6: Self = Self(6);
     /// The oldest version at which a cluster takes writes, and that a peer must support.
     pub const OLDEST_RUNNING: Self = Self::V6;
-    /// Adds what members have witnessed of each other to their messages. A log gains nothing, so no cluster rises to it.
+    /// Adds what members have witnessed of each other, TTLs that run through an outage, and the internal key space.
     pub const V7: Self = Self(7);
     /// The newest protocol version that this build speaks.
     pub const PROTOCOL: Self = Self::V7;
     /// The newest cluster version that this build supports.
-    pub const NEWEST: Self = Self::V6;
+    pub const NEWEST: Self = Self::V7;
 
     /// Returns whether this version is below [`Self::OLDEST_RUNNING`].
     #[inline]
@@ -70,6 +70,11 @@ impl Version {
 
     /// Returns whether a peer of this protocol reads what others have witnessed.
     pub fn has_witnesses(self) -> bool {
+        self >= Self::V7
+    }
+
+    /// Returns whether TTLs run on through an outage, and writes never meet a key whose TTL has long ended.
+    pub fn has_deadlines(self) -> bool {
         self >= Self::V7
     }
 

@@ -18,7 +18,9 @@ use crate::raft::membership::configuration::Configuration;
 
 /// Returns the format that a cluster version needs, or `None` for versions 1 and 2, which storage handles by itself.
 fn directory_format_for_version(version: Version) -> Option<DataDirFormat> {
-    if version >= Version::V6 {
+    if version >= Version::V7 {
+        Some(DataDirFormat::Seventh)
+    } else if version >= Version::V6 {
         Some(DataDirFormat::Sixth)
     } else if version >= Version::V5 {
         Some(DataDirFormat::Fifth)
@@ -96,7 +98,7 @@ mod tests {
         wal.push(1, Batch { hard_state, entries: vec![first.entry().unwrap()], ..Batch::default() }).unwrap();
 
         let mut before = Vec::new();
-        for version in [Version::V2, Version::V3, Version::V4, Version::V5, Version::V6] {
+        for version in (2..=7).map(Version) {
             before = fs.peek(Path::new(NODE)).unwrap();
             let payload = configuration_at_version(version, wal.disk_id()).encode().unwrap();
             let entries = vec![Entry::new(Position::new(version.0.into(), 1), payload)];
@@ -108,13 +110,13 @@ mod tests {
         // As a full disk leaves it, and release 0.3.0 at version 3.
         fs.put(Path::new(NODE), before);
         drop(open(&fs));
-        assert_eq!(stored_format(&fs), 6);
+        assert_eq!(stored_format(&fs), 7);
     }
 
     /// A restore writes its snapshot in the same way.
     #[test]
     fn a_snapshot_raises_the_directory_format_of_its_writer_and_its_receiver() {
-        for version in [Version::V2, Version::V3, Version::V4, Version::V5, Version::V6] {
+        for version in (2..=7).map(Version) {
             let writer = ModelFs::new(1);
             let receiver = ModelFs::new(2);
             let dir = Path::new(DIR);
