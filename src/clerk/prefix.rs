@@ -32,7 +32,7 @@ impl Clerk {
     }
 
     /// Returns the prefix that this handle prepends to all keys.
-    #[cfg(feature = "json")]
+    #[cfg(any(feature = "json", feature = "redis"))]
     pub(crate) fn key_prefix(&self) -> &[u8] {
         &self.prefix
     }

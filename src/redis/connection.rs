@@ -128,6 +128,16 @@ pub(super) async fn serve_redis_session(
     Ok(())
 }
 
+/// Sends the error reply `why` to a client that may run no command, and ends the connection.
+pub(super) async fn refuse(mut stream: Pin<Box<dyn ClientStream>>, why: &str) -> io::Result<()> {
+    let close = async {
+        stream.write_all(format!("-{why}\r\n").as_bytes()).await?;
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+    };
+    timeout(LINGER_AFTER_CLOSE, close).await?
+}
+
 /// Executes the commands in `input`, and returns whether more commands may remain.
 ///
 /// The session does the executing. This function adds the handling of a *refused pipeline*:

@@ -115,6 +115,11 @@ impl ConnectionCounts {
 }
 
 impl ConnectionPermit {
+    /// Logs a warning about this connection, unless the listener has logged one recently.
+    pub(super) fn warn(&self, what: &str) {
+        self.limiter.lock_counts().log_throttled_warning(what);
+    }
+
     /// Counts the connection as a client, if it is not counted yet. Returns `false` if the limit on clients is reached.
     pub(super) fn try_count_as_authenticated(&mut self) -> bool {
         if self.is_client {

@@ -62,8 +62,8 @@ fn check_database_prefixes(prefixes: &[String]) -> Result<(), String> {
     }
 
     for (number, prefix) in prefixes.iter().enumerate() {
-        if !(1..=DATABASE_PREFIX_BYTES_MAX).contains(&prefix.len()) {
-            return Err(format!("a prefix has 1 to {DATABASE_PREFIX_BYTES_MAX} bytes"));
+        if prefix.len() > DATABASE_PREFIX_BYTES_MAX {
+            return Err(format!("a prefix has at most {DATABASE_PREFIX_BYTES_MAX} bytes"));
         }
 
         let overlaps = |other: &&String| prefix.starts_with(*other) || other.starts_with(prefix);

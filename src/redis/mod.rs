@@ -172,6 +172,7 @@
 // | module             | purpose                                                      |
 // |--------------------|--------------------------------------------------------------|
 // | `options`          | the listener's options and access control                    |
+// | `local_user`       | which user of this machine a connection belongs to           |
 // | `connection_limit` | the limits on the number of connections                      |
 // | `queues`           | groups the waiting commands by their keys                    |
 // | `evaluation`       | runs the commands of several clients on one draft            |
@@ -198,6 +199,7 @@ mod events;
 mod glob;
 mod handlers;
 mod health;
+mod local_user;
 #[cfg(not(feature = "redis-scripts"))]
 mod no_scripts;
 mod options;
@@ -260,6 +262,8 @@ struct RedisServerState {
     access: Credentials,
     /// The store of each database, indexed by the database's number. Database 0 always exists.
     stores: Vec<RedisDatabaseStore>,
+    /// Whether the listener was given a prefix, and with it the keys that `FLUSHDB` may delete.
+    may_flush: bool,
     cursors: ScanCursors,
     health: QuorumHealth,
     /// The address that `SENTINEL` gives to clients, if the options name one.
@@ -290,6 +294,7 @@ async fn start_listener(clerk: &Clerk, options: &Options) -> Result<Listener, Li
         stores: databases
             .map(|database| RedisDatabaseStore::new(clerk, database, scripts.clone(), options.deadline))
             .collect(),
+        may_flush: !options.prefixes.is_empty() || !clerk.key_prefix().is_empty(),
         cursors: ScanCursors::new(),
         health: QuorumHealth::new(clerk),
         advertised: options.advertise.as_ref().and_then(HostAndPort::from_address),
@@ -299,6 +304,10 @@ async fn start_listener(clerk: &Clerk, options: &Options) -> Result<Listener, Li
     let socket =
         ParentOnly::open_async(raftmap_net::listen::listen_tcp(options.address)).await.map_err(bind_error)?;
     let address = socket.local_addr().map_err(bind_error)?;
+    if !server.access.authenticates_clients() {
+        local_user::check_users_are_known(address)
+            .map_err(|source| ListenError::UnknownUsers { address, source })?;
+    }
 
     let server = Arc::new(server);
 
@@ -369,10 +378,24 @@ async fn serve_connection(
         keep_alive(&stream)?;
         let own_address =
             server.advertised.clone().unwrap_or(raftmap_net::listen::unmapped(stream.local_addr()?).into());
+        let user_check = if server.access.authenticates_clients() {
+            Ok(())
+        } else {
+            local_user::check_is_own_user(stream.peer_addr()?, stream.local_addr()?)
+        };
         let stream: Pin<Box<dyn connection::ClientStream>> = match &server.access.tls {
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept_stream(stream)).await??),
             None => Box::pin(stream),
         };
+
+        if let Err(user) = user_check {
+            let why = format!(
+                "without a password, this listener admits only its own user and root, but this is {user}: give the node a \
+                 --redis-password-file"
+            );
+            permit.warn(&format!("a Redis client is refused: {why}"));
+            return connection::refuse(stream, &format!("DENIED {why}")).await;
+        }
 
         let cut_off = server.health.wait_until_quorum_lost(opened);
         connection::serve_redis_session(

@@ -1,7 +1,8 @@
 //! The options of the Redis listener, and the loading of the TLS files and the password that they name.
 //!
 //! The protocol gives a client access to every key of the listener, so an address that other machines can reach is
-//! refused unless it is protected. The password is kept only as hashes.
+//! refused unless it is protected. An unprotected listener on loopback admits only this process's user and root. The
+//! password is kept only as hashes.
 
 use std::io::{self, BufRead, Read};
 use std::net::SocketAddr;
@@ -24,7 +25,7 @@ const PASSWORD_BYTES_MAX: usize = 1_024;
 const PASSWORD_FILE_BYTES_MAX: u64 = 4_096;
 
 /// The listener's address and access control. A non-loopback address requires TLS, plus a password or client
-/// certificates.
+/// certificates. With neither of those two, only this process's user and root may connect.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
@@ -41,7 +42,9 @@ pub struct Options {
     /// The key prefix of each database, starting with database 0. There may be up to 16 prefixes, and none may begin
     /// with another. Clients can neither see nor flush keys outside these prefixes.
     ///
-    /// The list is empty by default: database 0 is then the only database, and has all keys.
+    /// The list is empty by default: database 0 is then the only database, and has all keys. `FLUSHDB` and `FLUSHALL`
+    /// are then refused, unless the listener serves a handle [`within`](crate::Clerk::within) a prefix. To let them
+    /// delete every key of the map, give one empty prefix.
     pub prefixes: Vec<String>,
     /// The address that `SENTINEL` gives to clients. By default, each client gets the address at which its connection
     /// arrived.
@@ -69,6 +72,16 @@ pub enum ListenError {
         /// The requested address.
         address: SocketAddr,
     },
+    /// Without a password or a client CA, the listener must know which user a connection belongs to. Only Linux tells
+    /// that, and only to a process that may use netlink. Configure a password.
+    #[error("cannot tell which user connects to {address}: the Redis protocol needs a password file here")]
+    #[non_exhaustive]
+    UnknownUsers {
+        /// The address that was bound.
+        address: SocketAddr,
+        /// The cause.
+        source: io::Error,
+    },
     /// The TLS files cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TcpTlsError),
@@ -80,7 +93,7 @@ pub enum ListenError {
         /// The cause.
         source: io::Error,
     },
-    /// [`Options::prefixes`] has too many prefixes, an empty or overlong one, or two that overlap.
+    /// [`Options::prefixes`] has too many prefixes, an overlong one, or two that overlap.
     #[error("invalid prefixes for the Redis databases: {why}")]
     #[non_exhaustive]
     Prefixes {
@@ -106,8 +119,15 @@ pub(super) struct Credentials {
     pub(super) password: Option<[blake3::Hash; 2]>,
 }
 
+impl Credentials {
+    /// Returns whether a client must present a password or a certificate.
+    pub(super) fn authenticates_clients(&self) -> bool {
+        self.password.is_some() || self.tls.as_ref().is_some_and(TcpTls::checks_clients)
+    }
+}
+
 impl Options {
-    /// Returns options without TLS or a password: any client that reaches `address` has full access.
+    /// Returns options without TLS or a password, with which only this process's user and root may connect.
     pub fn new(address: SocketAddr) -> Self {
         Self {
             address,
@@ -125,7 +145,7 @@ impl Options {
     /// Checks the options and reads their files, without binding the address.
     ///
     /// # Errors
-    /// The errors of [`listen`](super::listen), except that of binding.
+    /// The errors of [`listen`](super::listen), except those that need a bound address.
     pub fn validate(&self) -> Result<(), ListenError> {
         RedisDatabase::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
     }
@@ -138,12 +158,10 @@ impl Options {
             None => None,
         };
 
-        let is_protected = match &tls {
-            Some(tls) => tls.checks_clients() || password.is_some(),
-            None => false,
-        };
+        let credentials = Credentials { tls, password };
+        let is_protected = credentials.tls.is_some() && credentials.authenticates_clients();
         if is_protected || is_loopback(self.address) {
-            Ok(Credentials { tls, password })
+            Ok(credentials)
         } else {
             Err(ListenError::Unprotected { address: self.address })
         }

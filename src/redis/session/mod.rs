@@ -321,6 +321,14 @@ impl RedisSession {
 
     /// Removes all keys of the selected database, or for `FLUSHALL` those of every database.
     async fn flushdb_or_flushall(&mut self, command: &RedisCommand) -> CommandResult {
+        if !self.server.may_flush {
+            return Err(err_reply(format!(
+                "{} would also delete the keys of other programs: give the node a --redis-prefix for the keys of Redis \
+                 clients, or --redis-prefix '' if all keys are theirs",
+                command.name
+            )));
+        }
+
         let selected = std::slice::from_ref(self.database_unless_refusing_pipeline()?);
         let stores = if command.name == "FLUSHALL" { &self.server.stores[..] } else { selected };
         for store in stores {

@@ -38,6 +38,34 @@ fn each_redis_database_stays_within_its_prefix() {
 }
 
 #[test]
+fn without_a_prefix_no_form_of_flush_deletes_a_key() {
+    let (alone, port) = start(&[]);
+    alone.call(&["put", "other", "mine"]).expect_code(0);
+    let mut client = connect(&port);
+    for flush in ["FLUSHDB", "FLUSHALL", "flushdb async"] {
+        assert!(client.pipeline(flush).contains("--redis-prefix"), "{flush}");
+    }
+    assert!(client.pipeline("MULTI\nFLUSHALL\nEXEC").contains("EXECABORT"));
+    client.assert_replies_start_with("EVAL return(redis.call('flushdb')) 0", "-ERR");
+    assert_eq!(alone.call(&["get", "other"]).stdout_text(), "mine");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listener_on_a_handle_with_a_prefix_flushes_that_prefix() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = raftmap::local_cluster(1, dir.path()).await.unwrap().remove(0);
+    let map = node.with_deadline(support::DEADLINE);
+    map.put_many([("cache/page", ""), ("other", "")]).await.unwrap();
+    let mut options = raftmap::redis::Options::new(([127, 0, 0, 1], 0).into());
+    options.deadline = support::DEADLINE;
+    for (prefix, reply, left) in [("", "-ERR FLUSHDB would", 2), ("cache/", "+OK", 1)] {
+        let listener = raftmap::redis::listen(&map.within(prefix), &options).await.unwrap();
+        connect(&listener.address().port().to_string()).assert_replies_start_with("FLUSHDB", reply);
+        assert_eq!(map.len().await.unwrap(), left);
+    }
+}
+
+#[test]
 fn overlapping_database_prefixes_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data").display().to_string();

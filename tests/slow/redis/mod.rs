@@ -1,5 +1,6 @@
 //! `serve --redis`: bare bytes here, and a real Redis server and real clients in `tools`.
 
+mod access;
 mod channels;
 mod client;
 mod databases;
@@ -16,7 +17,7 @@ use support::{CommandOutput, RunningProcess, TIMEOUT, eventually_blocking, raftm
 
 #[test]
 fn unsupported_redis_features_return_errors_and_bad_input_changes_nothing() {
-    let (alone, port) = start(&["--redis-no-scripts"]);
+    let (alone, port) = start(&["--redis-no-scripts", "--redis-prefix", ""]);
     let mut client = connect(&port);
     client.assert_replies_start_with("LPUSH l 1", "-ERR unknown command 'LPUSH': raftmap holds strings");
     client

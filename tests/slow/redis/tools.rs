@@ -205,7 +205,7 @@ fn a_listener_with_a_certificate_requires_tls_and_a_client_certificate() {
 
 #[test]
 fn third_party_redis_clients_work() {
-    let (_alone, port) = start(&[]);
+    let (_alone, port) = start(&["--redis-prefix", ""]);
     require_program("redis-cli", &["--version"]);
     assert_eq!(
         run_tool("redis-cli", &["-3", "-p", &port, "SET", "cli", "1"]).expect_code(0).stdout_text(),

@@ -34,7 +34,7 @@ pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
 pub use self::noise::noise;
 pub use self::operator::{PeerGate, RunningInit, THREE_IDS, read_data_files};
 pub use self::ports::{free_address, free_addresses};
-pub use self::prerequisites::{skips_without, skips_without_tmpfs};
+pub use self::prerequisites::{skips_without, skips_without_root, skips_without_tmpfs};
 pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir, link_dir};
 pub use self::program::{Program, cargo_build};
 pub use self::running::{RunningProcess, SingleNode};

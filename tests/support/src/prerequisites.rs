@@ -28,6 +28,15 @@ pub fn skips_without_tmpfs(path: &str) -> bool {
     true
 }
 
+/// Returns `true` if this process is not root's, and then reports the calling test as skipped. The test must return.
+pub fn skips_without_root() -> bool {
+    let is_skipped = !rustix::process::geteuid().is_root();
+    if is_skipped {
+        report_skipped(std::thread::current().name().unwrap_or("a test"), "root");
+    }
+    is_skipped
+}
+
 /// Prints the line by which the scripts know that `test` has not run, because it lacks `need`.
 pub(crate) fn report_skipped(test: &str, need: &str) {
     // The test harness would capture `eprintln!`, and hide it for a test that passes.

@@ -167,7 +167,7 @@ pub(crate) struct ServeArgs {
     pub(in crate::cli) log_format: LogFormat,
 
     /// Serve the Redis protocol (strings only) on this TCP address. Except on loopback, requires --redis-tls and either a
-    /// password or client certificates
+    /// password or client certificates. Without those, only this user and root may connect
     #[arg(long, env = "RAFTMAP_REDIS", value_name = "IP:PORT")]
     #[arg(help_heading = REDIS_FLAGS)]
     redis: Option<ListenAddress>,
@@ -180,7 +180,8 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = REDIS_FLAGS)]
     redis_password_file: Option<PathBuf>,
     /// Keep the keys of Redis clients under this prefix, so that they neither see nor flush other keys. Give several for
-    /// databases 0, 1 and so on, the same on every member. Default: one database with all keys
+    /// databases 0, 1 and so on, the same on every member. Default: one database with all keys, which FLUSHDB may delete only
+    /// if the prefix '' is given
     #[arg(
         long,
         env = "RAFTMAP_REDIS_PREFIX",

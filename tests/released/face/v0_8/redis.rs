@@ -190,7 +190,9 @@ async fn the_commands_on_strings_reply_as_before() {
     let folder = v0_8::unpack();
     let password = folder.path().join("password");
     fs::write(&password, "secret\n").unwrap();
-    play_redis_script(folder.path(), &["--redis-password-file", password.to_str().unwrap()], STRINGS).await;
+    // The empty prefix is the upgrade step for `FLUSHDB`.
+    let flags = ["--redis-password-file", password.to_str().unwrap(), "--redis-prefix", ""];
+    play_redis_script(folder.path(), &flags, STRINGS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
