@@ -36,7 +36,7 @@ use crate::server::CLIENT_HELLO_BYTES_MAX;
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
 use crate::supervise::{TransportTaskSupervisor, lock};
 use crate::tls::{self, AdmitError, Alpn, TlsError};
-use crate::trust::{CA_DROPPED_CLOSE_REASON, REVOKED_CLOSE_REASON};
+use crate::trust::{CA_DROPPED_CLOSE_REASON, EXPIRED_CLOSE_REASON, REVOKED_CLOSE_REASON};
 
 /// The number of failed attempts to connect, to any nodes, after which a socket is replaced.
 const FAILURES_PER_SOCKET_MAX: u32 = 2;
@@ -107,6 +107,7 @@ impl NodeConnectError {
             Self::Refused { reason, .. } => {
                 reason.contains(REVOKED_CLOSE_REASON)
                     || reason.contains(CA_DROPPED_CLOSE_REASON)
+                    || reason.contains(EXPIRED_CLOSE_REASON)
                     || reason.contains(tls::FOREIGN_CLUSTER_ERROR_PREFIX)
             }
             Self::Timeout { .. } | Self::Socket { .. } | Self::Dead => false,

@@ -240,7 +240,7 @@ pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: Gree
         async move { write_queue(&mut send, &replies.0.queue).await }
     }));
 
-    // Read until the connection ends, or until the client's CA is dropped or its key is revoked.
+    // Read until the connection ends, or until the client's certificate is no longer trusted.
     let error = tokio::select! {
         error = read_client_requests(shared, &connection, &mut frames, session.as_mut()) => error,
         _ = connection.closed() => StreamError::Ended,

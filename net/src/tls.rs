@@ -12,7 +12,8 @@
 //! [`ClusterVerifier`] checks the side that was dialled, and [`FixedTimeVerifier`] the side that dials. Both wrap the
 //! verifiers of rustls, and differ from them in three ways:
 //!
-//! - They ignore the clock, and check validity at a [fixed time](FIXED_VALIDATION_TIME).
+//! - They ignore the clock, and check validity at a [fixed time](FIXED_VALIDATION_TIME). The `trust` module refuses a
+//!   client whose certificate has expired.
 //! - A node accepts *restricted clients*, whose certificates limit them to some key prefixes, and have a key usage of
 //!   their own.
 //! - If a server's CA is unknown, the error names the server's cluster, so that an operator can find the mistake.
@@ -40,7 +41,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use crate::identity::rights::RESTRICTED_KEY_USAGE_DER;
 use crate::identity::{
     CertificateName, CertificateRole, CertifiedPeer, Identity, SERVER_NAME,
-    certificate_claims_restricted_rights,
+    certificate_claims_restricted_rights, validity,
 };
 use crate::limits::TransportLimits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, transport_config};
@@ -481,10 +482,17 @@ pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
 const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
 /// Returns the time at which `certificate` must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is
-/// later.
+/// later. A client's certificate may also end earlier, because the clock decides whether it has expired.
 fn verification_time(certificate: &CertificateDer<'_>) -> UnixTime {
-    let not_before = Duration::from_secs(CertifiedPeer::not_before(certificate));
-    FIXED_VALIDATION_TIME.max(UnixTime::since_unix_epoch(not_before))
+    let (not_before, not_after) = validity(certificate).into_inner();
+    let mut seconds = FIXED_VALIDATION_TIME.as_secs().max(not_before);
+    if seconds > not_after
+        && CertifiedPeer::read(certificate)
+            .is_ok_and(|peer| matches!(peer.name.role, CertificateRole::Client(_)))
+    {
+        seconds = not_after;
+    }
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
 }
 
 /// A clock that always returns [`FIXED_VALIDATION_TIME`].

@@ -1,9 +1,9 @@
 //! The CAs that a node currently trusts, and the keys that it has revoked.
 //!
 //! A handshake checks trust only once, but trust can change while a connection is open: an operator *drops* a CA at the
-//! end of a CA rotation, or *revokes* a single key. So the task of each connection also waits in
-//! [`CertificateTrust::wait_until_untrusted`], and closes the connection once the other side would no longer be
-//! admitted.
+//! end of a CA rotation or *revokes* a single key, or a client's certificate expires. So the task of each connection
+//! also waits in [`CertificateTrust::wait_until_untrusted`], and closes the connection once the other side would no
+//! longer be admitted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use quinn::{Connection, ConnectionError};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use crate::identity::{CertificateRole, CertifiedPeer, Fingerprint, Identity};
+use crate::identity::{CertificateRole, CertifiedPeer, Expiry, Fingerprint, Identity};
 use crate::tls;
 
 /// A part of the close reason with which a node refuses a revoked key. Clients of every release search for this text,
@@ -21,6 +21,8 @@ pub(crate) const REVOKED_CLOSE_REASON: &str = " is revoked";
 /// A part of the close reason with which a node refuses a certificate from a dropped CA. This text must not change
 /// either.
 pub(crate) const CA_DROPPED_CLOSE_REASON: &str = " was dropped";
+/// A part of the close reason with which a node refuses a client's expired certificate. Nor must this text change.
+pub(crate) const EXPIRED_CLOSE_REASON: &str = "the certificate has expired";
 
 /// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,6 +36,11 @@ pub(crate) enum TrustError {
     /// The key of this node or client is revoked.
     #[error("the key of {0} is revoked; it needs a new identity, from `net::identity`")]
     Revoked(CertificateRole),
+    /// The client's certificate, or a CA's that it presents, has expired.
+    #[error(
+        "{EXPIRED_CLOSE_REASON} on {0}, by the node's clock: renew it, and any expired CA in its cert.pem"
+    )]
+    Expired(Expiry),
     /// The certificate is missing, or its name cannot be read.
     #[error("no readable certificate was presented")]
     Unnamed,
@@ -110,22 +117,25 @@ impl CertificateTrust {
     /// Waits until the other side of `connection` is no longer trusted, which may be at once, and returns the reason.
     pub(crate) async fn wait_until_untrusted(&self, connection: &Connection) -> TrustError {
         let mut changes = self.0.subscribe();
+        let expiry = client_expiry(connection);
         loop {
             let state = changes.borrow_and_update().clone();
             if let Err(distrust) = state.check(connection) {
                 return distrust;
             }
 
-            // Without a sender, the trust can never change again.
-            if changes.changed().await.is_err() {
-                std::future::pending::<()>().await;
+            // Without a sender, only the expiry remains.
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                () = expiry.wait() => {}
             }
         }
     }
 }
 
 impl TrustState {
-    /// Checks that the other side's key is not revoked, and that its certificate is from a trusted CA.
+    /// Checks that the other side's key is not revoked, that its certificate is from a trusted CA, and that a client's
+    /// certificate has not expired.
     fn check(&self, connection: &Connection) -> Result<(), TrustError> {
         let CertifiedPeer { name, fingerprint } =
             peer_certificate_of(connection).ok_or(TrustError::Unnamed)?;
@@ -133,8 +143,20 @@ impl TrustState {
             return Err(TrustError::Revoked(name.role));
         }
 
+        let expiry = client_expiry(connection);
+        if expiry.has_passed() {
+            return Err(TrustError::Expired(expiry));
+        }
+
         check_peer_is_trusted(&self.identity, connection)
     }
+}
+
+/// Returns when the other side's access ends. A node is exempt, so that no date stops a cluster.
+fn client_expiry(connection: &Connection) -> Expiry {
+    let is_node = peer_certificate_of(connection)
+        .is_some_and(|peer| matches!(peer.name.role, CertificateRole::Node(_)));
+    Expiry::of(&tls::peer_chain(connection).filter(|_| !is_node).unwrap_or_default())
 }
 
 /// Checks that `identity` trusts a CA in the other side's chain.

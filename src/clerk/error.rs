@@ -150,9 +150,9 @@ pub enum Error {
         why: String,
     },
     /// This client's identity lacks the permission. Use a member's identity, or that of a client named `operator` or
-    /// `operator-…`.
+    /// `operator-…`. A member that was removed gets this error for every read and write.
     #[error(
-        "not allowed: this needs a member's identity, or that of a client named `operator` or `operator-...`"
+        "not allowed: this needs the identity of a member that was not removed, or that of a client named `operator` or `operator-...`"
     )]
     NotAllowed,
     /// The map was closed, or the in-process node is stopping or has stopped. Open or start it again.

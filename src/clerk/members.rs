@@ -29,7 +29,7 @@ use super::{CallGuard, Clerk, StartedCall, unexpected_response};
 use crate::kv::Limits;
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
-use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Members};
+use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Members, NodeInfo};
 
 /// The pause between two polls for whether a change is final.
 const MEMBER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -141,10 +141,15 @@ impl Clerk {
             // Any member answers `Members`, but only the leader serves a read index. The client stays with the server
             // that has served it, so the next request goes to the leader.
             let clerk = self.with_deadline(countdown.remaining());
-            clerk.read_index().await?;
+
+            // A removed member may not read, and takes the answer of the node that has refused it.
+            let is_removed = match clerk.read_index().await {
+                Err(Error::NotAllowed) => true,
+                read => read.map(|_| false)?,
+            };
 
             match clerk.run_node_call(RequestBody::Members).await? {
-                ResponseBody::Members(members) if members.leader == Some(members.node) => {
+                ResponseBody::Members(members) if is_removed || members.leader == Some(members.node) => {
                     return Ok(*members);
                 }
                 // The node that answered has lost its leadership since the read.
@@ -212,6 +217,11 @@ impl Clerk {
     /// # Errors
     /// As [`members`](Self::members).
     pub async fn limits(&self) -> Result<Limits> {
+        Ok(self.leader_info().await?.limits.unwrap_or_default())
+    }
+
+    /// Returns what an up-to-date member knows, which always includes the limits.
+    pub(crate) async fn leader_info(&self) -> Result<NodeInfo> {
         let countdown = DeadlineCountdown::start(self.deadline);
         loop {
             // The read directs the client to a member with a log. An empty node does not know the limits.
@@ -219,10 +229,8 @@ impl Clerk {
 
             let clerk = self.with_deadline(countdown.remaining());
             match clerk.run_node_call(RequestBody::NodeInfo).await? {
-                ResponseBody::NodeInfo(about) => match about.limits {
-                    Some(limits) => return Ok(limits),
-                    None => tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await,
-                },
+                ResponseBody::NodeInfo(about) if about.limits.is_some() => return Ok(*about),
+                ResponseBody::NodeInfo(_) => tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await,
                 other => return Err(unexpected_response(&other)),
             }
         }
@@ -234,8 +242,8 @@ impl Clerk {
     /// A removal may be repeated, so it also succeeds if `id` is no member, and keeps that id out. If the id was not
     /// removed before either, it is probably a mistake, and a warning is logged.
     ///
-    /// The removed node's certificate keeps the permissions of a client, so it can still read and write every key. Revoke its
-    /// key if the machine leaves your control.
+    /// The removed node's certificate can no longer read or write, also on its open connections. If the machine leaves
+    /// your control, also [revoke](Self::revoke_key) its key, which could still send Raft messages, or rotate the secret.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -173,6 +173,7 @@
 // |--------------------|--------------------------------------------------------------|
 // | `options`          | the listener's options and access control                    |
 // | `local_user`       | which user of this machine a connection belongs to           |
+// | `certificates`     | when a client's certificate stops giving access              |
 // | `connection_limit` | the limits on the number of connections                      |
 // | `queues`           | groups the waiting commands by their keys                    |
 // | `evaluation`       | runs the commands of several clients on one draft            |
@@ -188,6 +189,7 @@
     allow(dead_code, reason = "parts of drafts and replies serve only scripts")
 )]
 
+mod certificates;
 mod channels;
 mod commands;
 mod connection;
@@ -225,6 +227,7 @@ use raftmap_process::runtime::{Boxed, boxed};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
+use self::certificates::CertificateChecker;
 use self::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use self::database::RedisDatabase;
 use self::handlers::cursors::ScanCursors;
@@ -260,6 +263,7 @@ pub struct Listener {
 struct RedisServerState {
     /// The TLS configuration and the password.
     access: Credentials,
+    certificates: CertificateChecker,
     /// The store of each database, indexed by the database's number. Database 0 always exists.
     stores: Vec<RedisDatabaseStore>,
     /// Whether the listener was given a prefix, and with it the keys that `FLUSHDB` may delete.
@@ -291,6 +295,7 @@ async fn start_listener(clerk: &Clerk, options: &Options) -> Result<Listener, Li
     let databases = RedisDatabase::from_prefixes(&options.prefixes)?.into_iter();
     let server = RedisServerState {
         access: options.load_access_control()?,
+        certificates: CertificateChecker::new(clerk.with_deadline(options.deadline)),
         stores: databases
             .map(|database| RedisDatabaseStore::new(clerk, database, scripts.clone(), options.deadline))
             .collect(),
@@ -363,7 +368,8 @@ async fn accept_connections(socket: ParentOnly<TcpListener>, server: Arc<RedisSe
     }
 }
 
-/// Performs the TLS handshake, if TLS is configured, and serves the client until the connection ends or is evicted.
+/// Performs the TLS handshake, if TLS is configured, and checks the client's user or certificate. Then serves the client
+/// until the connection ends or is evicted, or the certificate is refused.
 async fn serve_connection(
     stream: ParentOnly<TcpStream>,
     server: Arc<RedisServerState>,
@@ -378,33 +384,41 @@ async fn serve_connection(
         keep_alive(&stream)?;
         let own_address =
             server.advertised.clone().unwrap_or(raftmap_net::listen::unmapped(stream.local_addr()?).into());
-        let user_check = if server.access.authenticates_clients() {
+        let mut admitted = if server.access.authenticates_clients() {
             Ok(())
         } else {
-            local_user::check_is_own_user(stream.peer_addr()?, stream.local_addr()?)
-        };
-        let stream: Pin<Box<dyn connection::ClientStream>> = match &server.access.tls {
-            Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept_stream(stream)).await??),
-            None => Box::pin(stream),
+            local_user::check_is_own_user(stream.peer_addr()?, stream.local_addr()?).map_err(|user| {
+                format!(
+                    "DENIED without a password, this listener admits only its own user and root, but this is {user}: give the \
+                     node a --redis-password-file"
+                )
+            })
         };
 
-        if let Err(user) = user_check {
-            let why = format!(
-                "without a password, this listener admits only its own user and root, but this is {user}: give the node a \
-                 --redis-password-file"
-            );
+        let (stream, certificate): (Pin<Box<dyn connection::ClientStream>>, _) = match &server.access.tls {
+            Some(tls) => {
+                let (stream, certificate) =
+                    tokio::time::timeout(LOGIN_TIMEOUT, tls.accept_client(stream)).await??;
+                (Box::pin(stream), certificate)
+            }
+            None => (Box::pin(stream), None),
+        };
+        if let Some(certificate) = &certificate {
+            admitted = admitted.and(server.certificates.check(certificate, opened).await);
+        }
+        if let Err(why) = admitted {
             permit.warn(&format!("a Redis client is refused: {why}"));
-            return connection::refuse(stream, &format!("DENIED {why}")).await;
+            return connection::refuse(stream, &why).await;
         }
 
         let cut_off = server.health.wait_until_quorum_lost(opened);
-        connection::serve_redis_session(
-            stream,
-            RedisSession::new(server.clone(), id, own_address),
-            permit,
-            cut_off,
-        )
-        .await
+        let session = RedisSession::new(server.clone(), id, own_address);
+        tokio::select! {
+            ended = connection::serve_redis_session(stream, session, permit, cut_off) => ended,
+            Some(why) = async { Some(server.certificates.wait_until_refused(certificate.as_ref()?).await) } => {
+                Err(io::Error::other(why))
+            }
+        }
     };
 
     let ended = tokio::select! {

@@ -27,6 +27,7 @@ mod descriptors;
 mod directories;
 mod duplicate_ids;
 #[cfg(target_os = "linux")]
+mod ended_access;
 mod ephemeral_mounts;
 mod failing;
 mod heap;

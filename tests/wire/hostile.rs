@@ -326,22 +326,29 @@ fn a_trickled_request_closes_the_connection() {
 }
 
 #[test]
-fn a_certificate_is_accepted_outside_its_validity_period() {
+fn a_clients_certificate_is_refused_after_its_expiry_but_not_before_its_start() {
     let world = ServerFixture::new(|_| {});
     let cluster = Identity::load(&world.dir.path().join("n1")).unwrap().cluster();
-    let dated = |from, to| {
+    let dated = |role, from, to| {
         bare::credentials_valid_between(
             &world.dir.path().join("ca"),
-            &format!("raftmap://{cluster}/client/eve"),
+            &format!("raftmap://{cluster}/{role}"),
             (from, to),
         )
     };
-    // Alert 45 is "certificate expired".
-    let end = world.refusal_reason(dated(1990, 2000), CLIENT_ALPN);
-    assert!(is_close_reason(&end, "error 45"), "{end}");
+    let end = world.refusal_reason(dated("client/eve", 1990, 2000), CLIENT_ALPN);
+    assert!(is_close_reason(&end, "has expired on Jan  1 00:00:00 2000"), "{end}");
     eventually_blocking("it is counted", || world.server.peers.stats().refused == 1);
-    // Those that end after the middle of January 2027 count from then on, and others from when they begin.
-    for (from, to) in [(1990, 3000), (2027, 2028), (2028, 2029), (2990, 3000)] {
-        world.assert_admits(|| dated(from, to));
+    // Alert 45 is "certificate expired".
+    let end = world.refusal_reason(dated("node/1", 1990, 2000), CLIENT_ALPN);
+    assert!(is_close_reason(&end, "error 45"), "{end}");
+    // A node's certificate that ends after the middle of January 2027 counts for ever.
+    for (role, from, to) in [
+        ("client/eve", 1990, 3000),
+        ("node/1", 2027, 2028),
+        ("node/1", 2028, 2029),
+        ("client/eve", 2990, 3000),
+    ] {
+        world.assert_admits(|| dated(role, from, to));
     }
 }

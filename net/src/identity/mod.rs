@@ -9,8 +9,8 @@
 //! A node's certificate is also valid for the server name [`SERVER_NAME`]. A client's certificate is not, so a client
 //! cannot impersonate a server.
 //!
-//! Certificates effectively never expire: a cluster does not depend on wall clocks, and must not stop because a date
-//! has passed.
+//! The certificates that raftmap issues never expire. Of those from another CA, only a client's does: a cluster must not
+//! stop because a date has passed.
 //!
 //! # Where an identity comes from
 //!
@@ -45,6 +45,7 @@ mod advice;
 mod authority;
 mod dev;
 mod exchange;
+mod expiry;
 mod files;
 mod fingerprint;
 mod name;
@@ -68,9 +69,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
 pub use dev::{dev_identity, dev_identity_beside, is_loopback};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
+pub(crate) use expiry::Expiry;
 pub use fingerprint::Fingerprint;
-pub(crate) use name::certificate_claims_restricted_rights;
 pub use name::{CertificateName, CertificateRole, ClusterId};
+pub(crate) use name::{certificate_claims_restricted_rights, validity};
 #[doc(hidden)]
 pub use pem::{find_private_key, hide_private_keys};
 pub use rights::{Rights, RightsError};
@@ -436,11 +438,6 @@ impl CertifiedPeer {
     pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         name::read_name_and_fingerprint(certificate)
             .map(|(name, fingerprint)| CertifiedPeer { name, fingerprint })
-    }
-
-    /// Returns a certificate's `notBefore`, in seconds since the Unix epoch.
-    pub(crate) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
-        name::not_before(certificate)
     }
 }
 

@@ -14,11 +14,12 @@
 //! here only read certificates. Signatures are verified in the `tls` module.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 use super::Rights;
 
@@ -151,7 +152,12 @@ pub(super) fn read_name_and_fingerprint(
     }
 
     let name = sole_uri(&parsed)?.parse()?;
-    Ok((name, *blake3::hash(parsed.public_key().raw).as_bytes()))
+    Ok((name, fingerprint_of(&parsed)))
+}
+
+/// Returns the BLAKE3 hash of a certificate's public key.
+pub(super) fn fingerprint_of(certificate: &X509Certificate<'_>) -> [u8; 32] {
+    *blake3::hash(certificate.public_key().raw).as_bytes()
 }
 
 /// Returns whether any of a certificate's names claims rights, even malformed rights or rights of a later version.
@@ -165,11 +171,12 @@ pub(crate) fn certificate_claims_restricted_rights(certificate: &CertificateDer<
     })
 }
 
-/// Returns a certificate's `notBefore`, in seconds since the Unix epoch. Returns 0 if the date is before the epoch, or
-/// cannot be parsed.
-pub(super) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
-    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return 0 };
-    u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0)
+/// Returns a certificate's `notBefore` and `notAfter`, in seconds since the Unix epoch. A date is 0 if it is before the
+/// epoch, or cannot be parsed.
+pub(crate) fn validity(certificate: &CertificateDer<'_>) -> RangeInclusive<u64> {
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return 0..=0 };
+    let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+    seconds(parsed.validity().not_before)..=seconds(parsed.validity().not_after)
 }
 
 /// The parsed fields of a CA certificate.

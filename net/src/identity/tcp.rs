@@ -18,8 +18,10 @@ use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::files;
+use super::{CertificateRole, CertifiedPeer, Expiry, files, name};
+use crate::trust::TrustError;
 
 /// How long a connection must be silent before TCP begins to send keepalive probes.
 const KEEP_ALIVE_IDLE_TIME: Duration = Duration::from_secs(60);
@@ -43,6 +45,37 @@ pub struct TcpTlsError {
     /// The file that cannot be used.
     path: PathBuf,
     source: Cause,
+}
+
+/// What decides how long a verified certificate gives access.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct ClientCertificate {
+    /// The BLAKE3 hash of the certificate's public key.
+    pub fingerprint: [u8; 32],
+    /// The node id, if this is the certificate of a raftmap node.
+    pub node: Option<u64>,
+    expiry: Expiry,
+}
+
+impl ClientCertificate {
+    fn read(leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> io::Result<Self> {
+        let (_, parsed) = X509Certificate::from_der(leaf).map_err(io::Error::other)?;
+        let node = match CertifiedPeer::read(leaf).map(|peer| peer.name.role) {
+            Ok(CertificateRole::Node(id)) => Some(id),
+            Ok(CertificateRole::Client(_)) | Err(_) => None,
+        };
+        Ok(Self { fingerprint: name::fingerprint_of(&parsed), node, expiry: Expiry::of(chain) })
+    }
+
+    /// Checks that the certificate has not expired. TLS checks that neither on an open connection, nor when a session is
+    /// resumed.
+    ///
+    /// # Errors
+    /// Returns the reason, as text for the client.
+    pub fn check_expiry(&self) -> Result<(), String> {
+        if self.expiry.has_passed() { Err(TrustError::Expired(self.expiry).to_string()) } else { Ok(()) }
+    }
 }
 
 impl TcpTls {
@@ -89,21 +122,33 @@ impl TcpTls {
         &self,
         stream: S,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<S>> {
+        Ok(self.accept_client(stream).await?.0)
+    }
+
+    /// Like [`accept_stream`](Self::accept_stream), and also returns the client's certificate, if one is required.
+    ///
+    /// # Errors
+    /// Fails if the client disconnected or was rejected.
+    #[doc(hidden)]
+    pub async fn accept_client<S: AsyncRead + AsyncWrite + Send + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<(impl AsyncRead + AsyncWrite + Send + use<S>, Option<ClientCertificate>)> {
         let stream = TlsAcceptor::from(self.config.clone()).accept(stream).await?;
+        let (_, session) = stream.get_ref();
+        let Some(chain @ [leaf, ..]) = session.peer_certificates() else { return Ok((stream, None)) };
 
         // Refuse a certificate that limits its client to some key prefixes, because nothing behind this connection
         // would enforce that. TLS has let it pass if another CA issued it with the usage `clientAuth`.
-        let (_, session) = stream.get_ref();
-        if let Some([leaf, ..]) = session.peer_certificates()
-            && super::certificate_claims_restricted_rights(leaf)
-        {
+        if super::certificate_claims_restricted_rights(leaf) {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the client's certificate is restricted to prefixes",
             ));
         }
 
-        Ok(stream)
+        let certificate = ClientCertificate::read(leaf, chain)?;
+        Ok((stream, Some(certificate)))
     }
 }
 

@@ -77,6 +77,8 @@ impl ClientMachine {
             Err(refusal @ Refusal::Stopping) if self.ends_with_its_server() => {
                 self.fail_blocked_writes(&refusal)
             }
+            // The client has the certificate of a removed member.
+            Err(refusal @ Refusal::NotAllowed) => self.fail_blocked_writes(&refusal),
             // Retry at the leader, or at the next server.
             Err(refusal) => {
                 let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);

@@ -1,11 +1,12 @@
 //! Decides what a client may request. Every request from a remote client is checked here, before the replica sees it.
 //!
-//! The role in a client's certificate puts the client in one of three groups:
+//! The role in a client's certificate puts the client in one of four groups:
 //!
 //! - An *operator* may use every key, take backups and change the cluster. Operators are the nodes that have
 //!   not been removed, and unrestricted clients named `operator` or `operator-…`.
 //! - An *ordinary* client may read and write every key.
 //! - A *restricted* client has *rights*: the prefixes of the keys that it may read, and those that it may write.
+//! - A *removed* node may only learn of its removal.
 //!
 //! A *guest* is a process that uses a shared map through the process that runs the map. It has no certificate, and its
 //! file permissions decide whether it may write.
@@ -67,24 +68,28 @@ impl ClientPermissions {
                 Err(Refusal::NotAllowed)
             }
             RequestBody::Turn(_) if is_read_only => Err(permission_denied(&[], true, KeyAccess::Write)),
-            _ => self.check(request_body, |_| false),
+            _ => self.check(request_body),
         }
     }
 
-    /// Checks a request, and returns the refusal if it is not allowed. `is_removed` tells whether a node was removed
-    /// from the cluster, which makes it an ordinary client.
-    pub(super) fn check(
-        &self,
-        request_body: &RequestBody,
-        is_removed: impl Fn(NodeId) -> bool,
-    ) -> Result<(), Refusal> {
-        match request_body {
+    /// Checks a request from a node that was removed from the cluster. `server` is the node that has received it.
+    pub(super) fn check_removed(&self, request_body: &RequestBody, server: NodeId) -> Result<(), Refusal> {
+        let is_own_id = |id: NodeId| self.role == CertificateRole::Node(id.0);
+        allow_only_if(match request_body {
             // A member that removes itself repeats the request until that is final.
-            RequestBody::AdminRequest(AdminRequest::Remove(id))
-                if self.role == CertificateRole::Node(id.0) =>
-            {
-                Ok(())
-            }
+            RequestBody::AdminRequest(AdminRequest::Remove(id)) => is_own_id(*id),
+            // The leader's refusal of a join is the news of the removal.
+            RequestBody::AdminRequest(AdminRequest::Join(joiner)) => is_own_id(joiner.incarnation.id),
+            RequestBody::Members | RequestBody::NodeInfo | RequestBody::ClusterInfo => true,
+            // The processes that share the member ask it for its state.
+            RequestBody::Status | RequestBody::Metrics => is_own_id(server),
+            _ => false,
+        })
+    }
+
+    /// Checks the request of any client but a removed node, and returns the refusal if it is not allowed.
+    pub(super) fn check(&self, request_body: &RequestBody) -> Result<(), Refusal> {
+        match request_body {
             // Backups expose data that no other request does, such as the owners of sessions, and admin requests affect
             // every client.
             RequestBody::Image { .. }
@@ -96,7 +101,7 @@ impl ClientPermissions {
                 | AdminRequest::Lead(_)
                 | AdminRequest::Revoke(_)
                 | AdminRequest::Quota(_),
-            ) => allow_only_if(self.is_operator(is_removed)),
+            ) => allow_only_if(self.is_operator()),
             // A node may request a join only for itself.
             RequestBody::AdminRequest(AdminRequest::Join(joiner)) => {
                 allow_only_if(self.role == CertificateRole::Node(joiner.incarnation.id.0))
@@ -122,9 +127,7 @@ impl ClientPermissions {
             | RequestBody::ReadAtLeader { query, .. }
             | RequestBody::StampedRead { query, .. } => self.check_keys(|checker| checker.check_query(query)),
             // The processes that share a member have its certificate.
-            RequestBody::Compact => {
-                allow_only_if(matches!(self.role, CertificateRole::Node(_)) && self.is_operator(is_removed))
-            }
+            RequestBody::Compact => allow_only_if(matches!(self.role, CertificateRole::Node(_))),
             // A digest, which is a hash of the whole map, would let a restricted client confirm a guess of the other
             // keys.
             RequestBody::Digest => {
@@ -155,9 +158,9 @@ impl ClientPermissions {
     }
 
     /// Returns whether the client may take backups and change the cluster.
-    fn is_operator(&self, is_removed: impl Fn(NodeId) -> bool) -> bool {
+    fn is_operator(&self) -> bool {
         match &self.role {
-            CertificateRole::Node(id) => !is_removed(NodeId(*id)),
+            CertificateRole::Node(_) => true,
             CertificateRole::Client(name) => {
                 self.rights.is_none() && (name == "operator" || name.starts_with("operator-"))
             }
@@ -326,12 +329,17 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_finishes_its_own_removal_and_is_otherwise_an_ordinary_client() {
+    fn a_removed_node_finishes_its_own_removal_and_may_neither_read_nor_write() {
         for (request_body, may) in [
             (RequestBody::AdminRequest(AdminRequest::Remove(REMOVED)), true),
             (RequestBody::AdminRequest(AdminRequest::Allow(REMOVED)), false),
             (RequestBody::Image { at_least: Index(0) }, false),
-            (RequestBody::Read(Query::Get { key: "k".into() }), true),
+            (RequestBody::Members, true),
+            (RequestBody::Read(Query::Get { key: "k".into() }), false),
+            (RequestBody::Stale(Query::Len), false),
+            (RequestBody::Open, false),
+            (RequestBody::Digest, false),
+            (RequestBody::Status, false),
         ] {
             assert_eq!(is_allowed(&CertificateRole::Node(REMOVED.0), &request_body), may, "{request_body:?}");
         }
@@ -391,7 +399,11 @@ mod tests {
     }
 
     fn is_allowed(role: &CertificateRole, request_body: &RequestBody) -> bool {
-        ClientPermissions::for_role(role.clone()).check(request_body, |id| id == REMOVED).is_ok()
+        let permissions = ClientPermissions::for_role(role.clone());
+        if *role == CertificateRole::Node(REMOVED.0) {
+            return permissions.check_removed(request_body, NodeId(1)).is_ok();
+        }
+        permissions.check(request_body).is_ok()
     }
 
     #[test]

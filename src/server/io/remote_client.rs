@@ -28,8 +28,39 @@ const PACKED_RESPONSE_BUFFER_BYTES: usize = 512;
 pub(super) struct RemoteSink {
     pub(super) replies: ReplySender,
     pub(super) notifier: ClusterNotifier,
+    /// `None` if the client's certificate is not a node's.
+    pub(super) removal: Option<RemovalCheck>,
     /// Whether the client has sent a pack, and so can read packs too.
     pub(super) accepts_packs: AtomicBool,
+}
+
+/// Tells whether the node whose certificate a client has was removed from the cluster.
+pub(super) struct RemovalCheck {
+    shared: Arc<SharedNodeState>,
+    node: NodeId,
+    /// The latest [revision](SharedNodeState::welcome_revision) at which the node was not removed. It spares most checks
+    /// a lock.
+    cleared_at: AtomicU64,
+}
+
+impl RemovalCheck {
+    pub(super) fn new(shared: Arc<SharedNodeState>, node: NodeId) -> Self {
+        Self { shared, node, cleared_at: AtomicU64::new(u64::MAX) }
+    }
+
+    #[inline]
+    fn is_removed(&self) -> bool {
+        let revision = self.shared.welcome_revision();
+        if revision == self.cleared_at.load(Ordering::Relaxed) {
+            return false;
+        }
+
+        let is_removed = self.shared.admission().is_some_and(|admission| admission.is_removed(self.node));
+        if !is_removed {
+            self.cleared_at.store(revision, Ordering::Relaxed);
+        }
+        is_removed
+    }
 }
 
 /// Tells a client about the node's cluster: first in the welcome, and then in a notice after each change.
@@ -82,8 +113,13 @@ impl ResponseSink for RemoteSink {
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
         let accepts_packs = self.accepts_packs.load(Ordering::Relaxed);
         let mut packed = Vec::with_capacity(PACKED_RESPONSE_BUFFER_BYTES);
-        for response in responses {
+        for mut response in responses {
             self.notifier.send_notice_if_changed(&self.replies);
+
+            // A read that has waited since before the removal, as a watch does, must not show a later write.
+            if self.is_for_removed_node() && is_response_to_read(&response) {
+                response.body = Err(Refusal::NotAllowed);
+            }
 
             // A response that is not sent in a pack gets a frame of its own.
             let is_packed = accepts_packs
@@ -99,6 +135,12 @@ impl ResponseSink for RemoteSink {
 }
 
 impl RemoteSink {
+    /// Returns whether the client has the certificate of a node that was removed.
+    #[inline]
+    pub(super) fn is_for_removed_node(&self) -> bool {
+        self.removal.as_ref().is_some_and(RemovalCheck::is_removed)
+    }
+
     /// Sends a response in a frame of its own. A response that cannot be encoded is replaced by a refusal.
     fn send_single_response(&self, response: Response) {
         let id = response.id;

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use raftmap_net::{CertificateName, CertifiedPeer, ClientService, ClientSession, ReceiveCredit, ReplySender};
+use raftmap_net::{
+    CertificateName, CertificateRole, CertifiedPeer, ClientService, ClientSession, ReceiveCredit, ReplySender,
+};
 use raftmap_storage::types::NodeId;
 use tokio::sync::watch;
 
@@ -19,7 +21,7 @@ use super::clients::ResponseSink;
 use super::inbox::{Inbox, InboxLane, InboxPushError};
 use super::permissions::ClientPermissions;
 use super::reachability::AddressProber;
-use super::remote_client::{ClusterNotifier, RemoteSink};
+use super::remote_client::{ClusterNotifier, RemoteSink, RemovalCheck};
 use crate::kv::SessionOwner;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, SoftState};
@@ -66,10 +68,16 @@ impl ClientService for ClientAcceptor {
 
         let (notifier, welcome) = ClusterNotifier::new(self.shared.clone(), hello, self.node, self.timing);
         let response = welcome.encode().map_err(|error| error.to_string())?;
-        let replies = Arc::new(RemoteSink { replies, notifier, accepts_packs: AtomicBool::new(false) });
+        let removal = match client.name.role {
+            CertificateRole::Node(id) => Some(RemovalCheck::new(self.shared.clone(), NodeId(id))),
+            CertificateRole::Client(_) => None,
+        };
+        let replies =
+            Arc::new(RemoteSink { replies, notifier, removal, accepts_packs: AtomicBool::new(false) });
 
         let connection = RequestHandler {
             client: self.shared.clients.add(replies.clone()),
+            node: self.node,
             owner: session_owner_for_certificate(&client.name),
             permissions: ClientPermissions::for_role(client.name.role),
             key_fingerprint: client.fingerprint,
@@ -85,6 +93,8 @@ impl ClientService for ClientAcceptor {
 /// Handles the requests on one client's connection. Dropping it disconnects the client.
 struct RequestHandler {
     client: ClientId,
+    /// This node's id.
+    node: NodeId,
     /// The identity that owns the client's sessions.
     owner: SessionOwner,
     permissions: ClientPermissions,
@@ -149,9 +159,13 @@ impl RequestHandler {
     /// in bytes.
     fn authorize_and_submit(&self, request: Request, length: usize) {
         let ids = request.response_ids();
-        let is_removed = |id| self.shared.admission().is_some_and(|admission| admission.is_removed(id));
+        let allowed = if self.replies.is_for_removed_node() {
+            self.permissions.check_removed(&request.body, self.node)
+        } else {
+            self.permissions.check(&request.body)
+        };
 
-        let served = match (self.permissions.check(&request.body, is_removed), request.body) {
+        let served = match (allowed, request.body) {
             // Each write of a batch has its own outcome, so split the batch and let the permitted writes go on.
             (Err(_), body @ RequestBody::WriteBatch(_)) => {
                 let batch = Request { id: request.id, body };

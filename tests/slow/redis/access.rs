@@ -1,11 +1,20 @@
 //! Who may use the Redis port.
 
+use std::io::BufReader;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
 
-use support::{CommandOutput, SingleNode};
+use raftmap::net::identity;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, StreamOwned};
+use support::{CommandOutput, SingleNode, eventually_blocking};
 
-use super::LONG_DEADLINE_FLAGS;
+use super::{LONG_DEADLINE_FLAGS, RedisClient, connect, start};
+use crate::ended_access::reissue_for;
 
 const OTHER_UID: u32 = 65_534;
 
@@ -59,4 +68,67 @@ fn another_local_user_needs_a_password() {
     std::fs::write(&password, "sesame").unwrap();
     let (_alone, port) = start_at("127.0.0.1", &["--redis-password-file", password.path().to_str().unwrap()]);
     assert_eq!(get_as(OTHER_UID, "127.0.0.1", &port, &["-a", "sesame"]), "private");
+}
+
+/// A client with the identity in `dir`. Its later connections resume the TLS session of an earlier one.
+fn tls_config(dir: &Path) -> Arc<ClientConfig> {
+    let certificate = |name| CertificateDer::from_pem_file(dir.join(name)).unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(certificate("ca.pem")).unwrap();
+    let config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let key = PrivateKeyDer::from_pem_file(dir.join("key.pem")).unwrap();
+    config.with_client_auth_cert(vec![certificate("cert.pem")], key).unwrap().into()
+}
+
+fn connect_with(
+    config: &Arc<ClientConfig>,
+    port: &str,
+) -> RedisClient<StreamOwned<ClientConnection, std::net::TcpStream>> {
+    let tls = ClientConnection::new(config.clone(), "node.raftmap".try_into().unwrap()).unwrap();
+    RedisClient(BufReader::new(StreamOwned::new(tls, connect(port).0.into_inner())))
+}
+
+#[test]
+fn a_certificate_that_expires_or_that_the_cluster_refuses_loses_the_redis_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    identity::new_cluster(&path("ca")).unwrap();
+    for (id, name) in [(1, "server"), (9, "was removed")] {
+        identity::issue_node(&path("ca"), id, &path(name)).unwrap();
+    }
+    for name in ["has expired", "is revoked", "stays"] {
+        identity::issue_client(&path("ca"), "app", &path(name)).unwrap();
+    }
+    let (alone, port) = start(&["--redis-tls", path("server").to_str().unwrap()]);
+    let mut staying = connect_with(&tls_config(&path("stays")), &port);
+    staying.assert_replies_start_with("SET token private", "+OK");
+
+    for cause in ["has expired", "is revoked", "was removed"] {
+        let (config, mut subscriber) = eventually_blocking("a connection before the expiry", || {
+            if cause == "has expired" {
+                reissue_for(Duration::from_secs(3), &path("ca"), &path(cause));
+            }
+            let config = tls_config(&path(cause));
+            let mut subscriber = connect_with(&config, &port);
+            subscriber.pipeline("SUBSCRIBE news").starts_with("*3").then_some((config, subscriber))
+        });
+
+        let key = identity::show(&path(cause)).unwrap().fingerprint.to_string();
+        match cause {
+            "is revoked" => _ = alone.call(&["cert", "revoke", &key]).expect_code(0),
+            "was removed" => _ = alone.call(&["member", "remove", "9"]).expect_code(0),
+            _ => {}
+        }
+        eventually_blocking("the end of the connection", || {
+            staying.pipeline("PUBLISH news private");
+            subscriber.reply().is_empty()
+        });
+
+        let mut again = connect_with(&config, &port);
+        let reply = again.pipeline("GET token");
+        assert_eq!(again.0.get_ref().conn.handshake_kind(), Some(HandshakeKind::Resumed));
+        assert!(reply.starts_with("-DENIED") && reply.contains(cause), "{reply}");
+    }
+    staying.assert_replies_start_with("GET token", "$7 private");
 }

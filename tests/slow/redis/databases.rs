@@ -53,8 +53,7 @@ fn without_a_prefix_no_form_of_flush_deletes_a_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_on_a_handle_with_a_prefix_flushes_that_prefix() {
     let dir = tempfile::tempdir().unwrap();
-    let node = raftmap::local_cluster(1, dir.path()).await.unwrap().remove(0);
-    let map = node.with_deadline(support::DEADLINE);
+    let map = support::Member::open(dir.path().join("map")).await;
     map.put_many([("cache/page", ""), ("other", "")]).await.unwrap();
     let mut options = raftmap::redis::Options::new(([127, 0, 0, 1], 0).into());
     options.deadline = support::DEADLINE;
