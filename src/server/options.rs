@@ -225,8 +225,8 @@ impl NodeOptions {
 
     /// Replaces the member `id`, which is removed when this node becomes a voter, so the cluster is never one voter short.
     ///
-    /// The replaced member's certificate keeps all the permissions of a node. Revoke its key if the old machine leaves your
-    /// control.
+    /// As after [`remove_member`](crate::Clerk::remove_member), the replaced member's certificate can no longer read or
+    /// write, and its id cannot join again before [`allow_member`](crate::Clerk::allow_member).
     #[must_use]
     pub fn replacing(self, id: u64) -> Self {
         Self { wanted_role: JoinerWantedRole::Vote { replacing: Some(NodeId(id)) }, ..self }

@@ -453,6 +453,12 @@ async fn a_replace_flag_replaces_a_live_member_once_even_if_the_flag_stays_set()
     wait_for_members(&clerk, "node 3 exchanged", has_exactly_voters(&[1, 2, 4])).await;
     cluster.wait_exit(3).await;
 
+    let replaced = raftmap::ConnectOptions { identity: Some(cluster.dir.path().join("identity-3")) };
+    let replaced =
+        Clerk::connect(&[cluster.addresses[&4]], &replaced).unwrap().with_deadline(support::DEADLINE);
+    assert!(matches!(replaced.get("k").await, Err(raftmap::Error::NotAllowed)));
+    cluster.call_as_operator(&["member", "allow", "3"]).expect_code(0);
+
     fs::remove_dir_all(cluster.node_dir(3)).unwrap();
     cluster.spawn(3);
     let before = wait_for_members(&clerk, "a later node 3", has_exactly_voters(&[1, 2, 3, 4])).await;

@@ -28,7 +28,7 @@
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
-use super::configuration::{Configuration, Incarnation, Role};
+use super::configuration::{BAN_LIST_MAX, Configuration, Incarnation, Role};
 use crate::raft::ChangeError;
 use crate::raft::Leadership;
 use crate::raft::core::RaftCore;
@@ -237,6 +237,10 @@ impl Leader {
             next.members.entry(*id).and_modify(|member| member.role = Role::Voter);
             if let Some(replaced) = replacing {
                 next.remove(replaced);
+                // Closing the id ends the access of the replaced member's certificate.
+                if next.closed.len() < BAN_LIST_MAX {
+                    next.closed.insert(replaced);
+                }
             }
         }
 
