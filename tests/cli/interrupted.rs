@@ -38,6 +38,24 @@ fn piped_json_lines_without_a_count_are_refused_before_any_is_put() {
 }
 
 #[test]
+fn an_import_that_cannot_keep_fencing_tokens_rising_fails() {
+    let node = SingleNode::start(&[]);
+    let pair = lines(1, ",\"version\":5000000000");
+    let refused = run_reading(
+        &node,
+        &["import", "-"],
+        &format!("{}{{\"pairs\":1,\"index\":5000000000}}\n", lines(1, "")),
+    );
+    assert!(refused.stderr.contains("tokens would repeat"), "{refused:?}");
+    assert_eq!((refused.code, has_key(&node, "00000")), (Some(4), false));
+
+    // A streamed pipe is checked at its end, and by its pairs' versions if it has no last line.
+    let streamed = run_reading(&node, &["import", "-", "--partial"], &pair).expect_code(3);
+    assert!(streamed.stderr.contains("tokens would repeat"), "{streamed:?}");
+    run_reading(&node, &["import", "-", "--partial", "--max-advance", "0"], &pair).expect_code(0);
+}
+
+#[test]
 fn an_interrupted_import_prints_the_line_to_go_on_with() {
     let node = SingleNode::start(&[]);
     let (import, _open) = start_reading(&node, &["import", "-"], &lines(600, ",\"version\":1"));

@@ -199,7 +199,9 @@ fn inserted_keys_sort_after_imported_keys_and_versions_do_not_decrease() {
     assert_eq!(values, ["old", "old", "new"]);
 
     let end = file("end", &[json!({ "pairs": 0, "index": 400 })]);
-    let short = node.call(&["import", &end, "--max-advance", "10", "--json"]).expect_code(0);
+    let refused = node.call(&["import", &end, "--max-advance", "10"]).expect_code(4);
+    assert!(refused.stderr.contains("tokens would repeat"), "{refused:?}");
+    let short = node.call(&["import", &end, "--max-advance", "0", "--json"]).expect_code(0);
     assert!(short.stderr.contains("tokens may repeat") && short.json()["log_behind"].is_u64(), "{short:?}");
     node.call(&["import", &end]).expect_code(0);
     assert!(

@@ -62,8 +62,8 @@ pair above the map's limits, changes nothing. A piped export, or piped JSON line
 goes through a temporary file.
 
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
-exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, it refuses keys created by \
-`insert`, and warns about tokens; --max-advance 0 accepts both.
+exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, the import is refused; a \
+piped export may fail only at its end. --max-advance 0 imports without advancing, for data that relies on neither.
 
 An import that fails or is interrupted part way prints the line to resume from with --from-line. Starting over is also safe.
 
@@ -213,6 +213,7 @@ async fn put_pairs(
     let (mut batches, summary) = args.read_in_batches(source);
     let mut done = ImportCounts::default();
     let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
+    let mut index = 0;
 
     while let Some(batch) = batches.recv().await {
         // Advance the log past the batch's inserted keys before they are written, so that no concurrent `insert` can
@@ -224,6 +225,7 @@ async fn put_pairs(
         };
         advanced.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
 
+        index = batch.values().map(|pair| pair.version).fold(index, u64::max);
         let last_line = batch.values().map(|pair| pair.line).max().unwrap_or(0);
         if let Err(failed) = put_batch(clerk, batch, args.if_absent, &mut done).await {
             return Err(batch_failure(clerk, failed, format, &done).await);
@@ -241,7 +243,10 @@ async fn put_pairs(
     // Advance the log to the exporting cluster's index, which only the end of the file states. Until then, `versions`
     // has seen only inserted keys, so a log that is behind is behind one of those.
     let inserts_behind = versions.is_log_behind();
-    let advanced = versions.advance_past(vec![summary.index], &mut progress).await;
+    let index = index.max(summary.index);
+    let reachable = versions.reject_unreachable_index(index, 0).await;
+    reachable.map_err(|failure| with_resume_hint(failure, &done, None))?;
+    let advanced = versions.advance_past(vec![index], &mut progress).await;
     advanced.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
     drop(progress);
 
@@ -276,7 +281,7 @@ async fn batch_failure(
     with_resume_hint(failure, done, Some(line))
 }
 
-/// Warns that the log is still `entries` behind the exporting cluster's. `inserts_behind` means that the log has not
+/// Warns, after `--max-advance 0`, that the log is still `entries` behind the exporting cluster's. `inserts_behind` means that the log has not
 /// even reached the index in one of the imported inserted keys.
 fn warn_of_log_behind(entries: u64, inserts_behind: bool) {
     let risk = match inserts_behind {

@@ -6,7 +6,7 @@
 //! - Keys that occur twice (`duplicates`).
 //! - The cluster's limits on the size of keys and values.
 //! - The key prefixes that this client's certificate may write.
-//! - Inserted keys that are too far ahead of this cluster's log, as explained below.
+//! - Log indexes that are too far ahead of this cluster's log, such as those in inserted keys.
 //!
 //! # Inserted keys
 //!
@@ -38,6 +38,17 @@ use super::{ImportArgs, ImportInput};
 use crate::cli::args::files::{self, TextReader};
 use crate::cli::exit::{CliExitCode, CliFailure};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
+
+/// What the pairs of an input need of this cluster's log.
+#[derive(Default)]
+struct LogNeeds {
+    /// The highest log index in any inserted key.
+    inserted: Option<u64>,
+    /// The highest version of any pair.
+    version: u64,
+    /// The number of pairs, each of which takes a log entry.
+    puts: u64,
+}
 
 impl ImportArgs {
     /// Returns whether a pipe that starts with `head` is streamed instead of spooled.
@@ -111,11 +122,12 @@ impl ImportArgs {
         let mut duplicates = DuplicateKeyDetector::default();
         let checked =
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
-        let (summary, inserted) = checked?;
+        let (summary, needs) = checked?;
 
         // The file is valid. Only now fail if the cluster did not answer above.
         limits?;
-        versions.reject_unreachable_insert_version(inserted).await?;
+        versions.reject_unreachable_insert_version(needs.inserted).await?;
+        versions.reject_unreachable_index(summary.index.max(needs.version), needs.puts).await?;
 
         for note in summary.notes.iter().chain(&duplicates.replaced_lines_warning()) {
             self.print_note_about_input(note);
@@ -123,18 +135,18 @@ impl ImportArgs {
         Ok(ImportInput { format, input: reopen().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
-    /// Reads and checks every pair from `--from-line` on. Returns the file's summary, and the highest log index in any
-    /// inserted key.
+    /// Reads and checks every pair from `--from-line` on. Returns the file's summary, and what its pairs need of
+    /// the log.
     fn validate_pairs(
         &self,
         format: ImportFormat,
         input: impl BufRead,
         limits: &Limits,
         duplicates: &mut DuplicateKeyDetector,
-    ) -> Result<(ImportFileSummary, Option<u64>), CliFailure> {
+    ) -> Result<(ImportFileSummary, LogNeeds), CliFailure> {
         let unit = format.position_unit();
         let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
-        let mut inserted = None;
+        let mut needs = LogNeeds::default();
         // A restricted certificate may write only the keys with certain prefixes. `self.cluster` holds the flags that
         // select the map. With `--dir` they select a local map without a network, which has no certificates.
         let rights = if self.cluster.dir.is_none() { self.cluster.certificate_rights() } else { None };
@@ -160,7 +172,9 @@ impl ImportArgs {
 
             // Track the highest log index in an inserted key. An ordinary key gives `None`, which is below every
             // `Some`.
-            inserted = inserted.max(inserted_key_version(&pair));
+            needs.inserted = needs.inserted.max(inserted_key_version(&pair));
+            needs.version = needs.version.max(pair.version);
+            needs.puts += 1;
 
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
@@ -171,7 +185,7 @@ impl ImportArgs {
         if self.from_line > summary.lines + 1 {
             Err(self.invalid_input(format!("has no {unit} {}", self.from_line)))
         } else {
-            Ok((summary, inserted))
+            Ok((summary, needs))
         }
     }
 }

@@ -65,18 +65,28 @@ impl<'a> LogIndexAdvancer<'a> {
         &mut self,
         inserted: Option<u64>,
     ) -> Result<(), CliFailure> {
-        let Some(version) = inserted else { return Ok(()) };
+        let risk = "`insert` would sort before the keys that it made there, and could replace them";
+        self.reject_unreachable(inserted.unwrap_or(0), 0, risk).await
+    }
+
+    /// Fails if the allowance does not suffice to reach `index`, the highest in the import, once `puts` more pairs have
+    /// each taken an entry.
+    pub(super) async fn reject_unreachable_index(&mut self, index: u64, puts: u64) -> Result<(), CliFailure> {
+        self.reject_unreachable(index, puts, "versions and fencing tokens would repeat").await
+    }
+
+    async fn reject_unreachable(&mut self, version: u64, puts: u64, risk: &str) -> Result<(), CliFailure> {
         if self.is_off || version <= self.reached {
             return Ok(());
         }
 
         // Other clients may have advanced the log meanwhile.
         self.reached = self.clerk.read_index().await?;
-        match version.saturating_sub(self.reached) {
+        match version.saturating_sub(self.reached).saturating_sub(puts) {
             entries if entries <= self.allowance => Ok(()),
             entries => Err(CliFailure::not_done(format!(
-                "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
-                 could replace them: {}; --max-advance 0 takes them as they are",
+                "the exporting cluster was {entries} log entries ahead of this one, so {risk}: {}; --max-advance 0 accepts \
+                 that risk",
                 lag_advice(entries)
             ))),
         }
