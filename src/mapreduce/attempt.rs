@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::control::TaskAttemptControl;
+use super::digest::digest_of_file;
 use super::error::Error;
 use super::input::InputSplit;
 use super::layout::{JobPaths, sync_folder};
@@ -73,8 +74,9 @@ impl From<Error> for TaskAttemptFailure {
 }
 
 impl TaskAttempt {
-    /// Runs the task. On success its files are durable; otherwise they are removed.
-    pub(super) fn run(&self) -> Result<(), TaskAttemptFailure> {
+    /// Runs the task. On success its files are durable; otherwise they are removed. Returns the digest of a reduce
+    /// task's result, and an empty text for a map task.
+    pub(super) fn run(&self) -> Result<String, TaskAttemptFailure> {
         let mut result = match catch_unwind(AssertUnwindSafe(|| self.run_and_sync())) {
             Ok(result) => result,
             Err(panic) => Err(TaskAttemptFailure::Program(panic_message(&*panic))),
@@ -92,12 +94,17 @@ impl TaskAttempt {
     }
 
     /// Runs the task, and then syncs the work folder so that the names of the new files are durable too.
-    fn run_and_sync(&self) -> Result<(), TaskAttemptFailure> {
-        match self.task.kind {
-            TaskKind::Map => self.run_map(self.task.number)?,
-            TaskKind::Reduce => self.run_reduce()?,
-        }
-        Ok(sync_folder(&self.paths.work)?)
+    fn run_and_sync(&self) -> Result<String, TaskAttemptFailure> {
+        let digest = match self.task.kind {
+            TaskKind::Map => self.run_map(self.task.number).map(|()| String::new())?,
+            TaskKind::Reduce => {
+                self.run_reduce()?;
+                let path = self.paths.attempt_result_file(self.task.number, self.number);
+                digest_of_file(&path).map_err(Error::io_error_mapper("read", &path))?
+            }
+        };
+        sync_folder(&self.paths.work)?;
+        Ok(digest)
     }
 
     /// Runs the map task with the number `map`. A reduce attempt also calls this, to recreate lost map output.
@@ -107,30 +114,45 @@ impl TaskAttempt {
 
         let part = self.parts.get(map as usize);
         let part = part.ok_or_else(|| Error::Damaged(format!("the job has no file for map {map}")))?;
-        let lines = part.open(&self.paths.dir).map_err(|error| match error {
-            // The input file has changed. Other workers would most likely see the same, so this counts as a failure of
-            // the task and not of this machine.
-            Error::Refused(message) => TaskAttemptFailure::Program(format!(
-                "{message}. Put it back, or, {}",
-                self.paths.restart_instructions()
-            )),
-            error => error.into(),
-        })?;
 
-        // A part in which no line starts needs no program, but still gets its empty output files.
-        if let Some(lines) = lines {
-            match &self.program {
-                Program::Commands { map, .. } => {
-                    commands::run_map_command(map, part, lines, &self.paths.dir, &self.control, &mut sorter)?;
-                }
-                Program::Library(program) => {
-                    library::run_map_function(&**program, &part.name, lines, &self.control, &mut sorter)?
-                }
-            }
+        // If the input file has changed, other workers would most likely see the same. So that counts as a failure of
+        // the task and not of this machine.
+        let check = || {
+            part.check(&self.paths.dir).map_err(|error| match error {
+                Error::Refused(change) => TaskAttemptFailure::Program(self.paths.with_remedy(&change)),
+                error => error.into(),
+            })
+        };
+        let stamp = check()?;
+        let mapped = self.map_part(part, &mut sorter);
+        if check()? != stamp {
+            return Err(TaskAttemptFailure::Program(format!(
+                "{} was changed while it was read",
+                part.name()
+            )));
         }
+        mapped?;
 
         let path_of = |reduce| self.paths.attempt_map_output(map, reduce, self.number);
         Ok(sorter.finish(self.limits.open_files, path_of)?)
+    }
+
+    /// Feeds `part` to the map program, and its output to `sorter`.
+    fn map_part(
+        &self,
+        part: &InputSplit,
+        sorter: &mut MapOutputSorter<'_>,
+    ) -> Result<(), TaskAttemptFailure> {
+        // A part in which no line starts needs no program, but still gets its empty output files.
+        let Some(lines) = part.open(&self.paths.dir)? else { return Ok(()) };
+        match &self.program {
+            Program::Commands { map, .. } => {
+                commands::run_map_command(map, part, lines, &self.paths.dir, &self.control, sorter)
+            }
+            Program::Library(program) => {
+                library::run_map_function(&**program, part.name(), lines, &self.control, sorter)
+            }
+        }
     }
 
     /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.

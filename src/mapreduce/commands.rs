@@ -29,6 +29,7 @@ use super::control::TaskAttemptControl;
 use super::error::Error;
 use super::input::{InputSplit, InputSplitReader};
 use super::merge::SortedListMerge;
+use super::shell::ShellCommand;
 use super::sorted::{MAP_OUTPUT_PAIR_BYTES_MAX, MapOutputPair};
 use super::sorter::MapOutputSorter;
 
@@ -49,13 +50,13 @@ pub(super) fn run_map_command(
     control: &TaskAttemptControl,
     sorter: &mut MapOutputSorter<'_>,
 ) -> Result<(), TaskAttemptFailure> {
-    let mut shell = shell_command(command, dir);
-    shell.env("RAFTMAP_FILE", &part.name);
+    let mut shell = shell_in(dir);
+    shell.env("RAFTMAP_FILE", part.name());
     shell.env("RAFTMAP_PART", part.number.to_string());
     shell.env("RAFTMAP_PARTS", part.count.to_string());
 
     let feed = |stdin: CommandStdin<'_>| feed_input_lines(&mut lines, stdin, control);
-    run_with_pipes(shell, control, feed, |stdout| {
+    run_with_pipes(shell, command, control, feed, |stdout| {
         for_each_line(stdout, control, |line| {
             // The key ends at the first tab. The tab stays with the rest, so that the line can be reproduced exactly.
             let (key, rest) = line.split_at(memchr(b'\t', line).unwrap_or(line.len()));
@@ -98,7 +99,7 @@ pub(super) fn run_reduce_command(
     control: &TaskAttemptControl,
 ) -> Result<(), TaskAttemptFailure> {
     let feed = |stdin: CommandStdin<'_>| feed_merged_pairs(&mut merge, stdin, control);
-    run_with_pipes(shell_command(command, dir), control, feed, |stdout| {
+    run_with_pipes(shell_in(dir), command, control, feed, |stdout| {
         let file = File::create(path).map_err(Error::io_error_mapper("write", path))?;
         let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
         io::copy(&mut stdout, &mut ProgressCountingWriter { inner: &file, control })
@@ -201,25 +202,29 @@ impl Write for CommandStdin<'_> {
     }
 }
 
-/// Prepares `sh -c command` to run in `dir`, with pipes for its three standard streams.
-fn shell_command(command: &str, dir: &Path) -> Command {
+/// Prepares `sh` to run in `dir`, with pipes for its three standard streams.
+fn shell_in(dir: &Path) -> Command {
     let mut shell = Command::new("sh");
     // The command gets its own process group, so that it can be killed together with its children.
-    shell.arg("-c").arg(command).current_dir(dir).process_group(0);
+    shell.current_dir(dir).process_group(0);
     shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     shell
 }
 
-/// Runs a command to completion, while `feed` writes its input on another thread and `read` consumes its output.
+/// Runs `command` in `shell` to completion, while `feed` writes its input on another thread and `read` consumes its output.
 ///
 /// Background processes that the command leaves behind keep running. This function waits for them only while they hold
 /// the command's standard output open.
 fn run_with_pipes(
     mut shell: Command,
+    command: &str,
     control: &TaskAttemptControl,
     feed: impl FnOnce(CommandStdin<'_>) -> Result<(), Error> + Send,
     read: impl FnOnce(ChildStdout) -> Result<(), TaskAttemptFailure>,
 ) -> Result<(), TaskAttemptFailure> {
+    let command = ShellCommand::parse(command).map_err(TaskAttemptFailure::Program)?;
+    shell.arg("-c").arg(command.guarded());
+
     let sh = Path::new("sh");
     let (exit_pipe, exit_pipe_writer) = io::pipe().map_err(Error::io_error_mapper("run", sh))?;
     let mut child = spawn_process(&mut shell).map_err(Error::io_error_mapper("run", sh))?;
@@ -259,6 +264,9 @@ fn run_with_pipes(
         feed_result?;
         read_result?;
         let status = status?;
+        if let Some(message) = command.failure_in(&stderr_output) {
+            return Err(TaskAttemptFailure::Program(message));
+        }
         if status.success() {
             return Ok(());
         }
@@ -389,7 +397,7 @@ mod tests {
             assert_eq!(stdin.write_all(&vec![0; 4 << 20]).unwrap_err().kind(), io::ErrorKind::BrokenPipe);
             Ok(())
         };
-        run_with_pipes(shell_command(&command, dir.path()), &control, feed, |stdout| {
+        run_with_pipes(shell_in(dir.path()), &command, &control, feed, |stdout| {
             for_each_line(stdout, &control, |_| Ok(()))
         })
         .unwrap();

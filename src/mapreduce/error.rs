@@ -16,7 +16,8 @@ pub enum Error {
     /// The replicated map has no job of this name.
     #[error("there is no job `{0}`")]
     NoJob(String),
-    /// A program failed three times at one task, and the job has stopped. Fix the program and run the job again to resume it.
+    /// A program failed three times at one task, or a file of the job has changed, and the job has stopped. Fix the cause
+    /// and run the job again to resume it.
     #[error("{what}, and the job stops. Its last error output:\n{said}")]
     Failed {
         /// The task that failed, as in `map 3 (books/emma.txt) failed 3 times`.

@@ -8,11 +8,12 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::digest::{digest_of_list, program_files};
 use super::error::Error;
-use super::input::inspect_input_files;
+use super::input::open_input_file;
 use super::layout::foreign_output_file;
 use super::program::Program;
-use super::record::{JobParameters, JobRecord};
+use super::record::JobParameters;
 use super::sorter::REDUCERS_MAX;
 
 /// The maximum length of a job's name in bytes. The name is part of every key of the job.
@@ -64,7 +65,9 @@ impl Job {
     /// The first problem found.
     pub fn check(&self) -> Result<(), Error> {
         let parameters = self.to_parameters(&Program::commands("", ""))?;
-        inspect_input_files(Path::new(&parameters.dir), &self.input_names()?, self.split)?;
+        for name in self.input_names()? {
+            open_input_file(&Path::new(&parameters.dir).join(name))?;
+        }
         self.check_output_folder(Path::new(&parameters.out))
     }
 
@@ -91,18 +94,6 @@ impl Job {
         self.files.iter().map(PathBuf::as_path).filter(move |file| !is_out(file))
     }
 
-    /// Returns whether the total size of the input files differs from their size when the job was created. Returns
-    /// `false` if the size of a file cannot be read.
-    pub(super) fn has_input_size_changed(&self, record: &JobRecord) -> bool {
-        let dir = Path::new(&record.parameters.dir);
-        let mut bytes = 0;
-        for file in self.inputs_except_output_folder() {
-            let Ok(metadata) = fs::metadata(dir.join(file)) else { return false };
-            bytes += metadata.len();
-        }
-        bytes != record.bytes
-    }
-
     /// Validates the job's settings, and returns them in the form that is stored in the replicated map.
     pub(super) fn to_parameters(&self, program: &Program) -> Result<JobParameters, Error> {
         self.check_settings()?;
@@ -125,7 +116,8 @@ impl Job {
             dir: path_as_utf8(&dir)?,
             split: self.split,
             files: files.len().try_into().unwrap_or(u32::MAX),
-            names: digest_of_names(&files),
+            names: digest_of_list(&files),
+            programs: program_files(program, &dir)?,
         })
     }
 
@@ -163,16 +155,6 @@ impl Job {
     pub(super) fn task_timeout_ms(&self) -> u64 {
         self.patience.as_millis().try_into().unwrap_or(u64::MAX)
     }
-}
-
-/// Returns a digest of 16 hexadecimal digits that identifies the input files' names and their order.
-fn digest_of_names(names: &[String]) -> String {
-    let mut hasher = blake3::Hasher::new();
-    for name in names {
-        // No path contains a NUL byte, so it separates the names unambiguously.
-        hasher.update(name.as_bytes()).update(&[0]);
-    }
-    hasher.finalize().to_hex()[..16].into()
 }
 
 /// Returns a random number for use as a unique id. The standard library seeds each `RandomState` differently.

@@ -7,6 +7,7 @@
 //! |-----------------------------|-----------------------------------------------------------------------------|
 //! | `OUT/mr-out-Y`              | a result                                                                    |
 //! | `OUT/.raftmap/RUN-NAME/`    | the job's work folder; RUN is the id in its task keys                       |
+//! | `…/inputs`                  | the digest of the list of input files in the replicated map                 |
 //! | `…/mr-X-Y`                  | the output of map task X for reduce task Y                                  |
 //! | `…/mr-….A`                  | map output or a result of attempt A: may be partial or uncommitted          |
 //!
@@ -16,16 +17,20 @@
 //! worker that finishes the job renames any remaining results.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use super::digest::{digest_of_file, digest_of_list};
 use super::error::Error;
+use super::input::InputFile;
 use super::record::{JobRecord, TaskId, TaskKind, job_key};
 
 /// The subfolder of the output folder that holds everything except the results.
 pub const FOLDER: &str = ".raftmap";
 /// The data directory of a job's embedded node, if it has one, inside [`FOLDER`].
 pub const NODE: &str = "node";
+/// The file in the work folder that holds the digest of the list of input files.
+const INPUT_LIST_SEAL: &str = "inputs";
 
 /// The folders of one job.
 #[derive(Clone, Debug)]
@@ -53,8 +58,57 @@ impl JobPaths {
         job_restart_instructions(&self.name, &self.out)
     }
 
-    pub(super) fn create_work_folder(&self) -> Result<(), Error> {
-        fs::create_dir_all(&self.work).map_err(Error::io_error_mapper("make", &self.work))
+    /// Adds the remedies to the description of a file's `change`.
+    pub(super) fn with_remedy(&self, change: &str) -> String {
+        format!("{change}. Put it back, or, {}", self.restart_instructions())
+    }
+
+    /// Creates the work folder for a job that reads `files`.
+    pub(super) fn create_work_folder(&self, files: &[InputFile]) -> Result<(), Error> {
+        fs::create_dir_all(&self.work).map_err(Error::io_error_mapper("make", &self.work))?;
+
+        let path = self.work.join(INPUT_LIST_SEAL);
+        let write = |mut file: File| file.write_all(seal_of(files).as_bytes()).and_then(|()| file.sync_all());
+        File::create(&path).and_then(write).map_err(Error::io_error_mapper("write", &path))?;
+        sync_folder(&self.work)
+    }
+
+    /// Checks that the job was created for `files`. Otherwise anybody who can write to the replicated map could choose
+    /// what a worker reads.
+    pub(super) fn check_input_list(&self, files: &[InputFile]) -> Result<(), Error> {
+        let path = self.work.join(INPUT_LIST_SEAL);
+        match fs::read(&path) {
+            Ok(seal) if seal == seal_of(files).as_bytes() => Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(Error::io_error_mapper("read", &path)(error))
+            }
+            _ => Err(Error::Damaged(format!(
+                "the map lists other input files than {}: {}",
+                path.display(),
+                self.restart_instructions()
+            ))),
+        }
+    }
+
+    /// Returns the digest of each result. Refuses a missing result, and any other file that is named like a result.
+    pub(super) fn result_digests(&self, reducers: u32) -> Result<Vec<String>, Error> {
+        let is_foreign = |name: &String| {
+            let is_own =
+                |number: &str| number.parse().is_ok_and(|it: u32| it < reducers && it.to_string() == number);
+            name.strip_prefix("mr-out-").is_some_and(|number| !is_own(number))
+        };
+        if let Some(name) = directory_entry_names(&self.out)?.into_iter().find(is_foreign) {
+            let path = self.out.join(name);
+            return Err(Error::Refused(format!("{} is no result of this job: move it away", path.display())));
+        }
+
+        let digest = |path: PathBuf| match digest_of_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(Error::Refused(self.with_remedy(&format!("{} is gone", path.display()))))
+            }
+            digest => digest.map_err(Error::io_error_mapper("read", &path)),
+        };
+        (0..reducers).map(|reduce| digest(self.result_file(reduce))).collect()
     }
 
     /// Checks that this machine sees the job's work folder and the working directory of its commands.
@@ -165,6 +219,12 @@ pub(super) fn job_restart_instructions(name: &str, out: &Path) -> String {
     format!("to start over, remove {out} and, in a cluster, call `raftmap delete {key}`")
 }
 
+fn seal_of(files: &[InputFile]) -> String {
+    digest_of_list(files.iter().map(|file| {
+        serde_json::json!([file.name, file.size, file.whole, file.digest, file.stamp]).to_string()
+    }))
+}
+
 fn path_with_attempt_suffix(path: &Path, attempt: u64) -> PathBuf {
     path.with_extension(attempt.to_string())
 }
@@ -238,7 +298,7 @@ mod tests {
             out: dir.join("out"),
             work: dir.join("out").join(FOLDER).join("ab-job"),
         };
-        paths.create_work_folder().unwrap();
+        paths.create_work_folder(&[]).unwrap();
         paths
     }
 
@@ -258,7 +318,7 @@ mod tests {
         paths.rename_committed_files(map, 17, 2).unwrap();
         paths.remove_attempt_files(18);
         assert_eq!((read(0), read(1)), ("counts".into(), "counts".into()));
-        assert_eq!(fs::read_dir(&paths.work).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(&paths.work).unwrap().count(), 3, "two outputs and the seal");
         assert!(paths.open_map_output(4, 0, 17).is_err());
         paths.remove_work_folder();
         assert!(!paths.out.join(FOLDER).exists() && paths.out.exists());

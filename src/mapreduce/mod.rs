@@ -60,7 +60,8 @@
 //! - **Sorting.** A map task sorts its output in memory, spills sorted lists to disk, and merges them at the end. Equal
 //!   lines are stored once with a count, and repeated for the reduce command. A reduce task merges the map outputs, at
 //!   most 128 at a time. Lines are sorted bytewise by key and then by value, so a reduce task's input is deterministic.
-//! - **Changed input.** If the size of an input file changes, the job stops until the original file is put back.
+//! - **Changed files.** A job records digests of its input files, its programs and its results. If one of them changes,
+//!   the job stops, or is refused, until the original is put back.
 //!
 //! A file with a NUL byte in its first 64 KiB is not plain text and is never split, so a Rust program gets the whole
 //! file in memory.
@@ -68,6 +69,7 @@
 mod attempt;
 mod commands;
 mod control;
+mod digest;
 mod error;
 mod input;
 mod job;
@@ -76,6 +78,7 @@ mod library;
 mod merge;
 mod program;
 mod record;
+mod shell;
 mod sorted;
 mod sorter;
 mod status;
@@ -84,6 +87,7 @@ mod submit;
 mod tasks;
 mod worker;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -98,8 +102,11 @@ pub use self::status::{Progress, Stage, TaskAssignment, status};
 pub use self::tasks::Tally;
 
 use self::attempt::TaskAttemptLimits;
+use self::digest::digest_of_list;
+use self::input::digest_of_input;
+use self::job::canonical_or_same;
 use self::layout::JobPaths;
-use self::record::JobRecord;
+use self::record::{JobRecord, JobState};
 use self::store::RetryingClient;
 use self::worker::MapReduceWorker;
 use crate::Clerk;
@@ -167,7 +174,10 @@ impl Workers {
 
 /// Creates a job and works on it until it is done. If the job already exists with the same parameters, resumes it.
 ///
-/// On success, all results are durable under their final names. Needs a tokio runtime. Dropping the future also stops
+/// On success, all results are durable under their final names, and are those of the input files as they are now. A
+/// finished job whose input, program or results have changed is refused.
+///
+/// Needs a tokio runtime. Dropping the future also stops
 /// this process's work, but only [`Workers::stop`] releases its tasks to other workers.
 ///
 /// # Errors
@@ -183,17 +193,22 @@ pub async fn run(
     let record = submit::create_or_resume_job(&store, job, &program).await?;
 
     let before = record.is_done();
-    let paths = JobPaths::for_job(&job.name, &record);
     if before {
-        check_results_exist(&paths, &record)?;
+        check_results(&job.name, &record).await?;
+        if digest_of_input(&submit::read_input(job, &record.parameters.dir).await?) != record.input {
+            return Err(Error::Refused(format!(
+                "the job `{}` is done, and its input files have changed since: {}",
+                job.name,
+                JobPaths::for_job(&job.name, &record).restart_instructions()
+            )));
+        }
     }
-    let changed = before && job.has_input_size_changed(&record);
 
-    Ok(Progress { before, changed, ..work_until_done(store, &job.name, record, program, workers).await? })
+    Ok(Progress { before, ..work_until_done(store, &job.name, record, program, workers).await? })
 }
 
 /// Works on the existing job `name` until it ends. `program` must be the program that the job was created with, and the
-/// job's files must have the same paths on this machine.
+/// job's files must have the same paths on this machine. Commands run only if the current directory is the job's.
 ///
 /// # Errors
 /// As [`run`]; [`Error::NoJob`] if the job does not exist.
@@ -207,9 +222,12 @@ pub async fn join(
     let record = submit::find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     let before = record.is_done();
 
+    submit::check_has_digests(name, &record)?;
+
     let program = program.into();
-    if program.shell_commands() != (record.parameters.map.clone(), record.parameters.reduce.clone()) {
-        return Err(Error::Refused(format!("the job `{name}` runs another program")));
+    check_program(name, &record, &program)?;
+    if before {
+        check_results(name, &record).await?;
     }
 
     Ok(Progress { before, ..work_until_done(store, name, record, program, workers).await? })
@@ -249,38 +267,45 @@ async fn work_until_done(
     Ok(Progress::for_done_job(name, &record))
 }
 
-/// Returns the map and reduce commands of the existing job `name`.
-///
-/// # Errors
-/// [`Error::NoJob`]; [`Error::Refused`] if the job runs a Rust program.
-pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
-    let parameters = submit::find_job(&RetryingClient::new(clerk), name)
-        .await?
-        .ok_or_else(|| Error::NoJob(name.into()))?
-        .value
-        .parameters;
-
-    match (parameters.map, parameters.reduce) {
-        (Some(map), Some(reduce)) => Ok(Program::commands(map, reduce)),
-        _ => Err(Error::Refused(format!(
-            "the job `{name}` runs a Rust program: only that program can join it"
-        ))),
-    }
-}
-
-/// Fails if a result file of a finished job is missing, because running the job again would not recreate the file.
-fn check_results_exist(paths: &JobPaths, record: &JobRecord) -> Result<(), Error> {
-    for reduce in 0..record.parameters.reducers {
-        let result = paths.result_file(reduce);
-        if !result.exists() {
-            return Err(Error::Refused(format!(
-                "the job is done, and {} is gone: {}",
-                result.display(),
-                paths.restart_instructions()
-            )));
+/// Fails unless the job runs `program`. Anybody who can write to the replicated map may have made its record.
+fn check_program(name: &str, record: &JobRecord, program: &Program) -> Result<(), Error> {
+    let stored = &record.parameters;
+    let is_same = match program {
+        Program::Commands { .. } => program.shell_commands() == (stored.map.clone(), stored.reduce.clone()),
+        Program::Library(program) => {
+            stored.map.is_none() && stored.programs[0].contains_key(program.type_name())
         }
+    };
+    if !is_same {
+        return Err(Error::Refused(format!(
+            "the job `{name}` runs another program: give a worker the map and the reduce that the job was started with"
+        )));
+    }
+
+    // The directory decides what a command such as `./map.py` runs.
+    let is_here = canonical_or_same(Path::new(".")) == canonical_or_same(Path::new(&stored.dir));
+    if stored.map.is_some() && !is_here {
+        let dir = &stored.dir;
+        return Err(Error::Refused(format!(
+            "the job `{name}` runs its commands in {dir}: start the worker there"
+        )));
     }
     Ok(())
+}
+
+/// Fails unless the output folder of a finished job holds the results that the job wrote.
+async fn check_results(name: &str, record: &JobRecord) -> Result<(), Error> {
+    let JobState::Done { results, .. } = &record.state else { return Ok(()) };
+    let (paths, reducers) = (JobPaths::for_job(name, record), record.parameters.reducers);
+    let changed = paths.with_remedy(&format!("a result in {} has changed", paths.out.display()));
+
+    let refuse = |change| Err(Error::Refused(format!("the job `{name}` is done, and {change}")));
+    match worker::run_blocking(move || paths.result_digests(reducers)).await {
+        Ok(found) if digest_of_list(&found) == *results => Ok(()),
+        Ok(_) => refuse(changed),
+        Err(Error::Refused(change)) => refuse(change),
+        Err(error) => Err(error),
+    }
 }
 
 #[cfg(test)]
@@ -304,5 +329,69 @@ mod tests {
         let late =
             work_until_done(RetryingClient::new(&node), "late", seen, program, &workers).await.unwrap();
         assert_eq!((late.stage, late.reduces.done, late.reduces.under_way), (Stage::Done, 10, 0));
+    }
+
+    struct Keys<const VALUE: u8>;
+
+    impl<const VALUE: u8> MapReduce for Keys<VALUE> {
+        fn map(&self, _file: &str, content: &[u8], emit: &mut dyn FnMut(&[u8], &[u8])) {
+            emit(content, b"");
+        }
+
+        fn reduce(&self, _key: &[u8], _values: Values<'_>) -> Vec<u8> {
+            vec![VALUE]
+        }
+    }
+
+    #[tokio::test]
+    async fn a_finished_job_is_refused_while_its_input_program_or_results_differ() {
+        let (dir, node) = (tempfile::tempdir().unwrap(), Node::temporary().await.unwrap());
+        let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
+        let job = Job { reducers: 1, ..Job::new([dir.path().join("text")], dir.path().join("out")) };
+        let workers = Workers::default();
+        let again = async || run(&node, &job, Keys::<b'1'>, &workers).await;
+        let assert_refused = |result: Result<Progress, Error>, words| {
+            assert!(matches!(&result, Err(Error::Refused(why)) if why.contains(words)), "{result:?}");
+        };
+        write("text", "old");
+        assert!(!again().await.unwrap().before);
+
+        write("text", "new");
+        assert_refused(again().await, "input files have changed");
+        write("text", "old");
+        write("out/mr-out-0", "old\t2\n");
+        assert_refused(again().await, "a result in");
+        assert_refused(join(&node, "out", Keys::<b'1'>, &workers).await, "a result in");
+        std::fs::rename(dir.path().join("out/mr-out-0"), dir.path().join("out/mr-out-1")).unwrap();
+        assert_refused(again().await, "mr-out-1 is no result");
+        std::fs::remove_file(dir.path().join("out/mr-out-1")).unwrap();
+        assert_refused(again().await, "mr-out-0 is gone");
+        write("out/mr-out-0", "old\t1\n");
+        assert_refused(run(&node, &job, Keys::<b'2'>, &workers).await, "has changed");
+        assert_refused(join(&node, "out", Keys::<b'2'>, &workers).await, "another program");
+        assert!(again().await.unwrap().before);
+    }
+
+    #[tokio::test]
+    async fn a_worker_takes_neither_its_directory_nor_its_files_from_whoever_writes_to_the_map() {
+        let (dir, node) = (tempfile::tempdir().unwrap(), Node::temporary().await.unwrap());
+        std::fs::write(dir.path().join("text"), "a\n").unwrap();
+        let job = Job::new([dir.path().join("text")], dir.path().join("out"));
+        let program = Program::commands("cat", "cat");
+        let made = submit::create_or_resume_job(&RetryingClient::new(&node), &job, &program).await.unwrap();
+        let (job_key, page_key) = (record::job_key("out"), record::input_list_page_key("out", &made.run, 0));
+
+        for (key, old, new, words) in [
+            (&job_key, r#""dir":""#, r#""dir":"/elsewhere"#, "start the worker there"),
+            (&job_key, r#""run":""#, r#""run":"../"#, "run id"),
+            (&job_key, r#""format":2"#, r#""format":1"#, "an earlier release"),
+            (&page_key, "/text", "/secret", "other input files"),
+        ] {
+            let stored = node.get(key).await.unwrap().unwrap().value;
+            node.put(key, String::from_utf8_lossy(&stored).replace(old, new)).await.unwrap();
+            let error = join(&node, "out", program.clone(), &Workers::default()).await.unwrap_err();
+            assert!(error.to_string().contains(words), "{error}");
+            node.put(key, stored).await.unwrap();
+        }
     }
 }

@@ -8,6 +8,9 @@ use bytes::Bytes;
 ///
 /// The functions may run several times for one task, concurrently and in several processes, and the output of only one
 /// attempt is kept. A panic counts as a failure, like a failed command: the task is tried three times in all.
+///
+/// A job knows its program by its type and its executable, and cannot see its fields. Give a job another output folder
+/// for other values of the fields.
 pub trait MapReduce: Send + Sync + 'static {
     /// Calls `emit` with each key and value for the `content` of the input file `file`. A file larger than the job's
     /// `split` is split at line ends, with one call per part.
@@ -16,13 +19,19 @@ pub trait MapReduce: Send + Sync + 'static {
     /// Reduces all `values` of a key, which arrive sorted bytewise, to one value. The result file gets a line
     /// `key<TAB>value`.
     fn reduce(&self, key: &[u8], values: Values<'_>) -> Vec<u8>;
+
+    /// Returns the name by which a job tells this program from others in the same executable.
+    #[doc(hidden)]
+    fn type_name(&self) -> &'static str {
+        std::any::type_name::<Self>()
+    }
 }
 
 /// The program that a job runs.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum Program {
-    /// Two shell commands, run with `sh -c`.
+    /// Two shell commands, run with `sh -c`. A command also fails if a command before one of its `|` fails.
     Commands {
         /// The command that runs for each input file, or for each part of a large file. It gets the content on standard
         /// input and the file's name in `RAFTMAP_FILE`, and prints lines of the form `key<TAB>value`.

@@ -27,15 +27,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::digest::ProgramFiles;
 use super::input::InputFile;
 
-/// The format version of all records here. A job with another format is left untouched.
-pub(super) const JOB_RECORD_FORMAT_VERSION: u32 = 1;
+/// The format version of all records here. A job of format 1 has no digests, so it is shown but not run. A job of a
+/// later format is left untouched.
+pub(super) const JOB_RECORD_FORMAT_VERSION: u32 = 2;
 /// The size in bytes at which the list of input files is cut into pages. A page is one value, so it is kept small
 /// enough for any reasonable limit that a cluster has on values.
 const INPUT_LIST_PAGE_BYTES: usize = 32 * 1024;
-/// The bytes that are counted for a file's entry in a page, in addition to its name: its size and JSON's punctuation.
-const INPUT_ENTRY_OVERHEAD_BYTES: usize = 24;
+/// The bytes that are counted for a file's entry in a page, in addition to its name: its other fields and JSON's punctuation.
+const INPUT_ENTRY_OVERHEAD_BYTES: usize = 170;
 
 /// The prefix of the keys that hold job records.
 pub(super) const JOB_KEY_PREFIX: &str = "mapreduce/job/";
@@ -62,12 +64,15 @@ pub(super) struct JobParameters {
     pub(super) files: u32,
     /// A digest of the files' names, in their order.
     pub(super) names: String,
+    /// The files of the map program, and those of the reduce program.
+    #[serde(default)]
+    pub(super) programs: [ProgramFiles; 2],
 }
 
 /// The value of a job's key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JobRecord {
-    /// The format version, which must equal [`JOB_RECORD_FORMAT_VERSION`].
+    /// The format version, at most [`JOB_RECORD_FORMAT_VERSION`].
     pub(super) format: u32,
     pub(super) state: JobState,
     /// The job's random run id, which is part of its task keys and of the name of its work folder.
@@ -79,6 +84,9 @@ pub(super) struct JobRecord {
     pub(super) timeout_ms: u64,
     /// The total size of the input files in bytes.
     pub(super) bytes: u64,
+    /// The digest of the content of all input files.
+    #[serde(default)]
+    pub(super) input: String,
     /// The number of map tasks.
     pub(super) maps: u32,
     /// The number of pages in the list of input files.
@@ -108,6 +116,9 @@ pub(super) enum JobState {
         failed: u32,
         /// The number of reassignments of map tasks, followed by that of reduce tasks.
         given_again: [u32; 2],
+        /// The digest of the content of all results.
+        #[serde(default)]
+        results: String,
     },
 }
 
@@ -145,6 +156,9 @@ pub(super) struct TaskRecord {
     /// The error output of the program's last failure.
     #[serde(rename = "said", default, skip_serializing_if = "String::is_empty")]
     pub(super) error_output: String,
+    /// The digest of the result of a reduce task that is done.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) digest: String,
 }
 
 /// Whether a task is waiting, running or done. The field `by` is the name of a claim.
@@ -293,7 +307,7 @@ pub(super) fn split_into_pages(files: &[InputFile]) -> Vec<InputPage> {
     // Begin as if a page were full, so that the first file opens a page.
     let mut page_bytes = usize::MAX;
     for file in files {
-        let entry_bytes = file.name().len() + INPUT_ENTRY_OVERHEAD_BYTES;
+        let entry_bytes = file.name.len() + INPUT_ENTRY_OVERHEAD_BYTES;
         if page_bytes.saturating_add(entry_bytes) > INPUT_LIST_PAGE_BYTES {
             pages.push(InputPage::new());
             page_bytes = 0;
@@ -327,7 +341,8 @@ mod tests {
             r#"{"state":"waiting","given":1,"failed":1,"round":2,"failed_by":"here","said":"no"}"#,
         );
         let state = TaskState::Done { by: "here".into(), attempt: 7 };
-        assert_json(&TaskRecord { state, ..task }, r#"{"state":"done","by":"here","attempt":7,"given":1}"#);
+        let done = TaskRecord { state, digest: "0f".into(), ..task };
+        assert_json(&done, r#"{"state":"done","by":"here","attempt":7,"given":1,"digest":"0f"}"#);
         assert_eq!(
             task_key("wc", "ab", TaskId { kind: TaskKind::Reduce, number: 12 }),
             "mapreduce/task/wc/ab/reduce/0000000012"
@@ -346,22 +361,31 @@ mod tests {
             split: 10,
             files: 1,
             names: "00".into(),
+            programs: [[("map.py".into(), "01".into())].into(), [].into()],
         };
         let state = JobState::Failed { reason: "map 3 (x) failed".into(), error_output: "no".into() };
         let job = JobRecord {
-            format: 1,
+            format: 2,
             state,
             run: "ab".into(),
             round: 0,
             timeout_ms: 9,
             bytes: 40,
+            input: "02".into(),
             maps: 4,
             pages: 1,
             parameters,
         };
-        let json = r#"{"format":1,"state":{"failed":{"what":"map 3 (x) failed","said":"no"}},"run":"ab","round":0,"patience_ms":9,"bytes":40,"maps":4,"pages":1,"map":"cat","reduce":"uniq -c","reducers":2,"dir":"/d","out":"/d/out","split":10,"files":1,"names":"00"}"#;
+        let json = r#"{"format":2,"state":{"failed":{"what":"map 3 (x) failed","said":"no"}},"run":"ab","round":0,"patience_ms":9,"bytes":40,"input":"02","maps":4,"pages":1,"map":"cat","reduce":"uniq -c","reducers":2,"dir":"/d","out":"/d/out","split":10,"files":1,"names":"00","programs":[{"map.py":"01"},{}]}"#;
+        let first_format = r#"{"format":1,"state":{"failed":{"what":"map 3 (x) failed","said":"no"}},"run":"ab","round":0,"patience_ms":9,"bytes":40,"maps":4,"pages":1,"map":"cat","reduce":"uniq -c","reducers":2,"dir":"/d","out":"/d/out","split":10,"files":1,"names":"00"}"#;
         assert_eq!(serde_json::to_string(&job).unwrap(), json);
         assert_eq!(serde_json::from_str::<JobRecord>(json).unwrap(), job);
+        assert_eq!(serde_json::from_str::<JobRecord>(first_format).unwrap().state, job.state);
+
+        let done = JobState::Done { failed: 1, given_again: [2, 3], results: "03".into() };
+        let json = r#"{"done":{"failed":1,"given_again":[2,3],"results":"03"}}"#;
+        assert_eq!(serde_json::to_string(&done).unwrap(), json);
+        assert!(serde_json::from_str::<JobState>(r#"{"done":{"failed":1,"given_again":[2,3]}}"#).is_ok());
     }
 
     #[test]
@@ -379,8 +403,10 @@ mod tests {
 
     #[test]
     fn a_long_list_of_input_files_is_split_into_pages_within_the_size_limit() {
+        let stamp = Some([4_000_000_000, 999_999_999, 4_000_000_000, 999_999_999]);
+        let file = InputFile { size: u64::MAX, digest: "0".repeat(32), stamp, ..InputFile::default() };
         let files: Vec<_> =
-            (0..5_000).map(|number| InputFile(format!("file-{number}"), number, false)).collect();
+            (0..5_000).map(|number| InputFile { name: format!("file-{number}"), ..file.clone() }).collect();
         let pages = split_into_pages(&files);
         assert!(pages.len() > 3);
         assert!(pages.iter().all(|page| serde_json::to_vec(page).unwrap().len() <= INPUT_LIST_PAGE_BYTES));

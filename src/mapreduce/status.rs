@@ -33,7 +33,7 @@ pub struct Progress {
     pub failed: u32,
     /// Whether the job was already done before the call that returned this value.
     pub before: bool,
-    /// Whether the size of the input files has changed since the job ran. The results are then those of the old input.
+    /// Always `false`: a job whose input has changed is refused.
     pub changed: bool,
     /// The running tasks and their workers, as recorded in the replicated map. Only [`status`] fills this in.
     pub hands: Vec<TaskAssignment>,
@@ -82,7 +82,7 @@ impl Progress {
 
     /// Returns the progress of a finished job. Its task keys are deleted, so all counts come from its record.
     pub(super) fn for_done_job(name: &str, record: &JobRecord) -> Self {
-        let JobState::Done { failed, given_again: [maps, reduces] } = record.state else {
+        let JobState::Done { failed, given_again: [maps, reduces], .. } = record.state else {
             return Self::default();
         };
 

@@ -11,6 +11,9 @@
 //!   change. The map or the reduce command may change while no task of that kind is done, so that the user can fix a
 //!   broken command. A failed job resumes in a new *round*, in which the earlier failures of its tasks no longer count.
 //!
+//! The files of a program count as part of its command. If only they have changed, and a failed job has already done some
+//! of its work with the old ones, the job starts over.
+//!
 //! Replacing the command of a running job takes two passes. The first resets the tasks and marks the job as failed,
 //! which makes the workers with the old command leave. The second finds a failed job, and resumes it with the new
 //! command.
@@ -19,7 +22,7 @@ use std::fs;
 use std::path::Path;
 
 use super::error::Error;
-use super::input::inspect_input_files;
+use super::input::{InputFile, digest_of_input, inspect_input_files};
 use super::job::{Job, canonical_or_same, random_id};
 use super::layout::{JobPaths, remove_stale_work_folders};
 use super::program::Program;
@@ -29,6 +32,7 @@ use super::record::{
     tasks_key_prefix,
 };
 use super::store::{RetryingClient, VersionedValue, parse_json};
+use super::worker::run_blocking;
 use crate::results::Scan;
 
 /// The maximum number of map tasks in a job. Every worker keeps the state of all tasks in memory.
@@ -40,7 +44,8 @@ pub(super) async fn create_or_resume_job(
     job: &Job,
     program: &Program,
 ) -> Result<JobRecord, Error> {
-    let parameters = job.to_parameters(program)?;
+    let (asked, program) = (job.clone(), program.clone());
+    let parameters = run_blocking(move || asked.to_parameters(&program)).await?;
     let key = job_key(&job.name);
     loop {
         let found = find_job(store, &job.name).await?;
@@ -65,16 +70,38 @@ pub(super) async fn find_job(
     let Some(found) = found else { return Ok(None) };
     check_job_record_format(name, &found.value)?;
 
-    let value = serde_json::from_value(found.value);
-    let value = value.map_err(|error| Error::Damaged(format!("the map's `{}`: {error}", job_key(name))))?;
+    let damaged = |what: String| Error::Damaged(format!("the map's `{}`: {what}", job_key(name)));
+    let value: JobRecord = serde_json::from_value(found.value).map_err(|error| damaged(error.to_string()))?;
+    // The run id becomes part of the path of a folder that workers remove.
+    if !value.run.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(damaged("its run id is no number".into()));
+    }
     Ok(Some(VersionedValue { version: found.version, value }))
 }
 
-/// Fails unless a job's record has the format version of this program. Call it before the record is parsed, because
+/// Fails if the job has no digests, without which nobody can tell whether its finished work is right.
+pub(super) fn check_has_digests(name: &str, record: &JobRecord) -> Result<(), Error> {
+    if record.format == JOB_RECORD_FORMAT_VERSION {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "an earlier release created the job `{name}`, and did not record the content of its files: finish it with that \
+         release, or, {}",
+        JobPaths::for_job(name, record).restart_instructions()
+    )))
+}
+
+/// Reads the input files of `job`, whose relative names start at `dir`.
+pub(super) async fn read_input(job: &Job, dir: &str) -> Result<Vec<InputFile>, Error> {
+    let (dir, names, split) = (dir.to_owned(), job.input_names()?, job.split);
+    run_blocking(move || inspect_input_files(Path::new(&dir), &names, split)).await
+}
+
+/// Fails unless a job's record has a format that this program knows. Call it before the record is parsed, because
 /// another format may have other fields.
 pub(super) fn check_job_record_format(name: &str, record: &serde_json::Value) -> Result<(), Error> {
     let format = record.get("format").and_then(serde_json::Value::as_u64);
-    if format == Some(JOB_RECORD_FORMAT_VERSION.into()) {
+    if format.is_some_and(|format| (1..=JOB_RECORD_FORMAT_VERSION.into()).contains(&format)) {
         return Ok(());
     }
 
@@ -96,6 +123,7 @@ async fn resume_job(
     let paths = JobPaths::for_job(&job.name, &found.value);
     let version = found.version;
     let record = found.value;
+    check_has_digests(&job.name, &record)?;
 
     let refuse = |difference: String| {
         Err(Error::Refused(format!(
@@ -117,6 +145,11 @@ async fn resume_job(
         let may_replace_command =
             if record.is_done() { false } else { reset_tasks(store, &job.name, &record, kind).await? };
         if !may_replace_command {
+            let stored = &record.parameters;
+            let has_same_commands = stored.map == parameters.map && stored.reduce == parameters.reduce;
+            if has_same_commands && matches!(record.state, JobState::Failed { .. }) {
+                return discard_job(store, key, version, &record, paths).await.map(|()| None);
+            }
             return refuse(format!("{difference}, and some of the work is done"));
         }
 
@@ -146,6 +179,25 @@ async fn resume_job(
     Ok(store.compare_and_swap(key, version, &next).await?.map(|_| next))
 }
 
+/// Removes a failed job with its files, so that it can be created again.
+async fn discard_job(
+    store: &RetryingClient,
+    key: &str,
+    version: u64,
+    record: &JobRecord,
+    paths: JobPaths,
+) -> Result<(), Error> {
+    let reducers = record.parameters.reducers;
+    let remove_files = move || {
+        // The work folder goes first, so that no late worker can rename another result.
+        paths.remove_work_folder();
+        (0..reducers).for_each(|reduce| _ = fs::remove_file(paths.result_file(reduce)));
+        Ok(())
+    };
+    run_blocking(remove_files).await?;
+    store.delete_matching(key, |found| found == key.as_bytes(), version + 1).await
+}
+
 /// Returns the record of an unfinished job with the new task timeout. A failed job also begins a new round, with the
 /// commands in `asked`.
 fn resumed_record(record: JobRecord, asked: &JobParameters, timeout_ms: u64) -> JobRecord {
@@ -153,8 +205,8 @@ fn resumed_record(record: JobRecord, asked: &JobParameters, timeout_ms: u64) -> 
         return JobRecord { timeout_ms, ..record };
     }
 
-    let parameters =
-        JobParameters { map: asked.map.clone(), reduce: asked.reduce.clone(), ..record.parameters };
+    let JobParameters { map, reduce, programs, .. } = asked.clone();
+    let parameters = JobParameters { map, reduce, programs, ..record.parameters };
     let round = record.round.saturating_add(1);
     JobRecord { state: JobState::Running, round, timeout_ms, parameters, ..record }
 }
@@ -224,12 +276,17 @@ fn first_parameter_difference(stored: &JobParameters, asked: &JobParameters) -> 
 /// (`asked`), with a description of the difference.
 fn first_command_difference(stored: &JobParameters, asked: &JobParameters) -> Option<(TaskKind, String)> {
     let shown = |command: &Option<String>| command.clone().unwrap_or_else(|| "a Rust program".into());
-    if let Some(difference) = describe_difference("map", &shown(&stored.map), &shown(&asked.map)) {
-        return Some((TaskKind::Map, difference));
-    }
+    let commands =
+        [(TaskKind::Map, &stored.map, &asked.map), (TaskKind::Reduce, &stored.reduce, &asked.reduce)];
+    let files = stored.programs.iter().zip(&asked.programs);
 
-    let difference = describe_difference("reduce", &shown(&stored.reduce), &shown(&asked.reduce))?;
-    Some((TaskKind::Reduce, difference))
+    commands.into_iter().zip(files).find_map(|((kind, stored, asked), (stored_files, asked_files))| {
+        // A file that did not exist at first is no part of the program: the command may have written it.
+        let changed = stored_files.iter().find(|(name, digest)| asked_files.get(*name) != Some(digest));
+        let difference = describe_difference(kind.name(), &shown(stored), &shown(asked))
+            .or_else(|| changed.map(|(name, _)| format!("`{name}` has changed")));
+        Some((kind, difference?))
+    })
 }
 
 /// Describes how the parameter `what` differs between the stored job (`stored`) and the request (`asked`). Returns
@@ -245,12 +302,16 @@ async fn create_job(
     key: &str,
     parameters: &JobParameters,
 ) -> Result<Option<JobRecord>, Error> {
-    let files = inspect_input_files(Path::new(&parameters.dir), &job.input_names()?, job.split)?;
+    let files = read_input(job, &parameters.dir).await?;
     let maps: u64 = files.iter().map(|file| file.split_count(job.split)).sum();
     if maps > MAP_TASKS_MAX {
         return Err(Error::Refused(format!(
             "{maps} map tasks: the limit is {MAP_TASKS_MAX}, so choose a larger split"
         )));
+    }
+    // Another process may have created the job, and written results, while this one read the input.
+    if find_job(store, &job.name).await?.is_some() {
+        return Ok(None);
     }
     job.check_output_folder(Path::new(&parameters.out))?;
 
@@ -261,7 +322,8 @@ async fn create_job(
         run: format!("{:016x}", random_id()),
         round: 0,
         timeout_ms: job.task_timeout_ms(),
-        bytes: files.iter().map(|file| file.size()).sum(),
+        bytes: files.iter().map(|file| file.size).sum(),
+        input: digest_of_input(&files),
         maps: maps as u32,
         pages: pages.len() as u32,
         parameters: parameters.clone(),
@@ -306,7 +368,7 @@ async fn write_new_job(
     pages: &[InputPage],
     paths: &JobPaths,
 ) -> Result<Option<u64>, Error> {
-    paths.create_work_folder()?;
+    paths.create_work_folder(&pages.concat())?;
 
     // Check the output folder again, because another job may have taken it at the same time.
     job.check_output_folder(&paths.out)?;

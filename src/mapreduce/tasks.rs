@@ -179,6 +179,11 @@ impl PhaseTaskTable {
         self.known.iter().map(attempt).collect()
     }
 
+    /// Returns the digest of each task's result.
+    pub(super) fn digests(&self) -> Vec<String> {
+        self.known.iter().map(|known| known.task.digest.clone()).collect()
+    }
+
     /// Counts the tasks in each state, and their reassignments.
     pub(super) fn counts_by_state(&self) -> Tally {
         let mut tally = Tally { all: self.known.len() as u32, ..Tally::default() };

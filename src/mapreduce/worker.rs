@@ -24,6 +24,7 @@
 //! is safe, because every write names the version in the view. If the key has changed, the write fails, and the worker
 //! reads the key again.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,8 +35,9 @@ use tokio::task::JoinSet;
 
 use super::attempt::{TaskAttempt, TaskAttemptFailure, TaskAttemptLimits};
 use super::control::TaskAttemptControl;
+use super::digest::{ProgramFiles, changed_executable, digest_of_list};
 use super::error::Error;
-use super::input::{InputFile, InputSplit, all_input_splits};
+use super::input::{InputFile, InputSplit, all_input_splits, check_input_files};
 use super::layout::{JobPaths, attempt_in_file_name, sync_folder};
 use super::program::Program;
 use super::record::{
@@ -96,7 +98,7 @@ pub(super) struct MapReduceWorker {
     /// The attempts that are running in this process.
     local_attempts: Vec<LocalTaskAttempt>,
     /// The threads of the running attempts. Each returns its attempt's number and outcome.
-    threads: JoinSet<(u64, Result<(), TaskAttemptFailure>)>,
+    threads: JoinSet<(u64, Result<String, TaskAttemptFailure>)>,
     /// The number of claims that this worker has tried to make, which gives each claim a unique name.
     claims_tried: u64,
 }
@@ -139,6 +141,7 @@ impl MapReduceWorker {
 
         // Every worker derives the same map tasks from the stored list of input files.
         let files = read_input_files(&store, name, &record).await?;
+        paths.check_input_list(&files)?;
         let parts: Vec<InputSplit> = all_input_splits(&files, record.parameters.split).collect();
         if parts.len() != record.maps as usize {
             return Err(Error::Damaged(format!(
@@ -455,7 +458,7 @@ impl MapReduceWorker {
     async fn record_attempt_result(
         &mut self,
         number: u64,
-        result: Result<(), TaskAttemptFailure>,
+        result: Result<String, TaskAttemptFailure>,
     ) -> Result<(), Error> {
         let position = self.local_attempts.iter().position(|local| local.number == number);
         let Some(position) = position else { return Ok(()) };
@@ -464,8 +467,8 @@ impl MapReduceWorker {
         let claim = local.claim.clone();
 
         let recorded = match result {
-            Ok(()) => {
-                let is_committed = self.commit_attempt(id, number, &claim).await?;
+            Ok(digest) => {
+                let is_committed = self.commit_attempt(id, number, &claim, &digest).await?;
                 self.rename_or_remove_files(id, number, is_committed).await
             }
             Err(TaskAttemptFailure::Program(error_output)) => {
@@ -484,11 +487,18 @@ impl MapReduceWorker {
 
     /// Marks the task `id` as done by the attempt `number`, even if another worker has taken the task over. Returns
     /// `false` if another attempt was committed first, or if the job is no longer running.
-    async fn commit_attempt(&mut self, id: TaskId, number: u64, claim: &str) -> Result<bool, Error> {
+    async fn commit_attempt(
+        &mut self,
+        id: TaskId,
+        number: u64,
+        claim: &str,
+        digest: &str,
+    ) -> Result<bool, Error> {
         let state = TaskState::Done { by: claim.into(), attempt: number };
         let as_done = |task: &TaskRecord| TaskRecord {
             state: state.clone(),
             error_output: String::new(),
+            digest: digest.into(),
             ..task.clone()
         };
         self.update_task(id, as_done).await
@@ -628,24 +638,38 @@ impl MapReduceWorker {
         self.set_final_job_state(JobState::Failed { reason, error_output }).await
     }
 
-    /// Once all tasks are done, renames the results to their final names and marks the job as done.
+    /// Once all tasks are done, renames the results to their final names and marks the job as done. Marks it as failed
+    /// instead if one of its files has changed.
     async fn finish_job(&mut self) -> Result<(), Error> {
-        // A worker may have crashed after it committed a reduce task and before it renamed the result.
-        let paths = self.paths.clone();
-        let reduces = self.reduces.committed_attempts();
-        run_blocking(move || {
-            for (number, attempt) in (0..).zip(reduces) {
+        let (paths, parts) = (self.paths.clone(), self.parts.clone());
+        let programs = self.record.parameters.programs.clone();
+        let (attempts, digests) = (self.reduces.committed_attempts(), self.reduces.digests());
+        let results = digest_of_list(&digests);
+
+        let finished = run_blocking(move || {
+            // A worker may have crashed after it committed a reduce task and before it renamed the result.
+            for (number, attempt) in (0..).zip(attempts) {
                 // The number of reducers matters only for a map task, so 0 is passed.
-                paths.rename_committed_files(TaskId { kind: TaskKind::Reduce, number }, attempt, 0)?;
+                match paths.rename_committed_files(TaskId { kind: TaskKind::Reduce, number }, attempt, 0) {
+                    Err(Error::File { source, .. }) if source.kind() == ErrorKind::NotFound => {}
+                    renamed => renamed?,
+                }
             }
+            check_files_at_end(&paths, &parts, &programs, &digests)?;
             sync_folder(&paths.out)
-        })
-        .await?;
+        });
+        match finished.await {
+            Err(Error::Refused(error_output)) => {
+                let reason = "a file has changed".into();
+                return self.set_final_job_state(JobState::Failed { reason, error_output }).await;
+            }
+            finished => finished?,
+        }
 
         // The task keys are about to be deleted, so the job's record keeps their statistics.
         let failed = self.maps.failure_count() + self.reduces.failure_count();
         let given_again = [&self.maps, &self.reduces].map(|tasks| tasks.counts_by_state().given_again);
-        self.set_final_job_state(JobState::Done { failed, given_again }).await
+        self.set_final_job_state(JobState::Done { failed, given_again, results }).await
     }
 
     /// Tries to change the job's state from running to `state`, and then reads the job's record again. Another worker
@@ -695,6 +719,30 @@ impl MapReduceWorker {
     }
 }
 
+/// Fails with `Error::Refused` if an input file, an executable of the `programs` or a result has changed. `digests` are
+/// those with which the results were written.
+fn check_files_at_end(
+    paths: &JobPaths,
+    parts: &[InputSplit],
+    programs: &[ProgramFiles],
+    digests: &[String],
+) -> Result<(), Error> {
+    let refuse = |change: String| Error::Refused(paths.with_remedy(&change));
+    check_input_files(parts, &paths.dir).map_err(|error| match error {
+        Error::Refused(change) => refuse(change),
+        error => error,
+    })?;
+    if let Some(name) = programs.iter().find_map(|files| changed_executable(files, &paths.dir)) {
+        return Err(refuse(format!("{name} has changed since the job began")));
+    }
+
+    let found = paths.result_digests(digests.len() as u32)?;
+    match found.iter().zip(digests).position(|(found, written)| found != written) {
+        Some(reduce) => Err(refuse(format!("{} has changed", paths.result_file(reduce as u32).display()))),
+        None => Ok(()),
+    }
+}
+
 /// Reads a job's list of input files, which is stored in pages of one key each.
 async fn read_input_files(
     store: &RetryingClient,
@@ -727,7 +775,7 @@ pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record
 }
 
 /// Runs file I/O on a blocking thread, to keep the runtime's few threads free.
-async fn run_blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let ended = spawn_blocking(work).await;

@@ -211,7 +211,7 @@ const COMMANDS_BEYOND_APP: &[(RequiredRight, &str)] = &[
         "mapreduce run --map cat --reduce cat --out JOB --job JOB --servers SERVERS steps.jsonl",
     ),
     // The job is done, so a worker only reads.
-    (RequiredRight::Read, "mapreduce work --job job-identity-1"),
+    (RequiredRight::Read, "mapreduce work --job job-identity-1 --map cat --reduce cat"),
     (RequiredRight::Operator, "backup --out map.backup"),
     (RequiredRight::Operator, "member remove 9"),
     (RequiredRight::Operator, "member allow 9"),

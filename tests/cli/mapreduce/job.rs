@@ -129,6 +129,7 @@ impl TestJob {
     pub(crate) fn spawn_worker(&self, server: &str) -> RunningProcess {
         let mut work =
             raftmap_command_in(self.dir.path(), &["mapreduce", "work", "--json", "--job", self.name]);
+        work.args(["--map", &self.map, "--reduce", &self.reduce]);
         RunningProcess::start(work.args(["--workers", "1", "--servers", server]))
     }
 

@@ -117,7 +117,7 @@ fn a_changed_input_file_stops_the_job_until_the_file_is_restored() {
 
 /// However the folder is typed, and though `*` names it, too, from the second time on.
 #[test]
-fn rerunning_a_finished_job_finds_its_result_and_reports_changed_inputs() {
+fn rerunning_a_finished_job_finds_its_result_and_refuses_changed_inputs() {
     let mut job = TestJob::new("found", "cat", "uniq -c");
     assert_fails_with(&run_to_end(job.command_with_output(".")), 2, &["add --job NAME"]);
     assert_eq!(run_to_end(job.command()).code, Some(0));
@@ -132,8 +132,7 @@ fn rerunning_a_finished_job_finds_its_result_and_reports_changed_inputs() {
         );
     }
     fs::write(job.dir.path().join("pg-4.txt"), "another one").unwrap();
-    let ended = run_to_end(job.command());
-    assert!(ended.code == Some(0) && ended.stdout_text().contains(r#""changed":true"#), "{ended:?}");
+    assert_fails_with(&run_to_end(job.command()), 2, &["input files have changed", "to start over, remove"]);
 }
 
 /// The other workers have the program, and take over its tasks.

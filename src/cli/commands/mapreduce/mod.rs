@@ -36,15 +36,17 @@ const MAPREDUCE_RUN_HELP: &str = "\
 The map command gets a file on standard input and its name in RAFTMAP_FILE, and prints lines `key<TAB>value`. The reduce command \
 runs once per output file: it reads such lines, sorted by key and then by value, and its output becomes OUT/mr-out-X. A line \
 without a tab is a key with an empty value. A failing command gets three attempts in all. Only the standard error of the last \
-attempt is shown.
+attempt is shown. A command also fails if a command before one of its `|` fails, unless the next one had stopped reading, as \
+`head` does, or it is a `grep` that matched nothing.
 
 A text file larger than --split is split at line ends: the command then gets part RAFTMAP_PART (from 1) of RAFTMAP_PARTS. \
 Compressed files, UTF-16 and anything else that is not plain text are never split.
 
 To resume a job after any interruption, run the same command line again. The map or reduce command may be changed as long as it \
-has not completed a task.
+has not completed a task. A failed job starts over if a script that had completed tasks is changed.
 
-Exit codes: 0 all output files are written; 1 a command failed three times; 2 invalid arguments; 4 the job was stopped, or a \
+Exit codes: 0 all output files are written; 1 a command failed three times, or a file changed during the job; 2 invalid \
+arguments, or the job is done and a file has changed since; 4 the job was stopped, or a \
 file cannot be read or written: run it again to resume; 5 another process is using OUT, or OUT is damaged.
 
 A file with a NUL byte in its first 64 KiB is one task. Keys and values are bytes. A key goes to output file (fnv1a32(key) & \
@@ -53,8 +55,7 @@ standard output is closed, so its background processes must not keep that open.
 
 Retries prefer other workers, since a program may be missing on only one machine. If `run` gets SIGKILL, its commands keep \
 running until they next read or print. On Ctrl-C it releases its tasks. All workers exit when the job is done. \
-If the job is already done, `run` says so, and reports \
-whether the total input size has changed since.
+If the job is already done, `run` says so, provided that its input, its output and the files that its commands name are unchanged.
 
 Without servers, `work` and `status` use this machine's `raftmap serve` node, and `run` starts its own node in \
 OUT/.raftmap/node, which stays to record completion. If that process crashes, the job waits until you run it again.
@@ -140,18 +141,21 @@ pub(crate) struct MapReduceRunArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The job's files and folders must have the same paths on this machine.\n\
-                        Example: raftmap mapreduce work --job results --servers 10.0.0.1:7001 --identity secrets/app")]
+#[command(
+    after_help = "The job's files and folders must have the same paths on this machine. Start the worker in the \
+                        directory in which `run` was started.\n\
+                        Example: raftmap mapreduce work --job results --map ./map.py --reduce ./reduce.py --servers 10.0.0.1:7001 --identity secrets/app"
+)]
 pub(crate) struct MapReduceWorkArgs {
     /// The job's name
     #[arg(long, value_name = "NAME")]
     job: String,
-    /// Work only if the job has this map command. Without it, any client that can write to the map chooses what runs here
-    #[arg(long, value_name = "COMMAND", requires = "reduce")]
-    map: Option<String>,
-    /// Work only if the job has this reduce command
-    #[arg(long, value_name = "COMMAND", requires = "map")]
-    reduce: Option<String>,
+    /// The job's map command. A worker runs no command but those that it is given
+    #[arg(long, value_name = "COMMAND")]
+    map: String,
+    /// The job's reduce command
+    #[arg(long, value_name = "COMMAND")]
+    reduce: String,
     #[command(flatten)]
     resources: WorkerResourceArgs,
     #[command(flatten)]
@@ -209,13 +213,7 @@ pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> Cli
         MapReduceSubcommand::Work(args) => {
             let clerk = args.cluster.connect()?;
             let (workers, updates) = args.resources.workers();
-
-            // Without `--map` and `--reduce`, run whichever commands the job has recorded in the map.
-            let program = match args.map.zip(args.reduce) {
-                Some((map, reduce)) => Program::commands(map, reduce),
-                None => mapreduce::commands_of(&clerk, &args.job).await.map_err(to_failure)?,
-            };
-
+            let program = Program::commands(args.map, args.reduce);
             let work = mapreduce::join(&clerk, &args.job, program, &workers);
             run_with_progress(updates, &workers, style, work).await
         }

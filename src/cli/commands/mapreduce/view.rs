@@ -8,7 +8,6 @@
 //!   and how often a task was reassigned to another worker (`given_again`).
 //! - `hands`: the running tasks, each with the worker that runs it (`by`).
 //! - `before`: whether the job was already done when this command started.
-//! - `changed`: whether the size of the input has changed since the job ran.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -70,15 +69,8 @@ pub(super) fn summary_text(progress: &Progress, took: Duration) -> String {
         all => format!("{}/mr-out-0 … mr-out-{}", progress.out, all - 1),
     };
 
-    // An earlier run has finished the job. If the input has changed since, say how to run the job from scratch.
     if progress.before {
-        let done = format!("the job `{}` is done already: {results}", progress.name);
-        return match progress.changed {
-            false => done,
-            true => {
-                format!("{done}\nthe files have changed since, and the results have not: {}", progress.anew())
-            }
-        };
+        return format!("the job `{}` is done already: {results}", progress.name);
     }
 
     format!("{results}\n{} in {:.1} s", progress_text(progress), took.as_secs_f64())

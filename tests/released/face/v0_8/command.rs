@@ -132,7 +132,7 @@ const CLUSTER_CALLS: &[ExpectedCall] = &[
         0,
         JOB_FIELDS,
     ),
-    ("mapreduce work --job count", 0, JOB_FIELDS),
+    ("mapreduce work --job count --map=cat;echo\t$RAFTMAP_FILE --reduce uniq", 0, JOB_FIELDS),
     (
         "mapreduce status --job count",
         0,
@@ -161,7 +161,7 @@ const IMPORT_CALLS: &[ExpectedCall] = &[
     ("import --format etcd etcd.json", 2, "error$ exit_code=2"),
     ("import --format etcd --lossy etcd.json", 0, "put=1"),
     ("import --format consul --lossy consul.json", 0, "put=1"),
-    ("import --max-advance 1 ahead.jsonl", 0, "put=1 log_behind#"),
+    ("import --max-advance 0 ahead.jsonl", 0, "put=1 log_behind#"),
     ("get KEY", 0, "value=gzip"),
     (
         "scan i/",
