@@ -30,7 +30,8 @@ pub fn skips_without_tmpfs(path: &str) -> bool {
 
 /// Returns `true` if this process is not root's, and then reports the calling test as skipped. The test must return.
 pub fn skips_without_root() -> bool {
-    let is_skipped = !rustix::process::geteuid().is_root();
+    let user = std::process::Command::new("id").arg("-u").output().expect("`id` runs");
+    let is_skipped = user.stdout.trim_ascii() != b"0";
     if is_skipped {
         report_skipped(std::thread::current().name().unwrap_or("a test"), "root");
     }
