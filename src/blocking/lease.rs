@@ -126,7 +126,7 @@ impl Lock {
         /// every earlier holder of this lock.
         direct fn token() -> u64;
         /// Returns a condition for a transaction, which is met only if the lock is still held when the transaction is
-        /// applied. Any handle of the lock's `Map` can commit it, under any prefix.
+        /// applied. Any handle of the lock's map can commit it, under any prefix. In another map it is never met.
         direct fn held() -> Condition;
         /// Returns whether the lock can still be relied on. Sends no request, so the answer is no safety guarantee.
         direct fn is_held() -> bool;

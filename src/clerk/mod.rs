@@ -66,6 +66,7 @@ pub(crate) mod clock;
 mod close;
 pub(crate) mod deadline;
 pub(super) mod error;
+mod internal;
 pub mod machine;
 mod readiness;
 mod restarts;
@@ -194,6 +195,8 @@ pub struct Clerk {
     reads: Reads,
     /// The prefix of all keys of this handle.
     prefix: Bytes,
+    /// Whether the library has made this handle for itself, so that it may write internal keys.
+    is_internal: bool,
     /// The cluster to which this handle is bound, identified by the number of times that the client had changed cluster
     /// before. The handle's calls fail once the client has left that cluster. If `None`, the handle follows the client.
     bound_cluster: Option<u64>,
@@ -236,6 +239,7 @@ impl Clerk {
             resolves_for: Duration::ZERO,
             reads: Reads::Newest,
             prefix: Bytes::new(),
+            is_internal: false,
             bound_cluster: None,
             is_private: false,
             is_shared: false,

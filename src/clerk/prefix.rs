@@ -15,7 +15,7 @@ impl Clerk {
     /// Returns a handle to the same client that prepends `prefix` to all keys, including the keys of transactions,
     /// mirrors and locks. Keys are returned without the prefix.
     ///
-    /// The condition [`Lock::held`](crate::Lock::held) of a lock of this client keeps the prefix of its lease.
+    /// The condition [`Lock::held`](crate::Lock::held) keeps the prefix of its lease.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -15,6 +15,7 @@
 use raftmap_storage::types::Position;
 
 use super::command::{ApplyOutcome, Proposal, Request};
+use super::internal::key_for_rights;
 use super::machine::StateMachine;
 use super::operation::WriteOperation;
 use super::store::pairs::PairStore;
@@ -26,31 +27,27 @@ const IMPOSSIBLE_KEY_VERSION: u64 = u64::MAX;
 /// at most this length, so the shortened key needs the same rights as the whole key.
 const WRITE_CANCELLATION_KEY_BYTES_MAX: usize = 256;
 
+/// Returns the part of `key` that a cancellation repeats.
+fn shortened(key: &[u8]) -> &[u8] {
+    let excess = key_for_rights(key).len().saturating_sub(WRITE_CANCELLATION_KEY_BYTES_MAX);
+    &key[..key.len() - excess]
+}
+
 impl Transaction {
     /// Returns the cancellation for a write of `key`. Any client that may write the key may also send the cancellation.
     pub(crate) fn cancellation_of(key: &[u8]) -> Self {
-        let shortened_key = key.get(..WRITE_CANCELLATION_KEY_BYTES_MAX).unwrap_or(key);
-        Self::new().when(Condition::at(shortened_key, IMPOSSIBLE_KEY_VERSION))
+        Self::new().when(Condition::at(shortened(key), IMPOSSIBLE_KEY_VERSION))
     }
 
     /// Returns whether this transaction has the form of a cancellation.
     pub(crate) fn cancels_in_doubt_write(&self) -> bool {
         let ([Condition::At { key, version }], []) = self.parts() else { return false };
-        *version == IMPOSSIBLE_KEY_VERSION && key.len() <= WRITE_CANCELLATION_KEY_BYTES_MAX
+        *version == IMPOSSIBLE_KEY_VERSION && key.len() == shortened(key).len()
     }
 
     /// Returns the key of the first step, or the start of its range. Returns `None` if there are no steps.
     pub(crate) fn first_written_key(&self) -> Option<&[u8]> {
-        Some(match self.steps.first()? {
-            TransactionWriteStep::Put { key, .. }
-            | TransactionWriteStep::Append { key, .. }
-            | TransactionWriteStep::Delete { key }
-            | TransactionWriteStep::Add { key, .. }
-            | TransactionWriteStep::Touch { key, .. }
-            | TransactionWriteStep::Replace { key, .. }
-            | TransactionWriteStep::Insert { prefix: key, .. } => key,
-            TransactionWriteStep::Clear { keys } => keys.start_key(),
-        })
+        self.steps.first().map(TransactionWriteStep::key)
     }
 }
 

@@ -446,12 +446,20 @@ impl StateMachine {
         VisitedState(&self.pairs)
     }
 
-    /// Returns the next page of `scan`.
+    /// Returns the next page of `scan`, which has internal keys only if its range begins among them.
     ///
     /// # Errors
     /// A table cannot be read.
     pub fn scan(&self, scan: &Scan) -> ReadResult<Page> {
         self.pairs.scan(scan)
+    }
+
+    /// Returns the next page of `scan`, with any internal keys that lie in its range.
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn scan_with_internal(&self, scan: &Scan) -> ReadResult<Page> {
+        self.pairs.scan_stored(scan)
     }
 
     /// Returns the earliest log time at which a [`Request::Tick`] may remove a key, or `None` if no key has a TTL. If
@@ -493,8 +501,13 @@ impl StateMachine {
         self.pairs.ttls.key_bytes
     }
 
-    /// Returns the number of keys.
+    /// Returns the number of keys, without the internal keys.
     pub fn len(&self) -> usize {
+        self.pairs.length.saturating_sub(self.pairs.internal_length)
+    }
+
+    /// Returns the number of keys, with the internal keys.
+    pub fn len_with_internal(&self) -> usize {
         self.pairs.length
     }
 

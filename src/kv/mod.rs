@@ -12,7 +12,8 @@
 //! 4. Otherwise the write changes the pairs (`store`). Each stored key gets the entry's index as its *version*.
 //!
 //! Reads do not pass through the log (`query`). The whole state can be serialized, so that the log can be compacted
-//! (`snapshot`). A map that outgrows memory keeps its older pairs in the tables of an LSM tree (`layers`).
+//! (`snapshot`). A map that outgrows memory keeps its older pairs in the tables of an LSM tree (`layers`). Locks and
+//! the library's other own keys lie where the user's ranges do not reach (`internal`).
 //!
 //! # Determinism
 //!
@@ -29,9 +30,11 @@ mod cancellation;
 mod command;
 mod command_ref;
 mod encoded;
+mod internal;
 mod layers;
 mod leftovers;
 mod limits;
+mod lock_queues;
 mod machine;
 mod operation;
 mod overlay;
@@ -55,9 +58,12 @@ pub use self::command::{
     SessionOwner, Write, WriteFingerprint,
 };
 pub(crate) use self::command_ref::{CommandRef, MapCommandKind};
+pub(crate) use self::internal::key_for_rights;
+pub use self::internal::{INTERNAL_PREFIX, InternalSpace, is_internal};
 pub use self::layers::{FlushKind, FrozenTree, ReadResult, ResidentCopy};
 pub use self::leftovers::LeasedKeyExpiry;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, SESSION_WINDOW_MIN, VALUE_BYTES_MAX};
+pub(crate) use self::lock_queues::{contender_value, split_contender_value};
 pub use self::machine::{ApplyError, StateMachine};
 pub(crate) use self::operation::{WriteOperation, WriteRef};
 pub use self::prefix::PrefixableKeys;

@@ -143,6 +143,9 @@ impl PairStore {
         if let Some((condition, current)) = self.first_unmet_condition(&transaction.conditions)? {
             return Ok(Ok(Transacted::Unmet { condition, current }));
         }
+        if let Some(current) = self.contenders_in_the_way(transaction)? {
+            return Ok(Ok(Transacted::Unmet { condition: 0, current }));
+        }
 
         // Run the steps without changing the map.
         let mut overlay = TransactionOverlay::new(self, version, now, limits);
@@ -292,7 +295,7 @@ impl<'a> TransactionOverlay<'a> {
         })?;
         let changed = self.changed.range(Bytes::copy_from_slice(keys.start_key())..);
         let changed_keys = changed.map(|(key, _)| key.clone()).take_while(|key| keys.is_before_end(key));
-        candidates.extend(changed_keys.take(remaining + 1));
+        candidates.extend(changed_keys.filter(|key| keys.reaches(key)).take(remaining + 1));
 
         if candidates.len() > remaining {
             return Err(AbortReason::TooMany.into());

@@ -79,11 +79,18 @@ impl PairStore {
         // Test the conditions. The last one may be a *lease mark*, which is always met. It says that a client keeps
         // renewing the TTLs that this transaction sets, as for a lock.
         let mut has_lease_mark = false;
+        let mut wants_permit = false;
         for (position, condition) in transaction.conditions().enumerate() {
             if let Some(current) = self.check_condition(&condition)? {
                 return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
             has_lease_mark = condition.is_lease_mark();
+            wants_permit |= condition.wanted_permit().is_some();
+        }
+
+        // Only the overlay looks at the whole queue of a lock.
+        if wants_permit {
+            return Ok(None);
         }
 
         // A single clear.

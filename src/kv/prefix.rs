@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::PartsOwner;
 use super::command::Command;
+use super::internal::{InternalSpace, is_internal};
 use super::query::read_snapshot::{ReadSnapshotRequest, ReadSnapshotSelection};
 use super::query::scan::{Keys, Scan};
 use super::query::select::{ConditionalSelect, SelectTarget};
@@ -80,6 +81,8 @@ impl PrefixableKeys for Command {
 impl PrefixableKeys for Condition {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
+            // The condition of a held lock has its whole key already.
+            Self::At { key, .. } if InternalSpace::HeldLocks.name_in(key).is_some() => {}
             Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => {
                 key.prepend_prefix(prefix)
             }
@@ -147,6 +150,22 @@ impl Transaction {
         self.conditions.append(&mut parts.conditions);
         self.steps.append(&mut parts.steps);
         self
+    }
+
+    /// Appends the conditions and steps of `parts` with their keys in `space`, under `prefix`.
+    #[cfg(feature = "json")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_internal_parts(mut self, space: InternalSpace, prefix: &[u8], parts: Self) -> Self {
+        let positions = (self.steps.len()..).take(parts.steps.len());
+        self.absolute.get_or_insert_default().internal_steps.extend(positions);
+        self.with_absolute_parts(&space.key(prefix), parts)
+    }
+
+    /// Returns whether a step that the user has made writes to the internal key space.
+    pub(crate) fn writes_reserved_key(&self) -> bool {
+        let is_allowed = |at| self.absolute.as_ref().is_some_and(|parts| parts.internal_steps.contains(&at));
+        self.steps.iter().enumerate().any(|(at, step)| is_internal(step.key()) && !is_allowed(at))
     }
 }
 

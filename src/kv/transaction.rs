@@ -88,6 +88,8 @@ pub struct Transaction {
 pub(super) struct AbsoluteParts {
     pub(super) conditions: Vec<usize>,
     pub(super) steps: Vec<usize>,
+    /// Those of `steps` that the library has made for the internal key space.
+    pub(super) internal_steps: Vec<usize>,
     /// The clients for whose map the parts were made, each once.
     pub(super) owners: Vec<PartsOwner>,
 }
@@ -386,6 +388,20 @@ impl TransactionWriteStep {
                 limits.check_value(value.len() as u64)
             }
             Self::Clear { .. } => Ok(()),
+        }
+    }
+
+    /// Returns the step's key, the prefix of its new key, or the start of its range.
+    pub(super) fn key(&self) -> &[u8] {
+        match self {
+            Self::Put { key, .. }
+            | Self::Append { key, .. }
+            | Self::Delete { key }
+            | Self::Add { key, .. }
+            | Self::Touch { key, .. }
+            | Self::Replace { key, .. }
+            | Self::Insert { prefix: key, .. } => key,
+            Self::Clear { keys } => keys.start_key(),
         }
     }
 

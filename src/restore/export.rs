@@ -12,7 +12,7 @@ use raftmap_storage::table::TableRecord;
 
 use super::snapshot::{SourceReadOptions, table_read_error};
 use super::{Found, RestoreError};
-use crate::kv::{Limits, Pair, Scan};
+use crate::kv::{Limits, Pair, Scan, is_internal};
 use crate::progress::{Progress, ProgressReporter};
 
 /// One item of an export: a pair, or keys that damage has made uncertain.
@@ -52,10 +52,12 @@ impl<'a> ExportedItem<'a> {
         Self::LostKeys { from, below: has_end.then_some(below) }
     }
 
-    /// Returns whether the item covers any key that starts with `prefix`.
+    /// Returns whether the item covers any key that starts with `prefix`. Only an internal prefix has internal keys.
     pub(super) fn may_have_prefix(self, prefix: &[u8]) -> bool {
         match self {
-            Self::Pair { key, .. } | Self::LostKey(key) => key.starts_with(prefix),
+            Self::Pair { key, .. } | Self::LostKey(key) => {
+                key.starts_with(prefix) && is_internal(key) == is_internal(prefix)
+            }
             Self::LostKeys { from, below } => {
                 below.is_none_or(|below| prefix < below) && (from <= prefix || from.starts_with(prefix))
             }

@@ -51,6 +51,9 @@ pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The target size in bytes of a part of an image. A part ends with the record that reaches this size.
 pub const BACKUP_IMAGE_PART_BYTES: usize = 1 << 20;
 
+/// The name in [`Metrics`] of the cluster version below which the node's log can no longer fall.
+pub const SETTLED_CLUSTER_VERSION_COUNTER: &str = "raft_settled_cluster_version";
+
 /// The estimated size in bytes of a request or a response without its keys and values.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 

@@ -100,7 +100,7 @@ impl LentMap {
 
         Ok(match query {
             Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
-            Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.scan(scan)? }),
+            Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.serve_scan(scan)? }),
             Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
                 // Only a query for TTLs needs the present time.

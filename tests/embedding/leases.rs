@@ -5,10 +5,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
+use raftmap::kv::InternalSpace;
 use raftmap::{Condition, Error, Keys, Node, Transaction};
 use support::{eventually, eventually_blocking, pause};
 
 use crate::handles::HOUR;
+use crate::internal_keys::contenders;
 
 #[test]
 fn a_zero_timeout_still_acquires_a_free_lock_and_observes_a_new_holder() {
@@ -66,7 +68,7 @@ async fn a_lease_call_that_is_cancelled_at_any_point_leaves_no_key() {
             pause(Duration::from_millis(20)).await;
             map.delete("a write behind those of the call").await.unwrap();
             eventually(&format!("no key of {name} after {polls} polls"), async || {
-                map.len().await.unwrap() == 0
+                map.len().await.unwrap() + contenders(&map).await == 0
             })
             .await;
             if has_ended {
@@ -142,6 +144,11 @@ fn a_claim_survives_a_change_of_its_value() {
     assert!(matches!(lease.lock("job").unwrap().set_value("here"), Err(Error::Protocol(_))));
 }
 
+/// Deletes the keys of all locks of `map`, which no call of a user can.
+fn delete_locks(map: &Map) {
+    map.block_on(map.clerk().internal(InternalSpace::Locks).delete_all(Keys::all())).unwrap();
+}
+
 #[test]
 fn a_lock_whose_key_is_deleted_is_no_longer_held_long_before_its_renewal() {
     let map = Map::temporary().unwrap();
@@ -152,6 +159,7 @@ fn a_lock_whose_key_is_deleted_is_no_longer_held_long_before_its_renewal() {
     let kept = map.lease(HOUR).unwrap().lock("other").unwrap();
 
     map.delete_all(Keys::prefix("app/")).unwrap();
+    delete_locks(&map.within("app/"));
     for lock in &locks {
         eventually_blocking("the loss", || !lock.is_held() && lock.valid_for().is_zero());
     }
@@ -201,7 +209,7 @@ fn the_condition_of_a_lock_is_met_under_every_prefix_until_the_lock_is_lost() {
         let of_another_key = Transaction::new().when(Condition::at("out", lock.token()));
         assert!(matches!(map.within("b/").apply(of_another_key), Err(Error::Unmet { .. })));
 
-        map.delete_all(Keys::all()).unwrap();
+        delete_locks(&map);
         for written in guarded_writes() {
             assert!(matches!(written, Err(Error::Unmet { condition: 1, .. })), "{written:?}");
         }
@@ -221,10 +229,10 @@ async fn a_waiter_finds_the_holder_behind_many_other_keys_and_the_permits_go_in_
     let _second = lease.permit("job", 2).await.unwrap();
 
     let mut waiters = Vec::new();
-    for joined in 43..=45 {
+    for joined in 3..=5 {
         let lease = lease.clone();
         waiters.push(tokio::spawn(async move { lease.permit("job", 2).await.unwrap() }));
-        eventually("the waiter has joined", async || map.len().await.unwrap() == joined).await;
+        eventually("the waiter has joined", async || contenders(&map).await == joined).await;
     }
 
     let mut holder = first;

@@ -27,6 +27,7 @@ mod durations;
 mod forks;
 mod growing;
 mod handles;
+mod internal_keys;
 mod json;
 mod large;
 mod large_crashes;

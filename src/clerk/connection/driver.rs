@@ -61,7 +61,6 @@ use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, Serve
 use super::shelf::{LentMapReader, Loan};
 use super::shortcuts::ShortcutCell;
 use crate::clerk::NodeFailure;
-use crate::clerk::lease::conditions::LockKeys;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
     CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, UnsentRequestReason,
@@ -111,8 +110,6 @@ pub(in crate::clerk) struct ClientCore {
     /// The replica of a private map: the part of the node that serves requests. A blocking caller may run it on its own
     /// thread.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn CallerThreadReplica>>,
-    /// The keys of this client's locks, by which it recognizes their conditions.
-    pub(in crate::clerk) lock_keys: LockKeys,
 }
 
 /// The state behind the client's lock: the state machine, with its callers and connections.
@@ -134,6 +131,8 @@ pub(in crate::clerk) struct ClientDriverState {
     /// The cached size limits of the cluster, with the client's count of cluster changes when they were fetched. A
     /// cluster's limits never change.
     pub(in crate::clerk) limits: Option<(u64, Limits)>,
+    /// The cluster that is known to have the internal key space, by the client's count of cluster changes.
+    pub(in crate::clerk) internal_space_in: Option<u64>,
     /// The requests that have not been passed to a connection yet, in order.
     unsent: SmallVec<[PendingSend; 1]>,
     /// Whether a thread is passing requests to the connections. That thread also takes the requests that are added
@@ -174,7 +173,6 @@ impl ClientCore {
             shortcuts: ShortcutCell::default(),
             node_failure: OnceLock::new(),
             replica: OnceLock::new(),
-            lock_keys: LockKeys::default(),
         });
 
         tokio::spawn(boxed(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&core)), timer)));
@@ -507,6 +505,7 @@ impl ClientDriverState {
             timer_at: None,
             flushers: BatchFlushTasks::default(),
             limits: None,
+            internal_space_in: None,
             unsent: SmallVec::new(),
             is_sending: false,
             has_runtime_ended: false,

@@ -1,102 +1,71 @@
-//! Lets the condition of a held lock be committed under any prefix.
+//! The condition of a held lock, which is met only in the lock's own map, and under any prefix.
 //!
-//! `Lock::held` returns a plain [`Condition::At`], whose key lacks the prefix of the lock's lease. A handle with another
-//! prefix would prepend its own, and so test a key that does not exist. The client therefore lists its locks by their
-//! versions, and gives a lock's condition the prefix of that lock.
-//!
-//! For example, a lease under `a/` has claimed `shard` at version 7, and a handle under `b/` commits the condition that
-//! `shard` is at version 7. The client sends it for `a/shard`. The condition cannot have been meant for `b/shard`: a
-//! version is the log index of a write, and the write at index 7 has stored only the lock's key.
-
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+//! `Lock::held` returns a [`Condition::At`] whose key is in [`InternalSpace::HeldLocks`], and consists of the map's
+//! identity and the whole key of the lock. No handle prepends its prefix to such a key. The client that commits the
+//! condition *resolves* it: in the same map it tests the lock's key, and in any other it sends a condition that is never met.
 
 use bytes::Bytes;
 
 use super::queue::LeasedKey;
 use crate::clerk::Clerk;
-use crate::kv::{Condition, PrefixableKeys, Transaction};
+use crate::clerk::error::Result;
+use crate::kv::{Condition, InternalSpace, Transaction};
 
-/// The client's count of cluster changes when a lock was acquired, and the version of the lock's key.
-type LockId = (u64, u64);
+/// Tells a map from all others, and from the same map after a restore. All zeros if the servers have no cluster id.
+pub(super) type MapIdentity = [u8; 16];
 
-/// The keys of all `Lock` values of one client.
-#[derive(Debug, Default)]
-pub(in crate::clerk) struct LockKeys(Mutex<BTreeMap<LockId, LockKey>>);
+/// A version that no key ever has.
+const NEVER_MET: u64 = u64::MAX;
 
-/// The two parts of a lock's key in the map.
-#[derive(Debug)]
-struct LockKey {
-    /// The prefix of the lock's lease.
-    prefix: Bytes,
-    /// The key that the lock's condition has.
-    key: Bytes,
-}
-
-impl LockKeys {
-    /// Locks the list. A forked child must not call this, because a thread of its parent may have held the mutex.
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<LockId, LockKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+impl LeasedKey {
+    /// Returns the condition that this key is held in the map `identity`. With `None`, the condition is never met.
+    pub(super) fn condition_in(&self, identity: Option<MapIdentity>) -> Condition {
+        let key = InternalSpace::HeldLocks.key(&[&identity.unwrap_or_default()[..], &self.key].concat());
+        Condition::At { key, version: if identity.is_some() { self.version } else { NEVER_MET } }
     }
 }
 
-/// Keeps a lock in the [`LockKeys`] of its client until it is dropped.
-#[derive(Debug)]
-pub(super) struct ListedLock {
-    clerk: Clerk,
-    id: LockId,
-}
-
-impl ListedLock {
-    /// Lists the lock whose key is `entry`. `clerk` has the lease's prefix, and is bound to the key's cluster.
-    pub(super) fn new(clerk: &Clerk, entry: &LeasedKey) -> Self {
-        let id = (clerk.cluster_changes(), entry.version);
-        let key = LockKey { prefix: clerk.prefix.clone(), key: entry.key.clone() };
-        clerk.shared.lock_keys.lock().insert(id, key);
-        Self { clerk: clerk.clone(), id }
-    }
-}
-
-impl Drop for ListedLock {
-    fn drop(&mut self) {
-        if !self.clerk.is_forked() {
-            self.clerk.shared.lock_keys.lock().remove(&self.id);
-        }
+impl Condition {
+    /// Returns the map, the key and the version of a condition from `Lock::held` that is not resolved yet.
+    pub(in crate::clerk) fn held_lock(&self) -> Option<(&MapIdentity, &[u8], u64)> {
+        let Self::At { key, version } = self else { return None };
+        let (identity, key) = InternalSpace::HeldLocks.name_in(key)?.split_first_chunk()?;
+        Some((identity, key, *version))
     }
 }
 
 impl Clerk {
-    /// Returns `condition` with its key under the prefix of its lock, or `None` if it is not the condition of one of
-    /// this client's locks.
-    pub(in crate::clerk) fn resolve_lock_condition(&self, condition: &Condition) -> Option<Condition> {
-        let Condition::At { key, version: version @ 1.. } = condition else { return None };
-        if self.is_forked() {
-            return None;
-        }
-
-        let id = (self.cluster_changes(), *version);
-        let locks = self.shared.lock_keys.lock();
-        let lock = locks.get(&id).filter(|lock| lock.key == key)?;
-
-        let mut resolved = condition.clone();
-        resolved.prepend_prefix(&lock.prefix);
-        Some(resolved)
+    /// Returns the identity of the client's current map. The client must have had a response.
+    pub(super) fn map_identity(&self) -> MapIdentity {
+        self.cluster_id().map(|id| id.to_bytes()).unwrap_or_default()
     }
 
-    /// Prepends this handle's prefix to the keys of `transaction`, but to the condition of a lock that lock's prefix.
-    pub(in crate::clerk) fn prefix_transaction(&self, transaction: &mut Transaction) {
-        let mut of_locks = Vec::new();
-        for (position, condition) in transaction.conditions_mut().iter().enumerate() {
-            if let Some(resolved) = self.resolve_lock_condition(condition) {
-                of_locks.push((position, resolved));
+    /// Resolves the conditions of locks in `transaction`. Returns the handle that must commit it, which fails rather than
+    /// follow the client to another cluster.
+    pub(in crate::clerk) async fn resolve_lock_conditions(
+        &self,
+        transaction: &mut Transaction,
+    ) -> Result<Self> {
+        self.check_usable()?;
+        let clerk = self.with_one_cluster();
+
+        // A client learns its cluster's id, or that the cluster was restored, from a call.
+        let known = clerk.map_identity();
+        let mut locks = transaction.parts().0.iter().filter_map(Condition::held_lock);
+        let clerk = if locks.any(|(identity, ..)| *identity != known) {
+            self.read_index().await?;
+            self.with_one_cluster()
+        } else {
+            clerk
+        };
+
+        let own = clerk.map_identity();
+        for condition in transaction.conditions_mut() {
+            if let Some((identity, key, version)) = condition.held_lock() {
+                let version = if *identity == own { version } else { NEVER_MET };
+                *condition = Condition::At { key: Bytes::copy_from_slice(key), version };
             }
         }
-
-        if !self.prefix.is_empty() {
-            transaction.prepend_prefix(&self.prefix);
-        }
-        for (position, resolved) in of_locks {
-            transaction.conditions_mut()[position] = resolved;
-        }
+        Ok(clerk)
     }
 }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::queue::LockWaitQueue;
 use super::timeout::WaitProgress;
 use crate::clerk::error::Result;
 use crate::clerk::watch::cursor::WatchCursor;
@@ -118,8 +117,8 @@ impl Election {
             }
 
             progress.on_must_wait();
-            let keys = LockWaitQueue::for_lock(&self.name).keys();
-            clerk.wait_for_key_change(WatchCursor { keys, after }).await?;
+            let keys = clerk.lock_queue(&self.name)?.keys();
+            clerk.with_whole_keys().wait_for_key_change(WatchCursor { keys, after }).await?;
         }
     }
 }

@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use raftmap_process::fork::ForkGuarded;
 use raftmap_process::runtime::{Boxed, boxed};
 use tokio::runtime::Handle;
@@ -83,8 +84,10 @@ pub struct Lease {
 #[derive(Debug)]
 pub(in crate::clerk) struct LeaseKeeper {
     /// The handle through which the lease makes its calls. Its reads are linearizable, and it is not bound to a
-    /// cluster.
+    /// cluster. It takes whole keys, because an internal key has the lease's prefix in its middle.
     pub(in crate::clerk) clerk: Clerk,
+    /// The prefix of the handle that has created the lease.
+    pub(super) prefix: Bytes,
     /// The TTL of every key of the lease.
     pub(in crate::clerk) ttl: Duration,
     /// The map's limits, which each key's renewal must fit.
@@ -122,17 +125,19 @@ impl Clerk {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         check_lease_ttl(ttl)?;
 
-        // Commit an empty transaction, to fail early if this client cannot use locks. Read the limits meanwhile. The
-        // extra `Ok` hides their error from `try_join!`, so that an error of the commit takes precedence. `limits?`
+        // Commit an empty transaction, to fail early if this client cannot use locks. Learn the version and the limits
+        // meanwhile. The extra `Ok` hides their error from `try_join!`, so that an error of the commit takes precedence. `limits?`
         // below reports the hidden error.
         let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
+            let _asked_again_by_a_lock = self.has_internal_space().await;
             Ok(self.cached_limits().await)
         })?;
 
-        let clerk = self.with_reads(Reads::Newest);
+        let clerk = self.with_whole_keys().with_reads(Reads::Newest);
         let runtime = Handle::current();
         let keeper = Arc::new(LeaseKeeper {
             clerk,
+            prefix: self.prefix.clone(),
             ttl,
             limits: limits?,
             runtime,
@@ -306,15 +311,25 @@ impl LeaseKeeper {
         self: &Arc<Self>,
         queue: &LockWaitQueue,
         value: &[u8],
+        permits: u32,
         condition: Option<Condition>,
     ) -> Result<Option<LeasedKeyGuard>> {
-        let mut insert = queue.join_transaction(value, self.ttl);
+        let is_internal = self.clerk.has_internal_space().await?;
+        let mut insert = if is_internal {
+            queue.internal_join_transaction(value, permits, self.ttl)
+        } else {
+            queue.join_transaction(value, self.ttl)
+        };
         if let Some(condition) = condition {
             insert = insert.when(condition);
         }
 
         let queue = queue.clone();
-        self.store_and_renew(insert, move |version| queue.contender_key_at_version(version)).await
+        let entry_at_version = move |version| {
+            let listed = queue.contender_key_at_version(version);
+            if is_internal { listed.internal() } else { listed }
+        };
+        self.store_and_renew(insert, entry_at_version).await
     }
 
     /// Commits the transaction `insert`, and starts renewing the key that it stores. `entry_at_version` returns that
@@ -369,6 +384,11 @@ impl LeaseKeeper {
         // because the key must be renewed and removed there.
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
+            // A cluster that was restored since `insert` was made may have an older version.
+            if insert.writes_reserved_key() && !clerk.has_internal_space().await? {
+                return Ok(None);
+            }
+
             // The mark lets a map without a network remove the key when it is next opened, because the holder is gone
             // by then.
             match clerk.commit(clerk.mark_as_lease(insert.clone())).await {

@@ -9,6 +9,7 @@
 //! 1. It inserts its key on the condition that a permit is free. If the condition is met, it holds the lock.
 //! 2. Otherwise it inserts its key without a condition, and reads the nearest keys ahead of its own.
 //! 3. While `permits` keys or more are ahead, it watches the nearest of them, and reads again after each change.
+//!    It also waits while a key ahead has another number of permits.
 //! 4. If its own key may have expired meanwhile, it starts again at step 2.
 //!
 //! For example, A, B and C ask for a lock in this order, and their keys get the versions 11, 17 and 42. A holds the
@@ -22,18 +23,21 @@
 
 use std::time::Duration;
 
-use super::conditions::ListedLock;
+use bytes::Bytes;
+
+use super::conditions::MapIdentity;
 use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
 use super::queue::{LeasedKey, LockContenderState, LockWaitQueue};
 use super::timeout::{SHORT_WAIT_GRACE, WaitProgress};
 use crate::clerk::error::{Error, Result};
+use crate::clerk::internal::check_not_internal;
 use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
-use crate::clerk::{Clerk, Reads, copy_to_bytes, unexpected_response};
+use crate::clerk::{Clerk, Reads, too_large_error, unexpected_response};
 use crate::kv::{
-    Condition, ConditionalSelect, Direction, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, SelectResult,
-    SelectTarget, Transaction, Versioned,
+    Condition, ConditionalSelect, Direction, InternalSpace, LimitError, Page, Pair, SCAN_PAGE_PAIRS_MAX,
+    Scan, SelectResult, SelectTarget, Transaction, Versioned, WithTtl, split_contender_value,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -77,17 +81,19 @@ pub struct Lock {
     held: LeasedKeyGuard,
     /// Whether the key is a claim, which the caller has named, instead of a place in a wait queue.
     is_claim: bool,
-    /// Lets the client recognize the condition of [`Self::held`].
-    _listed: ListedLock,
+    /// The map in which the lock is held.
+    map: MapIdentity,
 }
 
 impl Lease {
     /// Acquires the lock `name`. Waits without a time limit, first come, first served. Dropping the future leaves the
-    /// wait queue. A free lock takes one round trip. The lock's keys begin with `name` and a slash.
+    /// wait queue. A free lock takes one round trip. No range, count, clear or watch of the map's keys reaches a lock. A
+    /// restricted client needs the rights to the keys that begin with `name` and a slash.
     ///
     /// A caller that finds the lock held joins the queue with a second round trip, and is woken by a watch. A release
-    /// takes one round trip. Other keys under the lock's prefix are ignored, unless they look like a lock's and have a
-    /// TTL. A name segment that begins with `0000` or `~` is escaped with a leading `~`.
+    /// takes one round trip. A name segment that begins with `0000` or `~` is escaped with a leading `~`.
+    ///
+    /// An item that is pushed with a TTL under `name` and a slash looks like a contender of release 0.8.0, so the lock waits for it.
     ///
     /// A lease renews 128 keys per write, and a renewal names each key twice. So the key of a lock, claim or registration may
     /// be at most half as large as a transaction. That matters only with unusual limits: with 4 KiB keys and 1 KiB values,
@@ -129,18 +135,20 @@ impl Lease {
     /// # Errors
     /// As [`Clerk::commit`].
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let queue = LockWaitQueue::for_lock(name.as_ref());
-        if let Some(held) = self.keeper.join_queue(&queue, b"", Some(queue.free_permit_condition(1))).await? {
+        let queue = self.queue(name.as_ref())?;
+        if let Some(held) =
+            self.keeper.join_queue(&queue, b"", 1, Some(queue.free_permit_condition(1))).await?
+        {
             return Ok(Some(Lock::new(held, false)));
         }
 
-        if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
+        if self.keeper.clerk.first_contender(&queue).await?.is_some() {
             return Ok(None);
         }
 
         // The lock has no holder, so the condition failed on keys that only share the lock's prefix. Join without the
         // condition, and check the queue, because another contender may have come first.
-        let Some(held) = self.keeper.join_queue(&queue, b"", None).await? else { return Ok(None) };
+        let Some(held) = self.keeper.join_queue(&queue, b"", 1, None).await? else { return Ok(None) };
         let (_, state) = held.read_queue_state(&queue, 1).await?;
         match state {
             LockContenderState::Holds => Ok(Some(Lock::new(held, false))),
@@ -148,7 +156,10 @@ impl Lease {
         }
     }
 
-    /// Acquires one permit of a semaphore with `permits` permits, 1 to 1,000. All its users must pass the same number.
+    /// Acquires one permit of a semaphore with `permits` permits, 1 to 1,000.
+    ///
+    /// Only callers that pass the same number hold permits together. The call waits for all who came earlier with another
+    /// number, such as the holder of the [lock](Self::lock) `name`.
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
@@ -198,12 +209,23 @@ impl Lease {
     /// As [`Clerk::commit`].
     #[doc(alias("ephemeral", "attach"))]
     pub async fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let key = copy_to_bytes(key);
+        // The prefix would hide an empty key.
+        if key.as_ref().is_empty() {
+            return Err(too_large_error(&LimitError::KeyEmpty));
+        }
+        let key = Bytes::from([&self.keeper.prefix, key.as_ref()].concat());
+        check_not_internal(&key)?;
+
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
 
         let leased_key = move |version| LeasedKey { key: key.clone(), version };
         let held = self.keeper.store_and_renew(store, leased_key).await?;
         Ok(held.map(|held| Lock::new(held, true)))
+    }
+
+    /// Returns the queue of the lock `name`, under this lease's prefix.
+    fn queue(&self, name: &[u8]) -> Result<LockWaitQueue> {
+        queue_under_prefix(&self.keeper.prefix, name)
     }
 
     /// Acquires one of the `permits` permits of the lock `name`, and publishes `value` in the contender's key. Tells
@@ -215,12 +237,15 @@ impl Lease {
         permits: u32,
         progress: &WaitProgress,
     ) -> Result<Lock> {
-        let queue = LockWaitQueue::for_lock(name);
+        let queue = self.queue(name)?;
         // A change of this count means that `release_all` was called, and that this call must give up.
         let releases = self.keeper.release_all_count();
 
         // A free lock takes one round trip, because the condition makes a read of the queue unnecessary.
-        match self.try_join(&queue, value, Some(queue.free_permit_condition(permits)), progress).await {
+        match self
+            .try_join(&queue, value, permits, Some(queue.free_permit_condition(permits)), progress)
+            .await
+        {
             Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
                 return Ok(Lock::new(held, false));
             }
@@ -231,7 +256,7 @@ impl Lease {
 
         // Steps 2 to 4 of the module docs.
         while self.keeper.release_all_count() == releases {
-            let Some(held) = self.try_join(&queue, value, None, progress).await? else { continue };
+            let Some(held) = self.try_join(&queue, value, permits, None, progress).await? else { continue };
             if self.keeper.release_all_count() != releases {
                 break;
             }
@@ -253,11 +278,12 @@ impl Lease {
         &self,
         queue: &LockWaitQueue,
         value: &[u8],
+        permits: u32,
         condition: Option<Condition>,
         progress: &WaitProgress,
     ) -> Result<Option<LeasedKeyGuard>> {
         let clerk = &self.keeper.clerk;
-        match self.keeper.join_queue(queue, value, condition).await {
+        match self.keeper.join_queue(queue, value, permits, condition).await {
             Err(error) if clerk.is_outage(&error) => {
                 tracing::debug!(
                     target: "raftmap::clerk::lease::lock",
@@ -271,6 +297,13 @@ impl Lease {
             joined => joined,
         }
     }
+}
+
+/// Returns the queue of the lock `name` of a handle with `prefix`.
+fn queue_under_prefix(prefix: &[u8], name: &[u8]) -> Result<LockWaitQueue> {
+    let queue = LockWaitQueue::for_lock(name).within(prefix);
+    check_not_internal(queue.keys().start_key())?;
+    Ok(queue)
 }
 
 /// What a waiting contender has learned from one check of its queue.
@@ -362,10 +395,10 @@ impl LeasedKeyGuard {
         let mut since = None;
         // The last contenders among those read so far, which end with this key if it still exists.
         let mut nearest = Vec::new();
+        let listed = self.entry.listed();
 
         while let Some(scan) = next {
-            let page =
-                self.clerk.read_queue_page(queue, scan, Direction::Descending, Some(&self.entry)).await?;
+            let page = self.clerk.read_queue_page(queue, scan, Direction::Descending, Some(&listed)).await?;
 
             // Watch from the first page's index, so that no later change is missed.
             since = since.or(Some(page.index));
@@ -381,7 +414,15 @@ impl LeasedKeyGuard {
                 page.next.map(|scan| Scan { limit: scan.limit.saturating_mul(PAGE_GROWTH_FACTOR), ..scan });
         }
 
-        let state = self.entry.queue_state(&Page { pairs: nearest, more: false }, permits);
+        let nearest = Page { pairs: nearest, more: false };
+        let mut state = self.entry.queue_state(&nearest, permits);
+        if state == LockContenderState::Holds
+            && let [ahead @ .., _own] = &nearest.pairs[..]
+            && let Some(first) = ahead.first()
+            && self.clerk.may_have_other_permits(ahead, permits).await?
+        {
+            state = LockContenderState::Waits(listed.range_through(first.key.clone()));
+        }
         Ok((since.unwrap_or(0), state))
     }
 }
@@ -390,7 +431,7 @@ impl Lock {
     /// Creates the lock that the key of `held` has just acquired.
     fn new(held: LeasedKeyGuard, is_claim: bool) -> Self {
         held.request_watch();
-        Self { _listed: ListedLock::new(&held.clerk, &held.entry), held, is_claim }
+        Self { map: held.clerk.map_identity(), held, is_claim }
     }
 
     /// Returns the fencing token, for resources outside the map. The token is higher than the token of every earlier
@@ -402,18 +443,10 @@ impl Lock {
 
     /// Returns a transaction condition that is met only if the lock is still held when the transaction is applied.
     ///
-    /// Every handle of the lock's own client can commit the condition, under any [prefix](Clerk::within). Another
-    /// client must be one of the same map, and have the prefix of the lock's lease.
-    ///
-    /// Never commit the condition to another map. That map cannot detect the mistake.
+    /// Every client of the lock's map can commit the condition, under any [prefix](Clerk::within). In another map, and in
+    /// this map after a restore, it is never met.
     pub fn held(&self) -> Condition {
-        // After a restore or a new bootstrap, another client may have the same key and version. Return a condition that
-        // is never met: no key has version `u64::MAX`.
-        if self.held.is_in_old_cluster() {
-            return Condition::at(&self.held.entry.key, u64::MAX);
-        }
-
-        self.held.entry.held_condition()
+        self.held.entry.condition_in((!self.held.is_in_old_cluster()).then_some(self.map))
     }
 
     /// Waits until the lock can no longer be relied on. The call returns before another client can acquire the lock,
@@ -519,13 +552,34 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let queue = LockWaitQueue::for_lock(name.as_ref());
+        self.with_whole_keys().first_contender(&self.lock_queue(name.as_ref())?).await
+    }
+
+    /// Returns the queue of the lock `name`, under this handle's prefix.
+    pub(super) fn lock_queue(&self, name: &[u8]) -> Result<LockWaitQueue> {
+        queue_under_prefix(&self.prefix, name)
+    }
+
+    /// Returns whether one of the `contenders` has another number of permits than `permits`, has stored no number, or has
+    /// left. Before cluster version 7 none can store its number, and all are trusted to have the same.
+    async fn may_have_other_permits(&self, contenders: &[Pair], permits: u32) -> Result<bool> {
+        if !self.has_internal_space().await? {
+            return Ok(false);
+        }
+
+        let stored = self.internal(InternalSpace::Locks).ttls_of(contenders).await?;
+        let has_same = |stored: &WithTtl| split_contender_value(&stored.found.value).0 == permits;
+        Ok(!stored.iter().all(|stored| stored.as_ref().is_some_and(has_same)))
+    }
+
+    /// Returns the value and the version of the first contender in `queue`. The handle must take whole keys.
+    async fn first_contender(&self, queue: &LockWaitQueue) -> Result<Option<Versioned>> {
         let clerk = self.with_one_cluster();
 
         // The first key is usually the holder's. If it only shares the lock's prefix, go on in full pages.
         let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
-            let page = clerk.read_queue_page(&queue, scan, Direction::Ascending, None).await?;
+            let page = clerk.read_queue_page(queue, scan, Direction::Ascending, None).await?;
             if let Some(Pair { value, version, .. }) = page.contenders.into_iter().next() {
                 return Ok(Some(Versioned { value, version }));
             }
@@ -566,12 +620,12 @@ impl Clerk {
         contenders.retain(|pair| queue.may_be_contender_key(pair));
         let own = contenders.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
 
-        // Then filter by TTL, which takes a second read. A key that was removed after the scan still counts, so that
-        // the result describes the state at `index`.
+        // Then filter by TTL, which takes a second read. That read does not find an internal key, which always counts.
+        // So does a key that was removed after the scan, so that the result describes the state at `index`.
         let mut ttls = newest.ttls_of(&contenders).await?.into_iter();
-        contenders.retain(|_| match ttls.next().flatten() {
-            Some(found) => found.left.is_some(),
-            None => true,
+        contenders.retain(|pair| match ttls.next().flatten() {
+            Some(WithTtl { found, left }) if found.version == pair.version => left.is_some(),
+            Some(_) | None => true,
         });
         contenders.extend(own);
 

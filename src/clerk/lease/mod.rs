@@ -1,6 +1,7 @@
 //! Leases, and what is built on them: locks, semaphores, elections and registrations.
 //!
-//! Servers know nothing of locks. The client builds them from keys with a time to live (TTL), transactions and watches.
+//! The client builds locks from keys with a time to live (TTL), transactions and watches. Servers only keep those keys out
+//! of the user's ranges, and show them as queues: see `kv/lock_queues.rs`.
 //! A *lease* keeps renewing the TTLs of some keys, so those keys exist while its process runs and expire when the
 //! process dies.
 //!
@@ -11,7 +12,7 @@
 //! | `queue` | a lock as a queue of such keys, without I/O |
 //! | `lock` | the public calls that wait in that queue |
 //! | `removals` | watching the keys of held locks |
-//! | `conditions` | the condition of a held lock, under any prefix |
+//! | `conditions` | the condition of a held lock, which names its map |
 //! | `election` | observing a lock's holder |
 //! | `register` | a single key that renews itself, and is stored again after it has expired |
 //! | `timeout` | timeouts for calls that wait for other clients |
@@ -20,7 +21,7 @@
 pub(super) mod keeper;
 pub(super) mod lock;
 
-pub(super) mod conditions;
+mod conditions;
 pub(super) mod election;
 mod held;
 pub mod queue;

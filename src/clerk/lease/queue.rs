@@ -14,12 +14,17 @@
 //! jobs/0000000000000017000   waits for a change of the first key
 //! jobs/000000000000002a000   waits for a change of the second key
 //! ```
+//!
+//! These are the *listed* keys, by which the queue is read. From cluster version 7 on, a contender stores its key in the
+//! [internal key space](InternalSpace::Locks), together with its number of permits.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::kv::{Condition, Keys, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction};
+use crate::kv::{
+    Condition, InternalSpace, Keys, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction, contender_value,
+};
 
 /// Returns the time until which a key is guaranteed to exist, after an acknowledged renewal that was first sent at
 /// `sent`.
@@ -74,6 +79,12 @@ impl LockWaitQueue {
         Self { prefix }
     }
 
+    /// Returns the same queue under a handle's `prefix`.
+    #[must_use]
+    pub fn within(self, prefix: &[u8]) -> Self {
+        Self { prefix: [prefix, &self.prefix].concat() }
+    }
+
     /// Returns the queue's key range. After the prefix, each key continues with its version as 16 hex digits, which
     /// begin with zeros. The range includes four of those zeros, so the keys of `jobs/report` are not in the queue of
     /// `jobs`.
@@ -86,13 +97,22 @@ impl LockWaitQueue {
         [&self.prefix, digits.as_bytes()].concat().into()
     }
 
-    /// Returns the transaction that inserts a key with `value` and `ttl` at the end of the queue.
+    /// Returns the transaction that inserts a key with `value` and `ttl` at the end of the queue, among the user's keys.
     pub fn join_transaction(&self, value: &[u8], ttl: Duration) -> Transaction {
         Transaction::new().push_for(&self.prefix, value, ttl)
     }
 
+    /// As [`join_transaction`](Self::join_transaction), but inserts an internal key, which also records `permits`.
+    pub fn internal_join_transaction(&self, value: &[u8], permits: u32, ttl: Duration) -> Transaction {
+        Transaction::new().push_for(
+            InternalSpace::Locks.key(&self.prefix),
+            contender_value(permits, value),
+            ttl,
+        )
+    }
+
     /// Returns the condition under which a key that joins is a holder at once: fewer than `permits` keys are ahead of
-    /// it. Unrelated keys in the queue's range count too, so a queue that fails the condition may still have a free
+    /// it, all for that number of permits. Unrelated keys in the queue's range count too, so a queue that fails the condition may still have a free
     /// permit.
     pub fn free_permit_condition(&self, permits: u32) -> Condition {
         // With `since` at its maximum, the keys may have any version.
@@ -114,7 +134,7 @@ impl LockWaitQueue {
     /// Returns the scan of the queue up to and including `entry`.
     pub fn scan_up_to(&self, entry: &LeasedKey) -> Scan {
         Scan {
-            keys: entry.range_through(self.key_with_suffix("0000")),
+            keys: entry.listed().range_through(self.key_with_suffix("0000")),
             after: None,
             limit: SCAN_PAGE_PAIRS_MAX,
         }
@@ -128,6 +148,19 @@ impl LockWaitQueue {
 }
 
 impl LeasedKey {
+    /// Returns a listed key as it is stored in the internal key space.
+    #[must_use]
+    pub fn internal(&self) -> Self {
+        Self { key: InternalSpace::Locks.key(&self.key), version: self.version }
+    }
+
+    /// Returns a contender's key as its queue lists it.
+    #[must_use]
+    pub fn listed(&self) -> Self {
+        let listed = InternalSpace::Locks.name_in(&self.key).unwrap_or(&self.key);
+        Self { key: self.key.slice_ref(listed), version: self.version }
+    }
+
     /// Returns the condition that the key still exists, with the same version.
     pub fn held_condition(&self) -> Condition {
         Condition::at(&self.key, self.version)
@@ -149,7 +182,8 @@ impl LeasedKey {
     /// [`LockWaitQueue::scan_up_to`] for this key, or its last `permits + 1` pairs.
     pub fn queue_state(&self, found: &Page, permits: u32) -> LockContenderState {
         // The scan ends at this key. If the page was cut short, the key may still be on a later page.
-        let is_in_page = found.pairs.last().is_some_and(|pair| pair.key == self.key);
+        let listed = self.listed();
+        let is_in_page = found.pairs.last().is_some_and(|pair| pair.key == listed.key);
         if !is_in_page && !found.more {
             return LockContenderState::Gone;
         }
@@ -161,7 +195,7 @@ impl LeasedKey {
 
         // A waiter watches the `permits` keys just ahead of it.
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
-            Some(first) => LockContenderState::Waits(self.range_through(first.key.clone())),
+            Some(first) => LockContenderState::Waits(listed.range_through(first.key.clone())),
             None => LockContenderState::Gone,
         }
     }
@@ -172,7 +206,7 @@ impl LeasedKey {
     }
 
     /// Returns the range from `start` up to and including this key.
-    fn range_through(&self, start: Bytes) -> Keys {
+    pub(super) fn range_through(&self, start: Bytes) -> Keys {
         // The end is exclusive, and appending a zero byte gives the next possible key.
         Keys::Range { start, end: Some([&self.key[..], &[0]].concat().into()) }
     }

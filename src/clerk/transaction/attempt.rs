@@ -311,10 +311,7 @@ impl Attempt {
     /// Commits the attempt only if `condition` is met, such as [`Lock::held`](crate::Lock::held). Otherwise the call
     /// ends with [`Error::Unmet`], and is not retried. The condition is tested before the attempt's own writes.
     pub fn when(&self, mut condition: Condition) {
-        match self.clerk.resolve_lock_condition(&condition) {
-            Some(of_lock) => condition = of_lock,
-            None => condition.prepend_prefix(&self.prefix),
-        }
+        condition.prepend_prefix(&self.prefix);
         self.lock_state().required.push(condition);
     }
 

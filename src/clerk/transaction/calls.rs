@@ -16,12 +16,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
+use crate::clerk::internal::reserved_key_error;
 use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
-    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, Limits, SELECT_RESPONSE_BYTES_MAX, SelectResult,
-    SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned, pushed_key,
+    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
+    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned,
+    pushed_key,
 };
 use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 
@@ -129,16 +131,26 @@ impl Clerk {
         if !self.prefix.is_empty() {
             // Check the keys before adding the prefix, which would hide an empty key.
             transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
+            transaction.prepend_prefix(&self.prefix);
         }
-        self.prefix_transaction(&mut transaction);
+        if !self.is_internal && transaction.writes_reserved_key() {
+            return Err(reserved_key_error());
+        }
+
+        // This path is boxed, to keep the futures of all commits small.
+        let mut bound = None;
+        if transaction.parts().0.iter().any(|condition| condition.held_lock().is_some()) {
+            bound = Some(Box::new(Box::pin(self.resolve_lock_conditions(&mut transaction)).await?));
+        }
+        let clerk = bound.as_deref().unwrap_or(self);
 
         // Refuse what exceeds the highest limits of any map. The rare error path is boxed to keep this future small.
         if let Err(error) = transaction.check(&Limits::WIDEST) {
             return Err(Box::pin(self.over_limit_error(&transaction, error)).await);
         }
 
-        let begun = self.start_call(|machine, now, deadline| begin(machine, now, deadline, transaction));
-        self.finish_write(begun).await.and_then(into_transacted)
+        let begun = clerk.start_call(|machine, now, deadline| begin(machine, now, deadline, transaction));
+        clerk.finish_write(begun).await.and_then(into_transacted)
     }
 
     /// Returns the error for a transaction that is too large for any map, as `for_any_map` describes.

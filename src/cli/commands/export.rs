@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use raftmap::Clerk;
 use raftmap::backup::{self as library, BackupError, VerifiedBackup};
+use raftmap::kv::is_internal;
 use raftmap::lines::pairs;
 use raftmap::restore::{self, ExportedItem, Found, Remains, RestoreError};
 use raftmap::results::{Page, Scan, WithTtl};
@@ -282,7 +283,7 @@ impl ExportSource {
             Self::Cluster(clerk) => export_by_scan(clerk, prefix, take).await?,
             Self::Backup { file, elapsed } => {
                 let read = file.for_each(|pair, ttl| {
-                    if !pair.key.starts_with(prefix) {
+                    if !pair.key.starts_with(prefix) || is_internal(pair.key) != is_internal(prefix) {
                         return take(ExportItem::Skipped);
                     }
                     let left = ttl.map(|ttl| ttl.saturating_sub(*elapsed));

@@ -30,6 +30,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use raftmap::kv::InternalSpace;
 use raftmap::results::{Event, Scan};
 use raftmap::settings::Reads;
 use raftmap::storage::random::SplitMix64;
@@ -304,7 +305,9 @@ impl CoordinationWorkloads {
 
             // Each contender has a key in the semaphore's queue, and a permit's token is the version of its key. For
             // example, if the queue has the versions 4, 7 and 9, only the tokens 4 and 7 may hold a permit.
-            let Ok(queue) = clerk.scan(Scan::prefix("permits/")).await else { continue };
+            let Ok(queue) = clerk.internal(InternalSpace::Locks).scan(Scan::prefix("permits/")).await else {
+                continue;
+            };
             if queue.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
                 return Err(format!(
                     "a semaphore with two permits granted a third, with token {}",

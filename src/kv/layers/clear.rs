@@ -31,7 +31,7 @@ impl PairStore {
     /// Removes the range `keys` for a transaction's *clear* step, and returns the number of pairs removed. Calls
     /// `observer` for each removed key.
     ///
-    /// Returns `None`, and changes nothing, if the map has no tables or the range has more than
+    /// Returns `None`, and changes nothing, if the map has no tables or the range spans internal keys or has more than
     /// `PAIRS_COUNTED_OR_CLEARED_MAX` pairs. The caller then removes the keys one by one, or aborts the transaction.
     ///
     /// Call this only for a committed entry, never for a trial run on a clone: all clones of the map share the tables,
@@ -42,6 +42,9 @@ impl PairStore {
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Option<usize>> {
         let Some(pairs) = self.layered_pairs() else { return Ok(None) };
+        if self.parts_around_internal(keys, Direction::Ascending).is_some() {
+            return Ok(None);
+        }
 
         // Collect the pairs first, because the scan borrows the map. All keys go into one buffer.
         let end = keys.end_key();

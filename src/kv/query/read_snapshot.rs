@@ -358,6 +358,7 @@ impl ReadSnapshots {
         let pairs = PairStore {
             tree: map.pairs.first_tree().clone(),
             layers: map.pairs.layers_to_read().cloned(),
+            internal_length: map.pairs.internal_length,
             ..PairStore::default()
         };
 

@@ -6,7 +6,8 @@
 //! later state.
 //!
 //! Every kind of scan has two paths. A map that fits in memory iterates over its tree. A larger map has LSM *layers*,
-//! and merges them with a [`MergedScan`]. Both paths must return the same pages.
+//! and merges them with a [`MergedScan`]. Both paths must return the same pages, and jump over the
+//! [internal keys](crate::kv::internal).
 
 use std::borrow::Cow;
 use std::ops::{Bound, RangeBounds};
@@ -115,6 +116,36 @@ pub struct Page {
     pub pairs: Vec<Pair>,
     /// Whether the range has more keys after this page.
     pub more: bool,
+}
+
+impl Page {
+    /// Merges the first pages of two sets of keys into the first page of all those keys, with at most `limit` pairs.
+    pub(in crate::kv) fn merge(mut self, other: Self, direction: Direction, limit: u32) -> Self {
+        if other.pairs.is_empty() {
+            return self;
+        }
+        let order = |one: &Bytes, other: &Bytes| match direction {
+            Direction::Ascending => one.cmp(other),
+            Direction::Descending => other.cmp(one),
+        };
+
+        // Keys are missing beyond the end of a page that has more.
+        let ends = [&self, &other].into_iter().filter(|page| page.more).filter_map(|page| page.pairs.last());
+        let horizon = ends.map(|last| last.key.clone()).min_by(order);
+        self.pairs.extend(other.pairs);
+        self.pairs.sort_by(|one, other| order(&one.key, &other.key));
+
+        let mut bytes = 0;
+        let fitting = self.pairs.iter().take(limit.min(SCAN_PAGE_PAIRS_MAX) as usize).take_while(|pair| {
+            bytes += (pair.key.len() + pair.value.len()) as u64;
+            bytes <= SCAN_PAGE_BYTES_MAX && horizon.as_ref().is_none_or(|last| order(&pair.key, last).is_le())
+        });
+        let length = fitting.count().max(1);
+
+        self.more = horizon.is_some() || length < self.pairs.len();
+        self.pairs.truncate(length);
+        self
+    }
 }
 
 impl Keys {
@@ -234,6 +265,26 @@ impl PairStore {
         after: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], u64) -> bool,
     ) -> ReadResult<()> {
+        let parts = self.parts_around_internal(keys, Direction::Ascending);
+        let mut wants_more = true;
+        for part in parts.as_ref().map_or(std::slice::from_ref(keys), |parts| parts) {
+            if wants_more {
+                self.for_each_stored_key(part, after, |key, version| {
+                    wants_more = visit(key, version);
+                    wants_more
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// As [`Self::for_each_key`], but does not jump over internal keys.
+    fn for_each_stored_key(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], u64) -> bool,
+    ) -> ReadResult<()> {
         let Some(pairs) = self.layered_pairs() else {
             // `all` stops at the first `false`.
             self.ascending(keys, after).all(|(_, pair)| visit(pair.key, pair.version));
@@ -254,6 +305,11 @@ impl PairStore {
 
     /// Returns the next page of `scan`, in ascending key order.
     pub(in crate::kv) fn scan(&self, scan: &Scan) -> ReadResult<Page> {
+        self.page_around_internal(scan, Direction::Ascending, Self::scan_stored)
+    }
+
+    /// As [`Self::scan`], but does not jump over internal keys.
+    pub(in crate::kv) fn scan_stored(&self, scan: &Scan) -> ReadResult<Page> {
         let after = scan.after.as_deref();
         let Some(pairs) = self.layered_pairs() else {
             return Ok(fill_page(self.ascending(&scan.keys, after), scan.limit));
@@ -300,6 +356,11 @@ impl PairStore {
 
     /// Returns the next page of `scan` in descending key order, which holds keys below `scan.after`.
     pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
+        self.page_around_internal(scan, Direction::Descending, Self::scan_stored_back)
+    }
+
+    /// As [`Self::scan_back`], but does not jump over internal keys.
+    fn scan_stored_back(&self, scan: &Scan) -> ReadResult<Page> {
         let (start, end) = scan.remaining_bounds(Direction::Descending);
         let start = &*start;
         let end = end.as_deref();

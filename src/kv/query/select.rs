@@ -167,7 +167,7 @@ impl StateMachine {
 
         Ok(match &select.wanted {
             SelectTarget::Page(scan) => SelectResult::Page(self.scan(scan)?),
-            SelectTarget::PageBack(scan) => SelectResult::Page(self.pairs.scan_back(scan)?),
+            SelectTarget::PageBack(scan) => SelectResult::Page(self.serve_scan_back(scan)?),
             SelectTarget::KeyPage(scan) => SelectResult::Page(self.pairs.scan_keys(scan)?),
             SelectTarget::Keys(keys) => {
                 let values = self.pairs.get_each(keys, |_, found| Ok(found))?;

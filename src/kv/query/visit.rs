@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use raftmap_storage::table::Direction;
 
-use super::scan::{Pair, SCAN_PAGE_BYTES_MAX, Scan};
+use super::scan::{Keys, Pair, SCAN_PAGE_BYTES_MAX, Scan};
 use crate::kv::layers::{MergedScan, ReadResult};
 use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::Located;
@@ -88,10 +88,29 @@ impl Visit {
     pub(crate) fn run<B>(
         &mut self,
         VisitedState(store): VisitedState<'_>,
+        mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> ReadResult<VisitEnd<B>> {
+        let (mut keys, mut rest) = match store.parts_around_internal(&self.scan.keys, self.direction) {
+            Some([first, second]) => (first, Some(second)),
+            None => (self.scan.keys.clone(), None),
+        };
+        loop {
+            match (self.run_part(store, keys, &mut visit)?, rest.take()) {
+                (VisitEnd::Exhausted, Some(second)) => keys = second,
+                (ended, _) => return Ok(ended),
+            }
+        }
+    }
+
+    /// As [`Self::run`], for the part `keys` of the range.
+    fn run_part<B>(
+        &mut self,
+        store: &PairStore,
+        keys: Keys,
         visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> ReadResult<VisitEnd<B>> {
         // The bounds borrow from the scan, so take a copy that stays unchanged while `self.scan.after` moves on.
-        let scan = self.scan.clone();
+        let scan = Scan { keys, after: self.scan.after.clone(), limit: self.scan.limit };
         let budget = PageBudget { pairs: scan.limit, bytes: SCAN_PAGE_BYTES_MAX };
         let (start, end) = scan.remaining_bounds(self.direction);
 

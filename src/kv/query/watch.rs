@@ -29,6 +29,7 @@ use super::history::{ChangeHistory, KeyEffect};
 use super::scan::{Keys, Page, SCAN_PAGE_PAIRS_MAX, Scan};
 use crate::codec::{self, octets, optional_octets};
 use crate::kv::layers::ReadResult;
+use crate::kv::lock_queues::split_contender_value;
 use crate::kv::machine::StateMachine;
 
 /// The maximum size of the changes in one response, in bytes. A single entry with more changes is reported as a gap,
@@ -40,6 +41,9 @@ const WATCH_CHANGE_OVERHEAD_BYTES: usize = 256;
 const CHANGES_PER_WATCH_RESPONSE_MAX: usize = WATCH_RESPONSE_BYTES_MAX / WATCH_CHANGE_OVERHEAD_BYTES;
 /// A client assumes that a response with more bytes of changes than this may have been cut short.
 const LONG_WATCH_RESPONSE_BYTES: usize = WATCH_RESPONSE_BYTES_MAX / 4;
+
+/// A change in the history: its log index, its key and its effect.
+type RecordedChange<'a> = (u64, &'a [u8], KeyEffect<'a>);
 
 /// Requests the changes after the index `after`, for a mirror that has loaded `keys` up to `through`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,20 +109,30 @@ impl WatchRequest {
         self.keys.longest_bound_length().max(loaded_key_length)
     }
 
-    /// Returns whether the client needs the changes of `key`. A key that is not loaded yet will arrive with a later
-    /// page.
-    fn is_key_loaded(&self, key: &[u8]) -> bool {
-        match &self.through {
+    /// Returns a change of the history as the client gets it, or `None` if the client does not need it. A key that is
+    /// not loaded yet will arrive with a later page.
+    fn reported<'a>(&self, (index, stored_key, effect): RecordedChange<'a>) -> Option<RecordedChange<'a>> {
+        let key = self.keys.key_as_watched(stored_key)?;
+        let is_loaded = match &self.through {
             MirrorLoadProgress::Nothing => false,
-            MirrorLoadProgress::Key(last) => key <= &last[..] && self.keys.contains(key),
-            MirrorLoadProgress::All => self.keys.contains(key),
-        }
+            MirrorLoadProgress::Key(last) => key <= &last[..],
+            MirrorLoadProgress::All => true,
+        };
+
+        // Only a contender for a lock is reported under another key.
+        let effect = match effect {
+            KeyEffect::Stored(value) if key.len() != stored_key.len() => {
+                KeyEffect::Stored(split_contender_value(value).1)
+            }
+            _ => effect,
+        };
+        is_loaded.then_some((index, key, effect))
     }
 }
 
 impl KeyChange {
     /// Copies a change out of the history.
-    fn from_history((index, key, effect): (u64, &[u8], KeyEffect<'_>)) -> Self {
+    fn from_history((index, key, effect): RecordedChange<'_>) -> Self {
         let value =
             if let KeyEffect::Stored(value) = effect { Some(Bytes::copy_from_slice(value)) } else { None };
         Self { index, key: Bytes::copy_from_slice(key), value, expired: effect == KeyEffect::Expired }
@@ -151,7 +165,7 @@ impl StateMachine {
     pub fn serve_watch(&self, history: &ChangeHistory, watch: &WatchRequest) -> ReadResult<WatchResponse> {
         let (mut response, scan) = self.plan_watch_response(history, watch);
         if let Some(scan) = scan {
-            response.page = Some(self.scan(&scan)?);
+            response.page = Some(self.serve_scan(&scan)?);
         }
         Ok(response)
     }
@@ -200,8 +214,7 @@ impl StateMachine {
         let applied = self.applied.index.0;
         // Find the entry.
         let after = watch.after.max(history.complete_after()).min(applied);
-        let mut changes =
-            history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key)).peekable();
+        let mut changes = history.changes_after(after).filter_map(|change| watch.reported(change)).peekable();
         let Some((entry, ..)) = changes.peek().copied() else {
             return WatchResponse::without_changes(after..applied);
         };
@@ -227,7 +240,7 @@ impl StateMachine {
 fn whole_entries_response(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
     // Start later than requested if the history does not reach back far enough.
     let after = watch.after.max(history.complete_after()).min(applied);
-    let changes = history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key));
+    let changes = history.changes_after(after).filter_map(|change| watch.reported(change));
 
     let mut response = WatchResponse::without_changes(after..applied);
     let mut bytes = 0;

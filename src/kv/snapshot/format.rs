@@ -23,7 +23,8 @@
 //! | session | id 8, owner 16, last used 8, queued 8, acknowledged below 8, replies                     |
 //! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `CachedReply` |
 //! | ttl     | expiry time 8, key; one record for each pair with a TTL                                  |
-//! | tables  | bytes of all keys and values 8; with the TTLs in tables: bytes of their keys 8           |
+//! | tables  | bytes of all keys and values 8; with the TTLs in tables: bytes of their keys 8;          |
+//! |         | if there are internal keys, which need cluster version 7: their number 8                 |
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
@@ -73,7 +74,7 @@ const SNAPSHOT_HEAD_RECORD_BYTES: usize = 64;
 /// The length in bytes of a TTL's body without the key.
 const TTL_RECORD_FIXED_BYTES: usize = 8;
 /// The maximum length in bytes of the tables record's body.
-const SNAPSHOT_TABLES_RECORD_BYTES_MAX: usize = 16;
+const SNAPSHOT_TABLES_RECORD_BYTES_MAX: usize = 24;
 /// The length in bytes of a pair's body without the key and the value.
 pub(in crate::kv) const PAIR_RECORD_FIXED_BYTES: usize = 12;
 /// The length in bytes of a session's body without the replies.
@@ -275,12 +276,15 @@ pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], expires_at
 
 /// Appends the record that stands in for pairs that are in tables. `data_bytes` is the total length of all keys and
 /// values. `ttl_key_bytes` is the total length of the keys with a TTL, if the TTLs are in tables too.
+/// `internal_pairs` is the number of internal keys.
 pub(in crate::kv) fn encode_snapshot_tables_record(
     out: &mut Vec<u8>,
     data_bytes: u64,
     ttl_key_bytes: Option<u64>,
+    internal_pairs: u64,
 ) {
-    let numbers = [data_bytes].into_iter().chain(ttl_key_bytes);
+    let internal_pairs = (internal_pairs > 0).then_some(internal_pairs);
+    let numbers = [data_bytes].into_iter().chain(ttl_key_bytes).chain(internal_pairs);
     encode_record_header(out, SnapshotRecordKind::Tables, size_of::<u64>() * numbers.clone().count());
     for number in numbers {
         out.put_u64_le(number);

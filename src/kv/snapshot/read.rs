@@ -137,6 +137,8 @@ pub struct SnapshotDecoder {
     /// The total length of all keys and values, as the *tables record* states it. A content that omits its pairs has
     /// that record in their place. `None` until the record is read, and for a content with pairs.
     data_bytes: Option<u64>,
+    /// The number of internal keys, if the tables record states it.
+    internal_length: Option<usize>,
     /// The item that the next bytes belong to.
     next: ExpectedSnapshotItem,
     /// The part of the next header or body received so far.
@@ -201,6 +203,7 @@ impl SnapshotDecoder {
             passes_ttls: false,
             omits_ttls: false,
             data_bytes: None,
+            internal_length: None,
             next: ExpectedSnapshotItem::Version,
             pending: Vec::new(),
             fed: 0,
@@ -342,12 +345,16 @@ impl SnapshotDecoder {
         let pairs = self.pairs.finish();
         let length = self.head.pairs as usize;
         let bytes = self.data_bytes.unwrap_or(pairs.bytes);
+        let internal_length = self.internal_length.unwrap_or(pairs.internal_length);
         let ttls = Arc::new(Ttls {
             in_tables_since: self.passes_ttls.then_some(self.head.applied.index.0),
             ..self.ttls
         });
 
-        Ok(StateMachine { pairs: PairStore { ttls, length, bytes, ..pairs }, ..self.machine })
+        Ok(StateMachine {
+            pairs: PairStore { ttls, length, internal_length, bytes, ..pairs },
+            ..self.machine
+        })
     }
 
     /// Splits a chunk into items, and processes each item that the chunk completes.
@@ -548,6 +555,10 @@ impl SnapshotDecoder {
         if self.omits_ttls {
             self.ttls.key_bytes = body.u64().ok_or_else(|| self.damage_error("no size of the TTLs"))?;
             self.ttls.count = self.head.ttls as usize;
+        }
+        if !body.is_empty() {
+            let count = body.u64().filter(|count| (1..=self.head.pairs).contains(count));
+            self.internal_length = Some(count.ok_or_else(|| self.damage_error("wrong sizes"))? as usize);
         }
 
         // The keys with a TTL are among all keys, and so cannot be longer in total. `data_bytes` is `Some` here, so the

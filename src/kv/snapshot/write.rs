@@ -179,7 +179,8 @@ impl SnapshotImage {
         let mut start = vec![flags + self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
         let ttl_key_bytes = if omits_ttls { Some(self.machine.keys_with_ttl_bytes()) } else { None };
-        encode_snapshot_tables_record(&mut start, self.machine.data_bytes(), ttl_key_bytes);
+        let internal_pairs = self.machine.pairs.internal_length as u64;
+        encode_snapshot_tables_record(&mut start, self.machine.data_bytes(), ttl_key_bytes, internal_pairs);
 
         // The sessions follow, and perhaps the TTLs, but no pairs.
         self.machine.pairs.tree = PairTree::default();
@@ -287,7 +288,7 @@ impl SnapshotChunks {
         if self.scanned.len() == 0
             && let Some(reader) = &self.scan
         {
-            let found = reader.pairs.scan(&reader.next_scan)?;
+            let found = reader.pairs.scan_stored(&reader.next_scan)?;
 
             // The read has succeeded, so move the reader past these pairs. `next` returns `None` after the last group,
             // in which case the reader stays taken and its memory is freed.

@@ -441,3 +441,59 @@ fn a_remembered_search_skips_the_tables_that_it_has_ruled_out_but_not_their_tomb
     layered.flush();
     assert!(layered.map.get(&deleted).unwrap().is_some());
 }
+
+/// Returns the keys of all pages of a scan of all keys.
+fn keys_by_pages(map: &StateMachine, wanted: fn(Scan) -> SelectTarget, limit: u32) -> Vec<Bytes> {
+    let mut keys = Vec::new();
+    let mut next = Some(Scan { limit, ..Scan::prefix("") });
+    while let Some(scan) = next {
+        let select = ConditionalSelect { conditions: Vec::new(), wanted: wanted(scan.clone()) };
+        let Ok(SelectResult::Page(page)) = map.select(&select, LogTime(0)) else { panic!("no page") };
+        assert!(page.pairs.len() == limit as usize || !page.more, "{page:?}");
+        next = scan.next(&page);
+        keys.extend(page.pairs.into_iter().map(|pair| pair.key));
+    }
+    keys
+}
+
+#[test]
+fn pages_counts_and_clears_jump_over_internal_keys_in_memory_and_in_tables() {
+    let visible = [&b"a"[..], b"\xff\xffr", b"\xff\xffs", b"\xff\xff\xff"].map(Bytes::from_static);
+    let internal = [b"a", b"b"].map(|name| InternalSpace::TypedMaps.key(name));
+    for has_tables in [false, true] {
+        let mut layered = LayeredMap::new(Limits::default(), 0);
+        layered.commit(visible.iter().chain(&internal).fold(Transaction::new(), |all, key| all.put(key, "")));
+        let in_memory = layered.map.digest().unwrap();
+        if has_tables {
+            layered.restart();
+        } else {
+            layered.map = restore_in_chunks(&snapshot_bytes(&layered.map.snapshot_image()), 7).unwrap();
+        }
+        assert_eq!((layered.map.len(), layered.map.digest().unwrap()), (4, in_memory));
+
+        for limit in 1..=5 {
+            assert_eq!(keys_by_pages(&layered.map, SelectTarget::Page, limit), visible);
+            assert_eq!(keys_by_pages(&layered.map, SelectTarget::KeyPage, limit), visible);
+            assert!(keys_by_pages(&layered.map, SelectTarget::PageBack, limit).iter().rev().eq(&visible));
+        }
+
+        layered.commit(Transaction::new().clear(Keys::all()));
+        layered.commit(Transaction::new().put(InternalSpace::TypedMaps.key(b"c"), "").clear(Keys::all()));
+        assert_eq!((layered.map.len(), layered.map.len_with_internal()), (0, 3));
+        layered.commit(Transaction::new().clear(Keys::prefix(INTERNAL_PREFIX)).put("a", ""));
+        assert_eq!((layered.map.len(), layered.map.len_with_internal()), (1, 1));
+    }
+}
+
+#[test]
+fn an_internal_contender_and_the_tables_record_that_counts_it_match_their_golden_bytes() {
+    let (key, value) = (InternalSpace::Locks.key(b"job/"), contender_value(258, b"here"));
+    assert_eq!((&key[..], &value[..]), (&b"\xff\xffraftmap\xc1ljob/"[..], &b"\x01\x02here"[..]));
+
+    let mut layered = LayeredMap::new(Limits::default(), 0);
+    layered.commit(Transaction::new().put(key, value));
+    layered.restart();
+    let content: Vec<u8> =
+        layered.map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
+    assert_eq!(content[78..99], *b"\x05\x10\0\0\0\x15\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0");
+}

@@ -78,6 +78,11 @@ impl Version {
         self >= Self::V7
     }
 
+    /// Returns whether the map may have internal keys, which the user's ranges do not reach.
+    pub fn has_internal_space(self) -> bool {
+        self >= Self::V7
+    }
+
     /// Returns the version that clients see in
     /// [`Members::client_visible_version`](crate::cluster::Members::client_visible_version). It is capped at 2, as the
     /// manual promises.

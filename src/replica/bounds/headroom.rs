@@ -22,7 +22,10 @@
 
 use super::kinds::{Bound, BoundKind, Bounds, PerBound};
 use super::quota::QUOTA_OVERRUN_DIVISOR;
-use crate::kv::{Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
+use crate::kv::{
+    Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState, is_internal,
+    split_contender_value,
+};
 
 /// The headroom is the bound divided by this number, but within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
 const HEADROOM_DIVISOR: u64 = 16;
@@ -193,7 +196,8 @@ impl HeadroomShare {
             [TransactionWriteStep::Insert { prefix, value, ttl_ms: Some(_) }]
                 if prefix.ends_with(b"/") && value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {
-                Some(if value.is_empty() { Self::All } else { Self::ThreeQuarters })
+                let published = if is_internal(prefix) { split_contender_value(value).1 } else { value };
+                Some(if published.is_empty() { Self::All } else { Self::ThreeQuarters })
             }
             // A claim has a condition on the key that it stores.
             [TransactionWriteStep::Put { key, value, ttl_ms: Some(_) }]

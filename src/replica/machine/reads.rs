@@ -335,7 +335,7 @@ impl Replica {
         Ok(match query {
             Query::Get { key } => (1, ResponseBody::Got { index, found: self.map.get(key)? }),
             Query::Scan(scan) => {
-                (SCAN_PAGE_READ_COST, ResponseBody::Page { index, page: self.map.scan(scan)? })
+                (SCAN_PAGE_READ_COST, ResponseBody::Page { index, page: self.map.serve_scan(scan)? })
             }
             Query::Len => (1, ResponseBody::Len { index, pairs: self.map.len() as u64 }),
             Query::Select(select) => {

@@ -13,7 +13,7 @@ use crate::raft::RoleKind;
 use crate::replica::disk::DiskState;
 use crate::replica::tables;
 use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
-use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
+use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody, SETTLED_CLUSTER_VERSION_COUNTER};
 use crate::wire::footprint::{DISK_FREE_GAUGE, DISK_SHORT_GAUGE, MEMORY_LIMIT_GAUGE, TableStatus};
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
@@ -224,6 +224,10 @@ impl Replica {
         let own = [
             ("map_used_bytes_now", quota.used),
             ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
+            (
+                SETTLED_CLUSTER_VERSION_COUNTER,
+                self.raft.newest_irrevocable_configuration().cluster_version.0.into(),
+            ),
             ("raft_leader_changes", self.counters.leader_changes),
             (DISK_SHORT_GAUGE, (disk.state() >= DiskState::Short).into()),
             ("node_no_lead", self.config.no_lead.into()),

@@ -18,6 +18,7 @@ use raftmap_storage::types::NodeId;
 
 use crate::kv::{
     Condition, KEY_BYTES_MAX, Keys, SelectTarget, Transaction, TransactionWriteStep, WriteOperation,
+    key_for_rights,
 };
 use crate::raft::membership::request::AdminRequest;
 use crate::wire::client::{Query, Refusal, RequestBody};
@@ -258,6 +259,7 @@ impl KeyPermissionChecker<'_> {
     }
 
     fn check_key(self, key: &[u8], access: KeyAccess) -> Result<(), Refusal> {
+        let key = key_for_rights(key);
         if self.has_permitted_prefix(access, |prefix| key.starts_with(prefix)) {
             return Ok(());
         }
@@ -267,6 +269,8 @@ impl KeyPermissionChecker<'_> {
     /// Checks that all of `keys` lie within one permitted prefix. A range is refused as a whole and never filtered,
     /// because a partial result would pass for a complete one.
     fn check_range(self, keys: &Keys, access: KeyAccess) -> Result<(), Refusal> {
+        let named = keys.range_for_rights();
+        let keys = named.as_ref().unwrap_or(keys);
         if self.has_permitted_prefix(access, |prefix| keys.is_within_prefix(prefix)) {
             return Ok(());
         }

@@ -2,6 +2,7 @@
 
 mod founding;
 mod held;
+mod locks;
 mod members;
 mod tables;
 mod upgrade;

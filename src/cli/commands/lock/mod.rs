@@ -54,7 +54,7 @@ most). If `raftmap lock` itself is killed, they are killed too.
 Exit codes: the command's own; 1 with --try or --wait, another client holds the lock; 3 the lock was lost while the command ran; \
 4 the lock could not be requested.
 
-The lock is also lost if its key is deleted. Descendants are watched only on Linux, and killing them with `raftmap lock` needs \
+Descendants are watched only on Linux, and killing them with `raftmap lock` needs \
 /bin/sh. Ctrl-Z suspends them and the lease renewals; if the lock has expired by `fg`, they are killed.
 
 Examples:

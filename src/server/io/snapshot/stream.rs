@@ -139,7 +139,8 @@ impl OutgoingSnapshotStream {
     /// Returns the encoded size of all records of the map, from the counts in its snapshot file.
     fn whole_map_record_bytes(&self, snapshot: &SnapshotFileReader) -> Result<u64, StreamSendError> {
         let map = load_map_with_tables(snapshot, self.changes.tables().to_vec())?;
-        let pair_bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
+        let pair_bytes =
+            map.data_bytes() + map.len_with_internal() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
         if !map.allows_ttls_in_tables() {
             return Ok(pair_bytes);
         }

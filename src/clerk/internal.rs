@@ -1,0 +1,78 @@
+//! The client's access to the [internal key space](crate::kv::InternalSpace), and the refusal of the user's writes to it.
+
+use bytes::Bytes;
+
+use super::Clerk;
+use super::error::{Error, Result};
+use crate::kv::{INTERNAL_PREFIX, InternalSpace, is_internal};
+use crate::raft::Version;
+use crate::wire::client::{Query, SETTLED_CLUSTER_VERSION_COUNTER};
+
+impl Clerk {
+    /// Returns a handle whose keys are those of `space`, under this handle's prefix. Write through it only if
+    /// [`has_internal_space`](Self::has_internal_space).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn internal(&self, space: InternalSpace) -> Self {
+        Self { prefix: space.key(&self.prefix), is_internal: true, ..self.clone() }
+    }
+
+    /// Returns a handle without a prefix, which may use internal keys as well as the user's.
+    pub(super) fn with_whole_keys(&self) -> Self {
+        Self { prefix: Bytes::new(), is_internal: true, ..self.clone() }
+    }
+
+    /// Returns whether the cluster's version allows internal keys. Sends no request once that has been true.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    #[doc(hidden)]
+    pub async fn has_internal_space(&self) -> Result<bool> {
+        self.check_usable()?;
+        let changes = self.cluster_changes();
+        if self.shared.apply_input(|state, _| state.internal_space_in) == Some(changes) {
+            return Ok(true);
+        }
+
+        // The read directs the client to a member that knows what is committed.
+        self.read_index().await?;
+        let metrics = self.server_metrics().await?;
+        let version = metrics.counters.get(SETTLED_CLUSTER_VERSION_COUNTER).copied().unwrap_or(0);
+
+        let has_space = u32::try_from(version).is_ok_and(|version| Version(version).has_internal_space());
+        if has_space {
+            self.shared.apply_input(|state, _| state.internal_space_in = Some(changes));
+        }
+        Ok(has_space)
+    }
+
+    /// Refuses a write of the user to `key`, which includes the handle's prefix, if that is an internal key.
+    #[inline]
+    pub(super) fn check_not_reserved(&self, key: &[u8]) -> Result<()> {
+        if self.is_internal { Ok(()) } else { check_not_internal(key) }
+    }
+
+    /// Keeps the map from taking a query of the user for that of a lock.
+    pub(super) fn avoid_queue_shape(&self, query: &mut Query) {
+        match query {
+            _ if self.is_internal => {}
+            Query::Scan(scan) => scan.keys.avoid_queue_shape(),
+            Query::WatchRequest(watch) | Query::Entry { watch, .. } => watch.keys.avoid_queue_shape(),
+            Query::Get { .. } | Query::Len | Query::Select(_) | Query::Snapshot(_) => {}
+        }
+    }
+}
+
+/// Fails if `key`, which the user has chosen, is an internal key.
+#[inline]
+pub(super) fn check_not_internal(key: &[u8]) -> Result<()> {
+    if is_internal(key) { Err(reserved_key_error()) } else { Ok(()) }
+}
+
+#[cold]
+pub(super) fn reserved_key_error() -> Error {
+    Error::Protocol(format!(
+        "keys that begin with \"{}\" are reserved for raftmap itself: choose another key",
+        INTERNAL_PREFIX.escape_ascii()
+    ))
+}

@@ -1,0 +1,127 @@
+//! The internal key space: pairs that the library keeps for itself, out of the reach of the user's ranges.
+//!
+//! An internal key is [`INTERNAL_PREFIX`], one byte for its [`InternalSpace`], and a *name*. The name is a key of the user,
+//! such as that of a lock, and decides who has the right to the internal key.
+//!
+//! Internal keys are stored like any other. But a range has them only if it begins among them. Any other range jumps over
+//! them, and so is read as two *parts*:
+//!
+//! ```text
+//! Keys::all()     a  b  ...  z  \xff  |  \xff\xffraftmap\xc1...  |  \xff\xff\xff
+//!                 the first part         left out                   the second part
+//! ```
+//!
+//! A member of release 0.8.0 does not jump, so clients write internal keys only from cluster version 7 on.
+
+use bytes::Bytes;
+use raftmap_storage::table::Direction;
+
+use super::layers::ReadResult;
+use super::prefix::first_key_after_prefix;
+use super::query::scan::{Keys, Page, Scan};
+use super::store::pairs::PairStore;
+
+/// The start of every internal key. It is not text in UTF-8, and sorts after nearly all other keys.
+pub const INTERNAL_PREFIX: &[u8] = b"\xff\xffraftmap\xc1";
+/// The length in bytes of an internal key without its name.
+pub(crate) const INTERNAL_HEAD_BYTES: usize = INTERNAL_PREFIX.len() + 1;
+
+/// A part of the internal key space. The discriminant is stored in the keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum InternalSpace {
+    /// The contenders for locks, semaphores and elections.
+    Locks = b'l',
+    /// What each typed map has recorded of itself.
+    TypedMaps = b't',
+    /// Never stored. The condition of a held lock has such a key until the client commits it.
+    HeldLocks = b'h',
+}
+
+impl InternalSpace {
+    /// Returns the internal key for `name` in this space.
+    pub fn key(self, name: &[u8]) -> Bytes {
+        [INTERNAL_PREFIX, &[self as u8], name].concat().into()
+    }
+
+    /// Returns the name in `key`, or `None` if `key` is not in this space.
+    pub fn name_in(self, key: &[u8]) -> Option<&[u8]> {
+        key.strip_prefix(INTERNAL_PREFIX)?.strip_prefix(&[self as u8])
+    }
+}
+
+/// Returns whether `key` is in the internal key space.
+#[inline]
+pub fn is_internal(key: &[u8]) -> bool {
+    key.starts_with(INTERNAL_PREFIX)
+}
+
+/// Returns the key on which a client needs rights to use `key`: the name of an internal key, and any other key itself.
+pub(crate) fn key_for_rights(key: &[u8]) -> &[u8] {
+    if is_internal(key) { key.get(INTERNAL_HEAD_BYTES..).unwrap_or_default() } else { key }
+}
+
+impl Keys {
+    /// Returns whether a read or a clear of this range includes `key`.
+    pub fn reaches(&self, key: &[u8]) -> bool {
+        self.contains(key) && (!is_internal(key) || is_internal(self.start_key()))
+    }
+
+    /// Returns the range on which a client needs rights to use this range, or `None` if that is this range itself.
+    pub(crate) fn range_for_rights(&self) -> Option<Self> {
+        let start = self.start_key();
+        if !is_internal(start) {
+            return None;
+        }
+
+        // A range that leaves its space may have any names.
+        let head = start.get(..INTERNAL_HEAD_BYTES).filter(|head| self.is_within_prefix(head));
+        let Some(head) = head else { return Some(Self::all()) };
+
+        let name = |key: &[u8]| key.strip_prefix(head).map(Bytes::copy_from_slice);
+        let start = name(start).unwrap_or_default();
+        Some(match self {
+            Self::Prefix(_) => Self::Prefix(start),
+            Self::Range { end, .. } => Self::Range { start, end: end.as_deref().and_then(name) },
+        })
+    }
+}
+
+impl PairStore {
+    /// Returns the two parts of a range that must jump over internal keys, in the order in which they are read. Returns
+    /// `None` for any other range.
+    #[inline]
+    pub(super) fn parts_around_internal(&self, keys: &Keys, direction: Direction) -> Option<[Keys; 2]> {
+        if self.internal_length == 0 || is_internal(keys.start_key()) || !keys.contains(INTERNAL_PREFIX) {
+            return None;
+        }
+
+        let start = Bytes::copy_from_slice(keys.start_key());
+        let below = Keys::Range { start, end: Some(Bytes::from_static(INTERNAL_PREFIX)) };
+        let above = Keys::Range { start: first_key_after_prefix(INTERNAL_PREFIX)?, end: keys.end_key() };
+        Some(match direction {
+            Direction::Ascending => [below, above],
+            Direction::Descending => [above, below],
+        })
+    }
+
+    /// Returns the next page of `scan` without internal keys. `read` returns a page of all stored keys.
+    #[inline]
+    pub(super) fn page_around_internal(
+        &self,
+        scan: &Scan,
+        direction: Direction,
+        read: impl Fn(&Self, &Scan) -> ReadResult<Page>,
+    ) -> ReadResult<Page> {
+        let Some([first, second]) = self.parts_around_internal(&scan.keys, direction) else {
+            return read(self, scan);
+        };
+
+        let first = read(self, &Scan { keys: first, ..scan.clone() })?;
+        if first.more {
+            return Ok(first);
+        }
+        let second = read(self, &Scan { keys: second, ..scan.clone() })?;
+        Ok(first.merge(second, direction, scan.limit))
+    }
+}
