@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // A counter is a decimal number, which is also JSON. So this is Python's `m.incr("hits")`.
         println!("{}", map.add("hits", 1)?);
 
-        // This is Python's `m.lock("total")`. The byte 0xFF keeps the keys of a lock out of Python's mapping.
+        // This is Python's `m.lock("total")`. Python puts the byte 0xFF before the name of a lock.
         let lock = lease.lock(b"\xfftotal")?;
         let total: u64 = match map.get("total")? {
             Some(found) => String::from_utf8_lossy(&found.value).parse()?,

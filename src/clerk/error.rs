@@ -112,7 +112,7 @@ pub enum Error {
     /// Nothing was sent: the list of servers is empty, or there is no usable identity.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The server rejected the request as invalid: a bug, or a server of another version.
+    /// The request is invalid, such as a write to a reserved key, or a server of another version has rejected it.
     #[error("refused: {0}")]
     Protocol(String),
     /// Some members are too old for the request. Upgrade them.

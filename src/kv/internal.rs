@@ -125,3 +125,25 @@ impl PairStore {
         Ok(first.merge(second, direction, scan.limit))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_internal_range_needs_the_rights_to_every_name_in_it() {
+        let lock = |name: &str| InternalSpace::Locks.key(name.as_bytes());
+        let check = |keys: Keys, is_allowed| {
+            assert_eq!(keys.range_for_rights().unwrap().is_within_prefix(b"app/"), is_allowed, "{keys:?}");
+        };
+
+        assert_eq!(key_for_rights(&lock("app/job")), b"app/job");
+        check(Keys::prefix(lock("app/job/")), true);
+        check(Keys::Range { start: lock("app/a"), end: Some(lock("app/b")) }, true);
+        check(Keys::prefix(lock("ap")), false);
+        check(Keys::prefix(INTERNAL_PREFIX), false);
+        check(Keys::Range { start: lock("app/a"), end: Some(lock("b")) }, false);
+        check(Keys::Range { start: lock("app/a"), end: Some(InternalSpace::TypedMaps.key(b"app/b")) }, false);
+        check(Keys::Range { start: lock("app/a"), end: None }, false);
+    }
+}

@@ -7,7 +7,9 @@ use raftmap::errors::StartError;
 use raftmap::net::{Authority, CertificateRole, ClusterId};
 use raftmap::results::Event;
 use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, NodeOptions};
-use support::{DEADLINE, Member, eventually, eventually_blocking, free_address, free_addresses, node_config};
+use support::{
+    DEADLINE, Member, contenders, eventually, eventually_blocking, free_address, free_addresses, node_config,
+};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -34,7 +36,7 @@ fn threads_share_a_map_that_is_closed_by_its_last_handle() {
     drop((pairs, lock));
 
     let map = open(dir.path());
-    assert_eq!(map.len().unwrap(), 1, "the lock is released");
+    assert_eq!((map.len().unwrap(), map.holder("job").unwrap()), (1, None), "the lock is released");
     let clone = map.clone();
     map.close().unwrap();
     assert!(matches!(clone.get("count"), Err(Error::Stopped)));
@@ -54,7 +56,7 @@ fn blocking_mirrors_and_watches_keep_receiving_changes_between_calls() {
     eventually_blocking("the mirror to follow", || mirror.view().len() == 1);
     assert_eq!(map.holder("job").unwrap().unwrap().version, lock.token());
     assert!(lease.lock_timeout("job", Duration::from_millis(50)).unwrap().is_none());
-    eventually_blocking("the waiter to leave", || map.count(Keys::prefix("job/")).unwrap() == 1);
+    eventually_blocking("the waiter to leave", || map.block_on(contenders(map.clerk())) == 1);
     assert!(matches!(watch.next(), Some(Ok(Event::Changes { index, .. })) if index == version));
 }
 

@@ -2,7 +2,7 @@
 
 use raftmap::settings::Limits;
 use raftmap::{Error, Keys};
-use support::{DEADLINE, Nodes};
+use support::{DEADLINE, Nodes, contenders};
 
 async fn start_node_with_small_limits() -> Nodes {
     Nodes::start_with(1, |config| config.limits = Limits { value_bytes: 100, ..Limits::default() }).await
@@ -26,6 +26,6 @@ async fn a_lease_key_too_long_to_be_renewed_is_not_stored() {
     let lease = within.lease(DEADLINE).await.unwrap();
     let refusals = [lease.lock(&half).await.map(drop), within.register(&half, "v", DEADLINE).await.map(drop)];
     assert!(refusals.iter().all(|refusal| matches!(refusal, Err(Error::TooLarge(_)))), "{refusals:?}");
-    assert_eq!(map.len().await.unwrap(), 0);
+    assert_eq!((map.len().await.unwrap(), contenders(map).await), (0, 0));
     lease.lock("short").await.unwrap().release().await.unwrap();
 }

@@ -7,7 +7,8 @@ use raftmap::blocking::Map;
 use raftmap::cluster::{Readiness, StopReason};
 use raftmap::{Error, Keys, Node, NodeOptions};
 use support::{
-    DEADLINE, Nodes, eventually_blocking, free_addresses, node_config, pause_blocking, within_deadline,
+    DEADLINE, Nodes, contenders, eventually_blocking, free_addresses, node_config, pause_blocking,
+    within_deadline,
 };
 
 use crate::handles::{HOUR, Handles, MAP_KINDS, MapKind};
@@ -53,7 +54,7 @@ fn a_close_ends_the_calls_that_wait_in_other_threads() {
             ];
             let lost = scope.spawn(|| lock.lost());
             let stopped = scope.spawn(|| node.as_ref().and_then(|node| node.stop_reason()));
-            eventually_blocking("the waiter", || map.count(Keys::prefix("job/")).unwrap() == 2);
+            eventually_blocking("the waiter", || map.block_on(contenders(map.clerk())) == 2);
             map.close().unwrap();
             for (number, call) in waiting.into_iter().enumerate() {
                 let ended = call.join().unwrap();

@@ -5,17 +5,12 @@ use std::time::Duration;
 use raftmap::kv::{INTERNAL_PREFIX, InternalSpace};
 use raftmap::results::{Event, Scan};
 use raftmap::{Clerk, Condition, Error, Keys, Node, OpenOptions, Transacted, Transaction};
-use support::{eventually, pause, within_deadline};
+use support::{assert_stays_pending, contenders, eventually, within_deadline};
 
 use crate::handles::HOUR;
 
 /// Keys on both sides of the internal keys, of which the first looks like a contender for the lock `jobs`.
 const KEYS: [&[u8]; 3] = [b"jobs/0000-report", b"\xff\xffa", b"\xff\xff\xff"];
-
-/// Returns the number of contenders for the locks of `map`.
-pub(crate) async fn contenders(map: &Clerk) -> u64 {
-    map.internal(InternalSpace::Locks).len().await.unwrap()
-}
 
 /// Checks that every way to list or count `range` finds just the `expected` keys.
 async fn check_range(map: &Clerk, range: &Keys, expected: &[&[u8]]) {
@@ -106,32 +101,44 @@ async fn every_write_of_a_user_to_the_internal_keys_is_refused() {
 }
 
 #[tokio::test]
-async fn only_contenders_with_the_same_number_of_permits_hold_together() {
+async fn a_permit_is_refused_while_its_name_is_held_with_another_number() {
     let map = Node::temporary().await.unwrap();
-    let lease = map.lease(HOUR).await.unwrap();
+    let lease = map.within("app/").lease(HOUR).await.unwrap();
     for (held, wanted) in [(1, 5), (5, 1), (2, 3), (3, 2)] {
         let holder = lease.permit("uploads", held).await.unwrap();
-        let waiters = [wanted, held].map(|permits| {
-            let lease = lease.clone();
-            Box::pin(async move { lease.permit("uploads", permits).await.unwrap() })
-        });
-
-        // The second waiter has the holder's number, but must not pass the first.
-        let [mut other, mut same] = waiters;
-        for (waiter, joined) in [(&mut other, 2), (&mut same, 3)] {
-            tokio::select! {
-                _ = waiter => panic!("one of {wanted} permits was granted beside one of {held}"),
-                () = async {
-                    eventually("the join", async || contenders(&map).await == joined).await;
-                    pause(Duration::from_millis(20)).await;
-                } => {}
-            }
-        }
+        let refused = within_deadline(lease.permit("uploads", wanted)).await;
+        let cause = format!("is {held}, not {wanted}");
+        assert!(matches!(&refused, Err(Error::Protocol(why)) if why.contains(&cause)), "{refused:?}");
+        assert_eq!(contenders(&map).await, 1);
 
         holder.release().await.unwrap();
-        within_deadline(other).await.release().await.unwrap();
-        within_deadline(same).await.release().await.unwrap();
+        lease.permit("uploads", wanted).await.unwrap().release().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_lock_waits_for_all_permits_and_no_later_permit_is_granted_beside_it() {
+    let map = Node::temporary().await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
+    let first = lease.permit("uploads", 5).await.unwrap();
+
+    let mut lock = Box::pin(lease.lock("uploads"));
+    let mut permit = Box::pin(lease.permit("uploads", 5));
+    let joined = async |count| eventually("the join", async || contenders(&map).await == count).await;
+    tokio::select! {
+        _ = &mut lock => panic!("the lock was granted beside a permit"),
+        () = joined(2) => {}
+    }
+    tokio::select! {
+        _ = &mut permit => panic!("a permit has passed the lock"),
+        () = joined(3) => {}
+    }
+
+    first.release().await.unwrap();
+    let lock = within_deadline(lock).await.unwrap();
+    assert_stays_pending(Duration::from_millis(50), &mut permit).await;
+    lock.release().await.unwrap();
+    within_deadline(permit).await.unwrap();
 }
 
 #[tokio::test]

@@ -5,12 +5,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
-use raftmap::kv::InternalSpace;
 use raftmap::{Condition, Error, Keys, Node, Transaction};
-use support::{eventually, eventually_blocking, pause};
+use support::{contenders, eventually, eventually_blocking, expire_locks, pause};
 
 use crate::handles::HOUR;
-use crate::internal_keys::contenders;
 
 #[test]
 fn a_zero_timeout_still_acquires_a_free_lock_and_observes_a_new_holder() {
@@ -144,11 +142,6 @@ fn a_claim_survives_a_change_of_its_value() {
     assert!(matches!(lease.lock("job").unwrap().set_value("here"), Err(Error::Protocol(_))));
 }
 
-/// Deletes the keys of all locks of `map`, which no call of a user can.
-fn delete_locks(map: &Map) {
-    map.block_on(map.clerk().internal(InternalSpace::Locks).delete_all(Keys::all())).unwrap();
-}
-
 #[test]
 fn a_lock_whose_key_is_deleted_is_no_longer_held_long_before_its_renewal() {
     let map = Map::temporary().unwrap();
@@ -159,7 +152,7 @@ fn a_lock_whose_key_is_deleted_is_no_longer_held_long_before_its_renewal() {
     let kept = map.lease(HOUR).unwrap().lock("other").unwrap();
 
     map.delete_all(Keys::prefix("app/")).unwrap();
-    delete_locks(&map.within("app/"));
+    map.block_on(expire_locks(map.within("app/").clerk()));
     for lock in &locks {
         eventually_blocking("the loss", || !lock.is_held() && lock.valid_for().is_zero());
     }
@@ -209,7 +202,7 @@ fn the_condition_of_a_lock_is_met_under_every_prefix_until_the_lock_is_lost() {
         let of_another_key = Transaction::new().when(Condition::at("out", lock.token()));
         assert!(matches!(map.within("b/").apply(of_another_key), Err(Error::Unmet { .. })));
 
-        delete_locks(&map);
+        map.block_on(expire_locks(map.clerk()));
         for written in guarded_writes() {
             assert!(matches!(written, Err(Error::Unmet { condition: 1, .. })), "{written:?}");
         }

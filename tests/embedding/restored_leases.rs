@@ -5,16 +5,18 @@ use std::path::Path;
 use raftmap::blocking::Map;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::{Keys, Transaction};
+use support::contenders;
 
 use crate::handles::HOUR;
 
-/// Restores the `sources` in `home`, and returns the first part of each key of the result.
+/// Restores the `sources` in `home`, and returns the first part of each key of the result, which must have no lock.
 fn restored_keys(home: &Path, sources: &[&str]) -> Vec<String> {
     let new = tempfile::tempdir().unwrap();
     let sources = Vec::from_iter(sources.iter().map(|name| home.join(name)));
     restore::look(&sources).unwrap().restore_alone(new.path(), AcceptLostWrites).unwrap();
 
     let map = Map::open(new.path()).unwrap();
+    assert_eq!(map.block_on(contenders(map.clerk())), 0);
     let keys =
         map.range(Keys::all()).keys_only().map(|pair| String::from_utf8(pair.unwrap().key.into()).unwrap());
     keys.map(|key| key.split('/').next().unwrap().to_owned()).collect()

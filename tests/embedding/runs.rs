@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap::blocking::Map;
 use raftmap::{Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
 use raftmap_storage::model::ModelFs;
-use support::{DEADLINE, Member, Nodes, eventually, free_address, node_config};
+use support::{DEADLINE, Member, Nodes, contenders, eventually, free_address, node_config};
 
 use crate::child;
 
@@ -92,10 +92,11 @@ async fn a_reopen_removes_the_keys_of_leases_and_keeps_other_keys_with_a_ttl() {
         }
 
         let reader = open(dir.path(), options.clone().read_only()).await;
-        assert_eq!(reader.len().await.unwrap(), 3);
+        assert_eq!((reader.len().await.unwrap(), contenders(&reader).await), (3, 0));
         reader.node.shutdown().await.unwrap();
         let second = open(dir.path(), options).await;
-        assert_eq!(second.len().await.unwrap(), 3, "closes: {closes}, snapshots: {snapshots}");
+        let left = (second.len().await.unwrap(), contenders(&second).await);
+        assert_eq!(left, (3, 0), "closes: {closes}, snapshots: {snapshots}");
         assert!(second.get_with_ttl(["cached"]).await.unwrap()[0].as_ref().unwrap().left > Some(HOUR));
         second.set_quota(None).await.unwrap();
         assert!(acquire_each_kind_of_lease(&second).await > token);

@@ -11,7 +11,7 @@ use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
 use raftmap::storage::os::SharedDir;
 use raftmap::{Error, Keys, Node, OpenOptions};
-use support::{DEADLINE, eventually_blocking, noise};
+use support::{DEADLINE, contenders, eventually_blocking, noise};
 
 use crate::child::{child_dir, rerun_test_command};
 use crate::handles::{HOUR, Handles};
@@ -122,7 +122,7 @@ fn locks_outlive_a_host_and_go_only_when_no_process_is_left() {
     assert_eq!(survivor.holder("own").unwrap().unwrap().version, own.token());
     survivor.crash();
     let fresh = open(dir.path());
-    assert_eq!(fresh.len().unwrap(), 0);
+    assert_eq!(fresh.block_on(contenders(fresh.clerk())), 0);
     assert_eq!(sessions(&fresh), 0);
 }
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use raftmap::{Clerk, ConnectOptions, Keys, NodeConfig, NodeOptions};
 use support::{
-    CommandOutput, DEADLINE, Member, TIMEOUT, eventually, free_addresses, node_config, within_deadline,
+    CommandOutput, DEADLINE, Member, TIMEOUT, contenders, eventually, free_addresses, node_config,
+    within_deadline,
 };
 
 type TestResult<T = ()> = Result<T, Box<dyn Error>>;
@@ -304,7 +305,7 @@ async fn waiting_calls_end_when_their_certificate_is_refused() -> TestResult {
         let hour = Duration::from_secs(3_600);
         let (_held, lease) = (node.lease(hour).await?.lock("taken").await?, app.lease(hour).await?);
         let waiting = tokio::spawn(async move { lease.lock("taken").await.map(drop) });
-        eventually("the waiter's key", async || node.len().await.is_ok_and(|keys| keys == 2)).await;
+        eventually("the waiter's key", async || contenders(&node).await == 2).await;
         // Answered after the waiter's write, so that no write is in doubt.
         app.put("last", "write").await?;
         if reason == "is revoked" {

@@ -27,10 +27,8 @@ fn start_lock_holder(node: &SingleNode, script: &str) -> RunningProcess {
 
 /// Waits until the lock `job` has so many holders and waiters.
 #[track_caller]
-fn wait_queue(node: &SingleNode, length: usize) {
-    eventually_blocking("the queue", || {
-        node.call(&["scan", "job/"]).expect_code(0).stdout_text().lines().count() == length
-    });
+fn wait_queue(node: &SingleNode, length: u64) {
+    eventually_blocking("the queue", || node.contenders() == length);
 }
 
 /// A step in a process group of its own.
@@ -88,7 +86,7 @@ fn neither_the_lock_nor_its_command_outlives_the_other() {
 fn a_lost_lock_kills_every_descendant_of_its_command() {
     let node = SingleNode::start(&[]);
     let holder = start_lock_holder(&node, OWN_PROCESS_GROUP_SCRIPT);
-    node.call(&["delete", "--prefix", "job/"]).expect_code(0);
+    assert_eq!(node.expire_locks(), 1);
     assert_eq!(exit_code_and_child_state(&node, holder), (Some(3), None));
 }
 
@@ -116,7 +114,7 @@ fn a_suspended_job_does_not_run_beside_the_next_holder() {
     eventually_blocking("both to stop", || {
         [process_state(holder.pid()), state_of_step(&node)] == [Some('T'); 2]
     });
-    node.call(&["delete", "--prefix", "job/"]).expect_code(0);
+    assert_eq!(node.expire_locks(), 1);
     run_lock(&node, &["job", "--", "true"]).expect_code(0);
     assert_eq!(state_of_step(&node), Some('T'));
     holder.signal("CONT");

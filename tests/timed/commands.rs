@@ -145,11 +145,7 @@ fn a_lock_is_held_at_least_as_long_as_asked_and_a_wait_ends_in_time() {
     let waited =
         assert_finishes_within(5, || lock(&["--wait", "3s", "--", "true"]).wait_output().expect_code(1));
     assert!(waited.stderr.contains("waiting"), "{waited:?}");
-    assert_eq!(
-        node.call(&["scan", "job/"]).stdout_text().lines().count(),
-        1,
-        "the waiter has left the queue"
-    );
+    assert_eq!(node.contenders(), 1, "the waiter has left the queue");
 }
 
 #[test]

@@ -36,8 +36,8 @@ def on_map(directory, verb, *arguments, **options):
 
 
 def holders_and_waiters(directory):
-    """Returns the number of keys of the lock "total", which Python's mapping does not show."""
-    return len(on_map(directory, "scan", b"\xfftotal/").splitlines())
+    """Returns the number of keys of the lock "total", which are internal keys."""
+    return len(on_map(directory, "scan", b"\xff\xffraftmap\xc1l\xfftotal/").splitlines())
 
 
 @pytest.mark.parametrize("is_guest", [True, False], ids=["as a guest", "alone"])

@@ -126,8 +126,8 @@ impl Clerk {
         check_lease_ttl(ttl)?;
 
         // Commit an empty transaction, to fail early if this client cannot use locks. Learn the version and the limits
-        // meanwhile. The extra `Ok` hides their error from `try_join!`, so that an error of the commit takes precedence. `limits?`
-        // below reports the hidden error.
+        // meanwhile. The extra `Ok` hides their error from `try_join!`, so that an error of the commit takes precedence.
+        // `limits?` below reports the hidden error.
         let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
             let _asked_again_by_a_lock = self.has_internal_space().await;
             Ok(self.cached_limits().await)

@@ -103,7 +103,7 @@ impl Lease {
     /// As [`Clerk::commit`], if the map refuses the lock's key or this client. An outage is not an error, however long
     /// it lasts. [`Error::Released`]: see [`release_all`](Self::release_all).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
-        self.acquire_or_wait(name.as_ref(), b"", 1, &WaitProgress::default()).await
+        self.acquire_or_wait(name.as_ref(), b"", None, &WaitProgress::default()).await
     }
 
     /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired
@@ -119,7 +119,7 @@ impl Lease {
     /// [`Error::NoAnswer`].
     pub async fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
         let progress = WaitProgress::default();
-        let lock = self.acquire_or_wait(name.as_ref(), b"", 1, &progress);
+        let lock = self.acquire_or_wait(name.as_ref(), b"", None, &progress);
         let lock = self.keeper.clerk.timeout_after_first_check(timeout, &progress, lock).await;
 
         // Dropping the call has started to remove its key in the background. Wait until the key has left the queue.
@@ -158,11 +158,10 @@ impl Lease {
 
     /// Acquires one permit of a semaphore with `permits` permits, 1 to 1,000.
     ///
-    /// Only callers that pass the same number hold permits together. The call waits for all who came earlier with another
-    /// number, such as the holder of the [lock](Self::lock) `name`.
+    /// Only callers that pass the same number hold permits together. The [lock](Self::lock) `name` counts as the number 1.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock).
+    /// As [`lock`](Self::lock). [`Error::Protocol`] if `name` is held with another number.
     #[doc(alias("semaphore"))]
     pub async fn permit(&self, name: impl AsRef<[u8]>, permits: u32) -> Result<Lock> {
         if permits == 0 || permits > SEMAPHORE_PERMITS_MAX {
@@ -171,7 +170,7 @@ impl Lease {
             )));
         }
 
-        self.acquire_or_wait(name.as_ref(), b"", permits, &WaitProgress::default()).await
+        self.acquire_or_wait(name.as_ref(), b"", Some(permits), &WaitProgress::default()).await
     }
 
     /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the
@@ -180,7 +179,7 @@ impl Lease {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock> {
-        self.acquire_or_wait(name.as_ref(), value.as_ref(), 1, &WaitProgress::default()).await
+        self.acquire_or_wait(name.as_ref(), value.as_ref(), None, &WaitProgress::default()).await
     }
 
     /// Stores `value` under `key` if the key is absent, and ties the key to this lease. Returns `None` if the key
@@ -228,16 +227,16 @@ impl Lease {
         queue_under_prefix(&self.keeper.prefix, name)
     }
 
-    /// Acquires one of the `permits` permits of the lock `name`, and publishes `value` in the contender's key. Tells
-    /// `progress` when the call finds that it has to wait for another holder.
+    /// Acquires the lock `name`, or one permit if `semaphore` has their number, and publishes `value` in the contender's key.
+    /// Tells `progress` when the call finds that it has to wait for another holder.
     async fn acquire_or_wait(
         &self,
         name: &[u8],
         value: &[u8],
-        permits: u32,
+        semaphore: Option<u32>,
         progress: &WaitProgress,
     ) -> Result<Lock> {
-        let queue = self.queue(name)?;
+        let (queue, permits) = (self.queue(name)?, semaphore.unwrap_or(1));
         // A change of this count means that `release_all` was called, and that this call must give up.
         let releases = self.keeper.release_all_count();
 
@@ -252,6 +251,10 @@ impl Lease {
             // Without the condition, a long value may still fit into a transaction.
             Ok(_) | Err(Error::TooLarge(_)) => {}
             Err(error) => return Err(error),
+        }
+
+        if semaphore.is_some() {
+            self.keeper.clerk.check_permits_of_holder(name, &queue, permits).await?;
         }
 
         // Steps 2 to 4 of the module docs.
@@ -558,6 +561,22 @@ impl Clerk {
     /// Returns the queue of the lock `name`, under this handle's prefix.
     pub(super) fn lock_queue(&self, name: &[u8]) -> Result<LockWaitQueue> {
         queue_under_prefix(&self.prefix, name)
+    }
+
+    /// Fails if the first contender for the semaphore `name` has stored another number than `permits`. A mismatch that this
+    /// read misses, in a race or an outage, makes the caller wait instead.
+    async fn check_permits_of_holder(&self, name: &[u8], queue: &LockWaitQueue, permits: u32) -> Result<()> {
+        let first = Scan { keys: queue.keys(), after: None, limit: 1 };
+        let Ok(page) = self.internal(InternalSpace::Locks).scan(first).await else { return Ok(()) };
+
+        match page.pairs.first().map(|holder| split_contender_value(&holder.value).0) {
+            Some(held) if held != permits => Err(Error::Protocol(format!(
+                "the number of permits of \"{}\" is {held}, not {permits}: pass {held} until its holders have left, or \
+                 use another name",
+                name.escape_ascii()
+            ))),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Returns whether one of the `contenders` has another number of permits than `permits`, has stored no number, or has

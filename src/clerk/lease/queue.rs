@@ -112,8 +112,8 @@ impl LockWaitQueue {
     }
 
     /// Returns the condition under which a key that joins is a holder at once: fewer than `permits` keys are ahead of
-    /// it, all for that number of permits. Unrelated keys in the queue's range count too, so a queue that fails the condition may still have a free
-    /// permit.
+    /// it, all for that number of permits. Unrelated keys in the queue's range count too, so a queue that fails the
+    /// condition may still have a free permit.
     pub fn free_permit_condition(&self, permits: u32) -> Condition {
         // With `since` at its maximum, the keys may have any version.
         Condition::Count { keys: self.keys(), pairs: 0..=permits.saturating_sub(1), since: u64::MAX }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use raftmap::results::{Event, Scan};
+use raftmap::results::Event;
 use raftmap::{Error, Keys, Transaction};
-use support::{Member, Nodes, assert_stays_pending, eventually, within_deadline};
+use support::{Member, Nodes, assert_stays_pending, contenders, eventually, expire_locks, within_deadline};
 
 use super::HOUR;
 
@@ -15,14 +15,14 @@ async fn release_all_wakes_holders_and_ends_waiters() {
     let (lease, other) = (map.lease(HOUR).await.unwrap(), map.lease(HOUR).await.unwrap());
     let (held, _theirs) = (lease.lock("a").await.unwrap(), other.lock("b").await.unwrap());
     let release = async {
-        eventually("the waiter", async || map.count(Keys::prefix("b/")).await.unwrap() == 2).await;
+        eventually("the waiter", async || contenders(&map).await == 3).await;
         lease.release_all().await.unwrap();
     };
     let ((), waited, ()) =
         within_deadline(async { tokio::join!(held.lost(), lease.lock("b"), release) }).await;
     assert!(matches!(waited, Err(Error::Released)), "{waited:?}");
     assert_eq!(held.valid_for(), Duration::ZERO);
-    assert_eq!(map.scan(Scan::prefix("")).await.unwrap().pairs.len(), 1);
+    assert_eq!(contenders(&map).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,7 +31,7 @@ async fn a_lock_holder_learns_immediately_that_its_key_was_deleted() {
     let map = cluster.clerk();
     let lock = map.lease(HOUR).await.unwrap().lock("jobs/report").await.unwrap();
     assert_stays_pending(Duration::from_millis(200), lock.lost()).await;
-    assert_eq!(map.delete_all(Keys::prefix("jobs/")).await.unwrap(), 1);
+    assert_eq!(expire_locks(&map).await, 1);
     within_deadline(lock.lost()).await;
 }
 
@@ -60,7 +60,7 @@ async fn all_waiting_calls_end_when_the_only_node_shuts_down() {
     let mut watch = node.watch(Keys::prefix("w/"), None).await.unwrap();
     let mut follower = node.mirror(Keys::prefix("w/")).await.unwrap();
     let stop = async {
-        eventually("the waiter", async || node.count(Keys::prefix("a/")).await.unwrap() == 2).await;
+        eventually("the waiter", async || contenders(&node).await == 2).await;
         node.node.shutdown().await.unwrap();
     };
     let (locked, watched, followed, ()) =

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use support::{Nodes, assert_stays_pending, eventually, within_deadline};
+use support::{Nodes, assert_stays_pending, contenders, eventually, within_deadline};
 
 use super::HOUR;
 
@@ -33,7 +33,7 @@ async fn an_election_observer_ignores_waiters_and_sees_a_lock_handover_despite_a
     assert_eq!(within_deadline(election.changed()).await.unwrap().unwrap().version, first.token());
 
     let second = tokio::spawn(async move { lease.campaign("primary", "b").await.unwrap() });
-    eventually("the waiter", async || map.count(raftmap::Keys::prefix("primary/")).await.unwrap() == 2).await;
+    eventually("the waiter", async || contenders(&map).await == 2).await;
     assert_stays_pending(Duration::from_millis(300), election.changed()).await;
     let handover = async {
         cluster.crash(cluster.leader().await);

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use raftmap::results::Scan;
 use raftmap::{Clerk, Error, Keys, Pair, Transacted, Transaction};
-use support::{DEADLINE, Nodes, eventually, within_deadline};
+use support::{DEADLINE, Nodes, eventually, lock_keys, within_deadline};
 
 use super::HOUR;
 
 /// Waits until so many stand in the line of `l`.
-async fn wait_for_lock_queue(map: &Clerk, length: usize) -> Vec<Pair> {
+async fn wait_for_line(map: &Clerk, length: usize) -> Vec<Pair> {
     eventually(&format!("a line of {length}"), async || {
         let line = map.scan(Scan::prefix("l/")).await.unwrap().pairs;
         if line.len() == length { Ok(line) } else { Err(line) }
@@ -27,8 +27,8 @@ async fn a_lock_holder_whose_key_was_deleted_is_fenced_and_cannot_release_the_ne
     let lease = map.lease(HOUR).await.unwrap();
     let first = lease.lock("l").await.unwrap();
     let waiter = tokio::spawn(async move { lease.lock("l").await.unwrap() });
-    let before = wait_for_lock_queue(&map, 2).await;
-    let _done = map.commit(Transaction::new().clear(Keys::prefix("l/"))).await.unwrap();
+    let before = wait_for_line(&lock_keys(&map), 2).await;
+    let _done = lock_keys(&map).commit(Transaction::new().clear(Keys::prefix("l/"))).await.unwrap();
     let second = within_deadline(waiter).await.unwrap();
     assert!(second.token() > before[1].version, "it holds by a key that is gone");
     let late = map.commit(Transaction::new().when(first.held()).put("data", "")).await.unwrap();
@@ -45,7 +45,7 @@ async fn a_semaphore_permit_passes_to_a_waiter_when_any_holder_releases() {
     for leaves in [1, 0] {
         let lease = lease.clone();
         let waiter = tokio::spawn(async move { lease.permit("l", 2).await.unwrap() });
-        wait_for_lock_queue(&cluster.clerk(), 3).await;
+        wait_for_line(&lock_keys(&cluster.clerk()), 3).await;
         assert!(!waiter.is_finished());
         held.remove(leaves).release().await.unwrap();
         held.push(within_deadline(waiter).await.unwrap());
@@ -71,7 +71,7 @@ async fn a_transaction_or_lock_whose_response_was_lost_is_applied_once() {
     assert!(matches!(pending.transacted(DEADLINE).await.unwrap(), Transacted::Done { .. }));
     let (lock, map) = (within_deadline(lock).await.unwrap().unwrap(), cluster.clerk());
     assert_eq!((runs.into_inner(), map.get("runs").await.unwrap().unwrap().value), (1, "1".into()));
-    assert_eq!(wait_for_lock_queue(&map, 1).await[0].version, lock.token());
+    assert_eq!(wait_for_line(&lock_keys(&map), 1).await[0].version, lock.token());
 }
 
 /// hazelcast#15405, kubernetes#65497: the keys of a dead process are never released.
@@ -92,9 +92,9 @@ async fn a_deleted_registration_is_restored_while_its_process_lives_and_expires_
     });
     let _held = held.await.unwrap();
     map.delete("l/web").await.unwrap();
-    assert_eq!(wait_for_lock_queue(&map, 1).await[0].value, "here");
+    assert_eq!(wait_for_line(&map, 1).await[0].value, "here");
     process.shutdown_background();
-    wait_for_lock_queue(&map, 0).await;
+    wait_for_line(&map, 0).await;
     within_deadline(map.lease(HOUR).await.unwrap().lock("job")).await.unwrap();
 }
 
@@ -156,5 +156,5 @@ async fn a_lock_call_cancelled_before_its_first_response_leaves_no_key() {
     drop(lock);
     map.put("later", "").await.unwrap();
     lease.release_all().await.unwrap();
-    wait_for_lock_queue(&map, 0).await;
+    wait_for_line(&map, 0).await;
 }

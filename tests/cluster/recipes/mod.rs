@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use raftmap::results::Scan;
 use raftmap::{Attempt, Clerk, Error, Keys, Transacted, Transaction, Versioned};
-use support::{Nodes, assert_stays_pending, pause, within_deadline};
+use support::{Nodes, assert_stays_pending, expire_locks, pause, within_deadline};
 
 /// A TTL that neither runs out nor is renewed during a test.
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -108,8 +108,7 @@ async fn a_lock_is_held_until_its_key_is_gone_and_permits_are_counted() {
     assert!(other.try_lock("job").await.unwrap().is_none());
 
     // Another client deletes the lock key: the holder notices, and writes guarded by the lock fail.
-    let page = nodes[3].scan(Scan::prefix("job/")).await.unwrap();
-    nodes[3].delete(&page.pairs[0].key).await.unwrap();
+    assert_eq!(expire_locks(&nodes[3]).await, 1);
     within_deadline(lock.lost()).await;
     let late = Transaction::new().when(lock.held()).put("report", "late");
     assert!(matches!(nodes[1].commit(late).await.unwrap(), Transacted::Unmet { .. }));

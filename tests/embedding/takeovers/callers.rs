@@ -188,7 +188,8 @@ impl Trial {
 
     /// The number of this row's keys.
     pub(super) fn key_count(&self) -> usize {
-        self.block_on(self.clerk().range(raftmap::Keys::all()).into_vec()).unwrap().len()
+        let contenders = self.block_on(support::contenders(&self.clerk())) as usize;
+        self.block_on(self.clerk().range(raftmap::Keys::all()).into_vec()).unwrap().len() + contenders
     }
 
     /// Waits until all rows are prepared, and makes the call that the takeover interrupts.

@@ -37,6 +37,7 @@ async fn both_builds_take_turns_with_one_lock_through_a_rolling_upgrade() {
     }
 
     check_after_rise(&clerk, &place, contest).await;
+    assert_is_taken(&place, "kept");
     assert!(kept.is_held());
     upgrade.stop_and_check().await;
 }
@@ -49,22 +50,32 @@ async fn both_builds_take_turns_with_one_lock_while_this_build_takes_a_shared_ma
     let mut old_guest = RunningWorker::open(Build::Released, "guest", dir.path());
     assert_ne!(old_guest.ask("lock kept"), "taken");
 
-    let heir = Node::open_with(dir.path(), OpenOptions::new().shared().lock_timeout(DEADLINE)).await.unwrap();
+    let options = OpenOptions::new().shared().lock_timeout(DEADLINE);
+    let heir = Node::open_with(dir.path(), options.clone()).await.unwrap();
     let contest = Contest::begin(&place);
     contest.wait_for_turns_of_both().await;
     assert!(!heir.has_internal_space().await.unwrap());
     assert_is_taken(&place, "kept");
 
     host.kill();
-    check_after_rise(&heir.with_deadline(DEADLINE), &place, contest).await;
+    contest.wait_for_turns_of_both().await;
+    assert_is_taken(&place, "kept");
     assert_eq!(old_guest.ask("holds"), "1");
+    let before = contest.end();
+
+    // The map rises at the latest when it is opened alone. The release's command is still admitted as a guest.
+    old_guest.kill();
+    heir.shutdown().await.unwrap();
+    let alone = Node::open_with(dir.path(), options).await.unwrap();
+    let after = check_after_rise(&alone.with_deadline(DEADLINE), &place, Contest::begin(&place)).await;
+    assert!(before.last() < after.first(), "{before:?}, then {after:?}");
 }
 
-/// Waits until locks have moved to the internal keys, and checks that the builds still exclude each other.
-async fn check_after_rise(clerk: &Clerk, place: &[String], contest: Contest) {
+/// Waits until locks have moved to the internal keys, and checks that the builds still exclude each other. Returns the
+/// tokens of the contest.
+async fn check_after_rise(clerk: &Clerk, place: &[String], contest: Contest) -> Vec<u64> {
     eventually("the rise", async || clerk.has_internal_space().await.unwrap()).await;
     contest.wait_for_turns_of_both().await;
-    assert_is_taken(place, "kept");
 
     let lease = clerk.lease(DEADLINE * 10).await.unwrap();
     let hidden = lease.lock("hidden").await.unwrap();
@@ -73,7 +84,7 @@ async fn check_after_rise(clerk: &Clerk, place: &[String], contest: Contest) {
     hidden.release().await.unwrap();
 
     contest.wait_for_turns_of_both().await;
-    contest.end();
+    contest.end()
 }
 
 /// Checks that neither build gets the lock `name`, at once or after a wait.
@@ -137,13 +148,15 @@ impl Contest {
         }
     }
 
-    fn end(mut self) {
+    /// Checks that the tokens have only risen, and returns them.
+    fn end(mut self) -> Vec<u64> {
         self.is_over.store(true, Ordering::Relaxed);
         for thread in std::mem::take(&mut self.threads) {
             thread.join().unwrap();
         }
         let turns = self.turns();
         assert!(turns.is_sorted_by(|earlier, later| earlier.1 < later.1), "{turns:?}");
+        turns.into_iter().map(|(_, token)| token).collect()
     }
 }
 

@@ -16,6 +16,7 @@
 mod bulk;
 mod command;
 mod load;
+mod locks;
 mod nodes;
 mod noise;
 mod operator;
@@ -30,6 +31,7 @@ mod wait;
 pub use self::bulk::{BulkPairs, PAIRS_PER_MIB};
 pub use self::command::{CommandOutput, raftmap_command, run, with_environment_of};
 pub use self::load::AppendLoad;
+pub use self::locks::{contenders, expire_locks, lock_keys};
 pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
 pub use self::noise::noise;
 pub use self::operator::{PeerGate, RunningInit, THREE_IDS, read_data_files};

@@ -54,8 +54,8 @@ most). If `raftmap lock` itself is killed, they are killed too.
 Exit codes: the command's own; 1 with --try or --wait, another client holds the lock; 3 the lock was lost while the command ran; \
 4 the lock could not be requested.
 
-Descendants are watched only on Linux, and killing them with `raftmap lock` needs \
-/bin/sh. Ctrl-Z suspends them and the lease renewals; if the lock has expired by `fg`, they are killed.
+Descendants are watched only on Linux, and killing them with `raftmap lock` needs /bin/sh. Ctrl-Z suspends them and the lease \
+renewals; if the lock has expired by `fg`, they are killed.
 
 Examples:
   raftmap lock jobs/report -- ./report.sh

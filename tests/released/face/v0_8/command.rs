@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
-use support::{Program, TIMEOUT, free_address, raftmap_command};
+use support::{Program, TIMEOUT, eventually_blocking, expire_locks, free_address, raftmap_command};
 
 use super::commands::{
     ExpectedCall, check_bench_report, check_calls, run_as_operator, run_in_folder, start_node_and_run_calls,
@@ -33,10 +33,7 @@ const FILES: &[(&str, &str)] = &[
     ("words.txt", "b\na\nb\n"),
     ("token.sh", "test \"$RAFTMAP_TOKEN\" -gt 0 && exit 7"),
     ("status.sh", r#""$RAFTMAP" mapreduce status --job running --json"#),
-    (
-        "lose.sh",
-        r#"echo '{"do":"clear","key":"job/"}' | "$RAFTMAP" transact --timeout 60s - >&2; exec timeout 120 tail -f /dev/null"#,
-    ),
+    ("hold.sh", "touch held; exec timeout 120 tail -f /dev/null"),
     ("table.csv", "key;value;for_ms\r\ni/csv;1;3600000\r\n"),
     ("settings.env", "# a comment\nI_ENV='two words'\n"),
     ("object.json", r#"{"i/json":"3"}"#),
@@ -325,10 +322,13 @@ fn a_lost_lock_exits_with_code_3_and_a_stopped_node_is_reported_unreachable() {
     let folder = v0_8::unpack();
     let mut cluster = start_node_and_run_calls(folder.path(), FILES, &[]);
     let call = |command, args| run_in_folder(command, folder.path(), args);
-    let lost = call(
-        cluster.operator_command(&Program::current()),
-        "lock job --json --ttl 1h --timeout 60s -- sh lose.sh",
-    );
+    let lock = cluster.operator_command(&Program::current());
+    let lost = std::thread::scope(|scope| {
+        let holder = scope.spawn(|| call(lock, "lock job --json --ttl 1h --timeout 60s -- sh hold.sh"));
+        eventually_blocking("the job", || folder.path().join("held").exists());
+        tokio::runtime::Runtime::new().unwrap().block_on(async { expire_locks(&cluster.clerk()).await });
+        holder.join().unwrap()
+    });
     assert_exit_code_and_fields("lost", &lost, 3, "error$ exit_code=3");
     cluster.kill(1);
     let status = call(cluster.operator_command(&Program::current()), "status --json --timeout 100ms");
