@@ -5,8 +5,7 @@ use bytes::Bytes;
 use super::Clerk;
 use super::error::{Error, Result};
 use crate::kv::{INTERNAL_PREFIX, InternalSpace, is_internal};
-use crate::raft::Version;
-use crate::wire::client::{Query, SETTLED_CLUSTER_VERSION_COUNTER};
+use crate::wire::client::Query;
 
 impl Clerk {
     /// Returns a handle whose keys are those of `space`, under this handle's prefix. Write through it only if
@@ -36,10 +35,7 @@ impl Clerk {
 
         // The read directs the client to a member that knows what is committed.
         self.read_index().await?;
-        let metrics = self.server_metrics().await?;
-        let version = metrics.counters.get(SETTLED_CLUSTER_VERSION_COUNTER).copied().unwrap_or(0);
-
-        let has_space = u32::try_from(version).is_ok_and(|version| Version(version).has_internal_space());
+        let has_space = self.server_metrics().await?.settled_cluster_version().has_internal_space();
         if has_space {
             self.shared.apply_input(|state, _| state.internal_space_in = Some(changes));
         }

@@ -7,7 +7,6 @@ use super::*;
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectionEventForwarder, Connector};
 use crate::kv::{Condition, Limits, Transacted};
-use crate::raft::Version;
 use crate::wire::client::{Metrics, SETTLED_CLUSTER_VERSION_COUNTER};
 use crate::wire::members::NodeInfo;
 
@@ -59,7 +58,7 @@ impl LocalServer for LockNode {
                 return SendOutcome::Sent;
             }
             RequestBody::Metrics => {
-                let counters = [(SETTLED_CLUSTER_VERSION_COUNTER, u64::from(Version::NEWEST.0))];
+                let counters = [(SETTLED_CLUSTER_VERSION_COUNTER, 7)];
                 ("version", ResponseBody::Metrics(Metrics::from_iter(counters)))
             }
             RequestBody::NodeInfo => {

@@ -38,14 +38,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::Clerk;
 use raftmap::backup::{self as library, BackupError, VerifiedBackup};
-use raftmap::kv::is_internal;
 use raftmap::lines::pairs;
 use raftmap::restore::{self, ExportedItem, Found, Remains, RestoreError};
 use raftmap::results::{Page, Scan, WithTtl};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
+use raftmap::{Clerk, is_internal};
 use serde_json::Value;
 
 use super::backup;

@@ -30,11 +30,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use raftmap::kv::InternalSpace;
 use raftmap::results::{Event, Scan};
 use raftmap::settings::Reads;
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Attempt, Clerk, Error, Keys, Transacted, Transaction, Versioned};
+use raftmap::{Attempt, Clerk, Error, InternalSpace, Keys, Transacted, Transaction, Versioned};
 use tokio::time::{sleep, timeout};
 
 use super::clients::TortureSharedState;

@@ -4,7 +4,7 @@ use raftmap::blocking::Map;
 use raftmap::kv::InternalSpace;
 use raftmap::{Clerk, ConnectOptions, Keys};
 
-use crate::{DEADLINE, SingleNode};
+use crate::{DEADLINE, Program, SingleNode, eventually_blocking};
 
 /// A handle whose keys are the holders and waiters of the locks of `map`. Those of the lock `job` begin with `job/`.
 pub fn lock_keys(map: &Clerk) -> Clerk {
@@ -35,7 +35,11 @@ impl SingleNode {
     }
 
     fn connect(&self) -> Map {
-        let map = Map::connect(&[self.address.parse().unwrap()], &ConnectOptions::default());
+        // The node makes its development identity while it starts.
+        let identity = Program::development_dir().join("node-1");
+        eventually_blocking("the node's identity", || identity.exists());
+        let map =
+            Map::connect(&[self.address.parse().unwrap()], &ConnectOptions { identity: Some(identity) });
         map.unwrap().with_deadline(DEADLINE)
     }
 }

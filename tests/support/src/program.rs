@@ -39,11 +39,14 @@ impl Program {
             command.env_remove(name);
         }
         let scratch = Self::target_dir().join("tmp");
-        command
-            .env("RAFTMAP_DEV_DIR", scratch.join("development"))
-            .env("XDG_STATE_HOME", scratch.join("state"));
+        command.env("RAFTMAP_DEV_DIR", Self::development_dir()).env("XDG_STATE_HOME", scratch.join("state"));
         command.env("RAFTMAP_ADDRESS", "127.0.0.1:0").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
         command
+    }
+
+    /// The folder in which the tests' programs keep their development identities.
+    pub(crate) fn development_dir() -> PathBuf {
+        Self::target_dir().join("tmp/development")
     }
 
     /// Runs the program to its end.
