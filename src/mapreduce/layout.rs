@@ -18,6 +18,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::digest::{digest_of_file, digest_of_list};
@@ -66,6 +67,7 @@ impl JobPaths {
     /// Creates the work folder for a job that reads `files`.
     pub(super) fn create_work_folder(&self, files: &[InputFile]) -> Result<(), Error> {
         fs::create_dir_all(&self.work).map_err(Error::io_error_mapper("make", &self.work))?;
+        close_to_mere_readers(&self.work).map_err(Error::io_error_mapper("protect", &self.work))?;
 
         let path = self.work.join(INPUT_LIST_SEAL);
         let write = |mut file: File| file.write_all(seal_of(files).as_bytes()).and_then(|()| file.sync_all());
@@ -219,6 +221,27 @@ pub(super) fn job_restart_instructions(name: &str, out: &Path) -> String {
     format!("to start over, remove {out} and, in a cluster, call `raftmap delete {key}`")
 }
 
+/// Takes all access to `folder` from the group and from others, unless they may write there, as workers of several
+/// users must. Map output can be a copy of private input.
+fn close_to_mere_readers(folder: &Path) -> io::Result<()> {
+    let mut mode = folder.metadata()?.permissions().mode();
+    for (write, all) in [(0o020, 0o070), (0o002, 0o007)] {
+        if mode & write == 0 {
+            mode &= !all;
+        }
+    }
+
+    match fs::set_permissions(folder, fs::Permissions::from_mode(mode)) {
+        // On some file systems, such as FAT, the mount decides the modes.
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) =>
+        {
+            Ok(())
+        }
+        result => result,
+    }
+}
+
 fn seal_of(files: &[InputFile]) -> String {
     digest_of_list(files.iter().map(|file| {
         serde_json::json!([file.name, file.size, file.whole, file.digest, file.stamp]).to_string()
@@ -290,6 +313,17 @@ fn directory_entry_names(folder: &Path) -> Result<Vec<String>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_those_who_may_write_to_the_work_folder_can_read_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = create_test_paths(dir.path());
+        for (given, expected) in [(0o755, 0o700), (0o775, 0o770), (0o777, 0o777)] {
+            fs::set_permissions(&paths.work, fs::Permissions::from_mode(given)).unwrap();
+            paths.create_work_folder(&[]).unwrap();
+            assert_eq!(paths.work.metadata().unwrap().permissions().mode() & 0o777, expected);
+        }
+    }
 
     fn create_test_paths(dir: &Path) -> JobPaths {
         let paths = JobPaths {
