@@ -37,7 +37,8 @@ pub struct Job {
     /// The number of reduce tasks, from 1 to 65,535. Each writes one result file. Default 10.
     pub reducers: u32,
     /// The split size in bytes. Larger text files are split at line ends, with one map task per part; compressed files
-    /// and other files that are not plain text stay whole. Default 64 MiB.
+    /// and other files that are not plain text stay whole. Set it only if the program treats each line on its own. The
+    /// default, `u64::MAX`, splits no file.
     pub split: u64,
     /// The task timeout: a task whose worker sends no heartbeat for this long is reassigned. At least 500 ms; default 10 s.
     #[doc(alias("task_timeout"))]
@@ -54,7 +55,7 @@ impl Job {
             files: files.into_iter().map(Into::into).collect(),
             out,
             reducers: 10,
-            split: 64 << 20,
+            split: u64::MAX,
             patience: Duration::from_secs(10),
         }
     }

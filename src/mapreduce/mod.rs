@@ -63,8 +63,8 @@
 //! - **Changed files.** A job records digests of its input files, its programs and its results. If one of them changes,
 //!   the job stops, or is refused, until the original is put back.
 //!
-//! A file with a NUL byte in its first 64 KiB is not plain text and is never split, so a Rust program gets the whole
-//! file in memory.
+//! A Rust program gets a whole file in memory, unless [`Job::split`] is set. A file with a NUL byte in its first 64 KiB
+//! is not plain text and is never split.
 
 mod attempt;
 mod commands;

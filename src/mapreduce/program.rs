@@ -33,7 +33,7 @@ pub trait MapReduce: Send + Sync + 'static {
 pub enum Program {
     /// Two shell commands, run with `sh -c`. A command also fails if a command before one of its `|` fails.
     Commands {
-        /// The command that runs for each input file, or for each part of a large file. It gets the content on standard
+        /// The command that runs for each input file, or for each part of a split file. It gets the content on standard
         /// input and the file's name in `RAFTMAP_FILE`, and prints lines of the form `key<TAB>value`.
         map: String,
         /// The command that runs for each reduce task. It reads the map command's lines in sorted order, and prints the

@@ -1,7 +1,7 @@
 //! A job never succeeds beside a wrong result.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 
 use super::job::{TestJob, raftmap_command_in, run_to_end, shared_server_address};
 
@@ -68,6 +68,24 @@ fn the_results_of_two_versions_of_a_script_are_never_mixed() {
     fs::remove_dir_all(job.dir.path().join(job.name)).unwrap();
     assert_ends(&job, 0, "");
     job.assert_local_job_matches_sequential_run();
+}
+
+#[test]
+fn a_large_file_is_split_only_on_request() {
+    for (flags, expected) in [(&[][..], "1\n"), (&["--split", "64MiB"][..], "2\n2\n")] {
+        let mut job = small_job("out", "echo $RAFTMAP_PARTS", "cat");
+        (job.files, job.reducers) = (vec!["large".into()], 1);
+
+        // Only the start of a file decides whether it is text, so the rest can be a hole.
+        let large = fs::File::create(job.dir.path().join("large")).unwrap();
+        large.write_all_at(&[b'\n'; 1 << 16], 0).unwrap();
+        large.write_all_at(b"\nlast\n", 64 << 20).unwrap();
+
+        let mut run = job.command();
+        run.args(flags);
+        run_to_end(run).expect_code(0);
+        assert_eq!(fs::read_to_string(job.dir.path().join("out/mr-out-0")).unwrap(), expected);
+    }
 }
 
 #[test]

@@ -124,9 +124,9 @@ pub(crate) struct MapReduceRunArgs {
     /// The job's name, for `work` and `status`. Default: the name of the output directory
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
-    /// Files larger than this are split at line ends, and the map command runs once per part
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse_size_with_unit::<1_024>)]
-    split: u64,
+    /// Split larger files at line ends, and run the map command once per part. Default: no file is split
+    #[arg(long, value_name = "SIZE", value_parser = size::parse_size_with_unit::<1_024>)]
+    split: Option<u64>,
     /// Reassign a task if its worker is silent for this long
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive_duration)]
     task_timeout: Duration,
@@ -232,7 +232,7 @@ impl MapReduceRunArgs {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
         job.reducers = self.reducers;
-        job.split = self.split;
+        job.split = self.split.unwrap_or(job.split);
         job.patience = self.task_timeout;
         let program = Program::commands(self.map, self.reduce);
         let (mut workers, updates) = self.resources.workers();
