@@ -94,10 +94,10 @@ impl From<crate::mapreduce::Error> for Error {
 #[cfg(feature = "json")]
 impl From<crate::typed::TypedError> for Error {
     fn from(error: crate::typed::TypedError) -> Self {
-        use crate::typed::TypedError::{Call, Key, Value};
+        use crate::typed::TypedError::{Call, Key, KeyType, Overlap, Value};
         match error {
             Call(error) => error,
-            Value { .. } | Key { .. } => Self::Other(error.into()),
+            Value { .. } | Key { .. } | KeyType { .. } | Overlap { .. } => Self::Other(error.into()),
         }
     }
 }

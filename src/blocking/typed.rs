@@ -306,7 +306,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
     ///
     /// # Errors
     /// Fails with the first error that the iterator would yield. A pair that does not match the types ends the visit.
-    pub fn visit(self, visit: impl FnMut(K, V)) -> Result<()> {
+    pub fn visit(mut self, visit: impl FnMut(K, V)) -> Result<()> {
+        if !self.runtime.wait_may_run_replica(self.inner.check())? {
+            return Ok(());
+        }
         let (inner, decode) = self.inner.into_untyped_visit(visit);
         let pairs = super::Pairs { inner, runtime: self.runtime };
         match pairs.try_visit(decode)? {

@@ -1,5 +1,6 @@
 //! The constructors of a [`Node`]: they choose, by the options, whether it owns a running node or follows a host.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use raftmap_storage::OpenError;
@@ -220,14 +221,23 @@ impl Node {
     /// Begins the kind of open that the options ask for. See [`StartFuture`] for why the future is boxed.
     #[inline(never)]
     fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture<Self> {
-        if private.is_shared {
+        let path = absolute_path_if_accessible(&dir);
+        let open: StartFuture<Self> = if private.is_shared {
             handle_of(sharing::open(dir, private), Backing::Follows)
         } else if private.is_read_only && private.command_timeout.is_none() {
             let dir = absolute_path_if_accessible(&dir);
             Box::pin(async move { open_to_read(dir, private).await.map(Self::new) })
         } else {
             handle_of(RunningNode::open_unshared(dir, private), Backing::Owns)
-        }
+        };
+
+        Box::pin(async move {
+            let node = open.await?;
+            if let Ok(directory) = path.metadata() {
+                node.set_directory(directory.dev(), directory.ino());
+            }
+            Ok(node)
+        })
     }
 }
 

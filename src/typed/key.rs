@@ -34,6 +34,15 @@ pub trait MapKey: Sized {
         bytes.is_empty().then_some(key)
     }
 
+    /// Returns the name of the encoding, which a typed map records to notice a change of its key type. The default is the
+    /// type's name without its modules. Override it to keep the old name for a renamed type, or to share another
+    /// type's name if the encoding is the same.
+    fn key_shape() -> String {
+        let parts = std::any::type_name::<Self>()
+            .split_inclusive(|it: char| it != ':' && it != '_' && !it.is_alphanumeric());
+        parts.map(|path| path.rsplit("::").next().unwrap_or(path)).collect()
+    }
+
     /// Returns the key as an error shows it. The default is the escaped encoding.
     fn readable_key(&self) -> String {
         let mut bytes = Vec::new();
@@ -82,6 +91,10 @@ macro_rules! integers {
                 MapKey::read(bytes).map(|encoded| Self::from_be_bytes(encoded) ^ Self::MIN)
             }
 
+            fn key_shape() -> String {
+                stringify!($integer).into()
+            }
+
             fn readable_key(&self) -> String {
                 self.to_string()
             }
@@ -98,6 +111,10 @@ impl<const N: usize> MapKey for [u8; N] {
 
     fn read(bytes: &mut &[u8]) -> Option<Self> {
         bytes.split_off(..N)?.try_into().ok()
+    }
+
+    fn key_shape() -> String {
+        format!("[u8; {N}]")
     }
 }
 
@@ -139,6 +156,11 @@ impl MapKey for Vec<u8> {
     fn read_last(bytes: &[u8]) -> Option<Self> {
         Some(bytes.to_vec())
     }
+
+    /// Bytes are encoded like a string.
+    fn key_shape() -> String {
+        String::key_shape()
+    }
 }
 
 impl MapKey for String {
@@ -156,6 +178,10 @@ impl MapKey for String {
 
     fn read_last(bytes: &[u8]) -> Option<Self> {
         Self::from_utf8(bytes.to_vec()).ok()
+    }
+
+    fn key_shape() -> String {
+        "String".into()
     }
 
     fn readable_key(&self) -> String {
@@ -184,6 +210,10 @@ macro_rules! tuple {
 
             fn read_last(mut bytes: &[u8]) -> Option<Self> {
                 Some(($($part::read(&mut bytes)?,)* Last::read_last(bytes)?))
+            }
+
+            fn key_shape() -> String {
+                [$($part::key_shape(),)* Last::key_shape()].join(", ")
             }
 
             fn readable_key(&self) -> String {

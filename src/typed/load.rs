@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::record::Access;
 use super::{MapKey, Result, TypedError, TypedMap};
 use crate::errors::{BulkLoadStopCause, LoadError};
 use crate::results::Row;
@@ -67,6 +68,11 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     where
         R: Row<Key = K, Value = V>,
     {
+        if let Err(error) = self.check(Access::Write, || self.keys(..)).await {
+            let cause = BulkLoadStopCause::Map(error.into());
+            return Err(LoadError { stored: 0, unstored: Vec::new(), in_doubt: 0, cause, later: None });
+        }
+
         let encoded = rows.into_iter().map(|row| {
             let pair = row.into_pair().map_err(LoadRowFailure::Row)?;
             let key = self.key(&pair.0);

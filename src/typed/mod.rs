@@ -5,13 +5,14 @@
 //! `tags` from `String` to `u32` stores the pair `("red", 7)` as the key `tags/red` with the value `7`.
 //!
 //! All of this happens in the client: each call encodes its arguments, makes the untyped call on a [`Clerk`], and
-//! decodes the result. The servers know nothing of types, so data that does not match them is noticed only when it is
-//! read.
+//! decodes the result. The servers know nothing of types, so a value that does not match them is noticed only when it is
+//! read. The name and the type of the key are recorded, and each handle checks them before its first call.
 
 mod finite;
 mod key;
 mod load;
 mod naming;
+mod record;
 mod snapshot;
 mod transaction;
 mod views;
@@ -28,6 +29,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::key::{MapKey, TupleKey};
+use self::record::{Access, MapName};
 pub use self::snapshot::{TypedPairs, TypedSnapshot};
 pub use self::views::{TypedAttempt, TypedMirror, TypedView};
 pub use self::watch::{TypedChange, TypedEvent, TypedWatch};
@@ -59,6 +61,33 @@ pub enum TypedError {
         /// The encoded key, including the map's name.
         key: Bytes,
     },
+    /// The map was written with another key type. The call had no effect.
+    #[error(
+        "the typed map `{name}` has keys of {}, not `{asked}`: open it with its old type, and copy its pairs to a map with a new \
+         name; `delete_all(..)` then frees the old name",
+        stored.as_ref().map_or("another type".into(), |stored| format!("the type `{stored}`"))
+    )]
+    #[non_exhaustive]
+    KeyType {
+        /// The map's name, after the prefix of its client.
+        name: String,
+        /// The recorded [shape](MapKey::key_shape), or `None` if the map has no record and its keys do not decode.
+        stored: Option<String>,
+        /// The shape of this handle's keys.
+        asked: String,
+    },
+    /// The name of one typed map continues that of another after a slash. The call had no effect.
+    #[error(
+        "the keys of the typed map `{inner}` lie among those of `{outer}`: give it a name that does not begin with `{outer}/`; if \
+         it has been used, copy its pairs there, and call `delete_all(..)` on `{inner}`"
+    )]
+    #[non_exhaustive]
+    Overlap {
+        /// The shorter name, after the prefix of its client.
+        outer: String,
+        /// The longer name.
+        inner: String,
+    },
 }
 
 impl TypedError {
@@ -66,7 +95,7 @@ impl TypedError {
     pub fn is_in_doubt(&self) -> bool {
         match self {
             Self::Call(error) => error.is_in_doubt(),
-            Self::Value { .. } | Self::Key { .. } => false,
+            Self::Value { .. } | Self::Key { .. } | Self::KeyType { .. } | Self::Overlap { .. } => false,
         }
     }
 
@@ -74,7 +103,7 @@ impl TypedError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Call(error) => error.is_retryable(),
-            Self::Value { .. } | Self::Key { .. } => false,
+            Self::Value { .. } | Self::Key { .. } | Self::KeyType { .. } | Self::Overlap { .. } => false,
         }
     }
 }
@@ -90,6 +119,8 @@ pub struct TypedMap<K, V> {
     prefix: Bytes,
     /// `prefix` as errors show it, with a slash after each part.
     readable_prefix: Arc<str>,
+    /// The name and the key type of the whole map.
+    name: Arc<MapName>,
     types: PhantomData<fn(K) -> V>,
 }
 
@@ -99,6 +130,7 @@ impl<K, V> Clone for TypedMap<K, V> {
             clerk: self.clerk.clone(),
             prefix: self.prefix.clone(),
             readable_prefix: self.readable_prefix.clone(),
+            name: self.name.clone(),
             types: PhantomData,
         }
     }
@@ -115,6 +147,8 @@ impl<K, V> AsRef<Self> for TypedMap<K, V> {
 impl Clerk {
     /// Returns the typed map whose keys have `name` and a slash as their prefix. Needs the feature `json`.
     ///
+    /// The handle's first call checks its name and key type with an extra read, so keep the handle.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
@@ -127,7 +161,8 @@ impl Clerk {
     pub fn typed<K: MapKey, V: Serialize + DeserializeOwned>(&self, name: &str) -> TypedMap<K, V> {
         let prefix = format!("{name}/");
         let readable_prefix = prefix.as_str().into();
-        TypedMap { clerk: self.clone(), prefix: prefix.into(), readable_prefix, types: PhantomData }
+        let name = MapName::new::<K>(self, &prefix);
+        TypedMap { clerk: self.clone(), prefix: prefix.into(), readable_prefix, name, types: PhantomData }
     }
 }
 
@@ -136,6 +171,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     #[doc(alias("contains_key"))]
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.key(key);
+        self.check_key(Access::Read, &key).await?;
         self.decode_if_found(&key, self.clerk.get(&key).await?.as_ref())
     }
 
@@ -143,6 +179,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// key's last change.
     pub async fn get_versioned(&self, key: &K) -> Result<Option<(V, u64)>> {
         let key = self.key(key);
+        self.check_key(Access::Read, &key).await?;
         let Some(found) = self.clerk.get(&key).await? else { return Ok(None) };
         Ok(Some((self.decode_value(&key, &found.value)?, found.version)))
     }
@@ -150,6 +187,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// Returns the values of up to 1,024 keys at one point in time, in the order of `keys`.
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.encode_keys(keys);
+        self.check_keys(&keys).await?;
         let (_index, found) = self.clerk.get_many(&keys).await?;
         self.decode_all_found(&keys, &found)
     }
@@ -158,6 +196,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// the key has no TTL.
     pub async fn get_with_ttl(&self, key: &K) -> Result<Option<(V, Option<Duration>)>> {
         let key = self.key(key);
+        self.check_key(Access::Read, &key).await?;
         let found = self.clerk.get_with_ttl([&key]).await?.pop().flatten();
         let Some(WithTtl { found, left }) = found else { return Ok(None) };
         Ok(Some((self.decode_value(&key, &found.value)?, left)))
@@ -166,25 +205,33 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// Stores `value` under `key`, and returns the key's new version.
     pub async fn put(&self, key: &K, value: &V) -> Result<u64> {
         let key = self.key(key);
-        Ok(self.clerk.put(&key, self.encode_value(&key, value)?).await?)
+        let json = self.encode_value(&key, value)?;
+        self.check_key(Access::Write, &key).await?;
+        Ok(self.clerk.put(&key, json).await?)
     }
 
     /// Stores `value` under `key`, which expires after `ttl`. Returns the key's new version.
     #[doc(alias("put_with_ttl", "setex"))]
     pub async fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<u64> {
         let key = self.key(key);
-        Ok(self.clerk.put_for(&key, self.encode_value(&key, value)?, ttl).await?)
+        let json = self.encode_value(&key, value)?;
+        self.check_key(Access::Write, &key).await?;
+        Ok(self.clerk.put_for(&key, json, ttl).await?)
     }
 
     /// Stores `value` only if `key` is at `version`, where 0 means absent, as [`Clerk::compare_and_put`].
     pub async fn compare_and_put(&self, key: &K, version: u64, value: &V) -> Result<Compared> {
         let key = self.key(key);
-        Ok(self.clerk.compare_and_put(&key, version, self.encode_value(&key, value)?).await?)
+        let json = self.encode_value(&key, value)?;
+        self.check_key(Access::Write, &key).await?;
+        Ok(self.clerk.compare_and_put(&key, version, json).await?)
     }
 
     /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version are unchanged.
     pub async fn touch(&self, key: &K, ttl: Duration) -> Result<bool> {
-        Ok(self.clerk.touch(self.key(key), ttl).await?)
+        let key = self.key(key);
+        self.check_key(Access::Read, &key).await?;
+        Ok(self.clerk.touch(key, ttl).await?)
     }
 
     /// Returns the number of pairs in a range, as [`Clerk::count`].
@@ -192,21 +239,35 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         &self,
         range: R,
     ) -> impl Future<Output = Result<u64>> + Send + use<K, V, R> {
-        let clerk = self.clerk.clone();
+        let map = self.clone();
         let keys = self.keys(range);
-        async move { Ok(clerk.count(keys).await?) }
+        async move {
+            map.check(Access::Read, || keys.clone()).await?;
+            Ok(map.clerk.count(keys).await?)
+        }
     }
 
     /// Removes `key`, and returns whether it existed.
     #[doc(alias("remove"))]
     pub async fn delete(&self, key: &K) -> Result<bool> {
-        Ok(self.clerk.delete(self.key(key)).await?)
+        let key = self.key(key);
+        self.check_key(Access::Read, &key).await?;
+        Ok(self.clerk.delete(key).await?)
     }
 
     /// Removes all keys of a range, and returns their number. Like [`Clerk::delete_all`], this call is not atomic.
+    ///
+    /// With the range `..`, it also frees the map's name for another key type.
     #[doc(alias("clear"))]
     pub async fn delete_all(&self, range: impl RangeBounds<K>) -> Result<u64> {
-        Ok(self.clerk.delete_all(self.keys(range)).await?)
+        let is_all = matches!((range.start_bound(), range.end_bound()), (Bound::Unbounded, Bound::Unbounded));
+        let keys = self.keys(range);
+        self.check(Access::Read, || keys.clone()).await?;
+        let deleted = self.clerk.delete_all(keys).await?;
+        if is_all {
+            self.remove_record().await?;
+        }
+        Ok(deleted)
     }
 
     /// Returns the first `limit` pairs of a range, in ascending key order. They are read page by page, as by
@@ -256,6 +317,19 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         &self.clerk
     }
 
+    /// Fails unless a call may read the stored keys `keys`.
+    async fn check_keys(&self, keys: &[Bytes]) -> Result<()> {
+        // One check covers most calls, and spares an empty map one for each key.
+        match self.check(Access::Read, || Keys::prefix(&self.prefix)).await {
+            Err(TypedError::Overlap { .. }) => {}
+            checked => return checked,
+        }
+        for key in keys {
+            self.check_key(Access::Read, key).await?;
+        }
+        Ok(())
+    }
+
     fn encode_keys(&self, keys: &[K]) -> Vec<Bytes> {
         keys.iter().map(|key| self.key(key)).collect()
     }
@@ -301,7 +375,14 @@ impl<K: TupleKey, V> TypedMap<K, V> {
         first.write(&mut prefix);
 
         let readable_prefix = format!("{}{}/", self.readable_prefix, first.readable_key()).into();
-        TypedMap { clerk: self.clerk.clone(), prefix: prefix.into(), readable_prefix, types: PhantomData }
+        let name = self.name.clone();
+        TypedMap {
+            clerk: self.clerk.clone(),
+            prefix: prefix.into(),
+            readable_prefix,
+            name,
+            types: PhantomData,
+        }
     }
 }
 
@@ -309,12 +390,16 @@ impl<K: TupleKey, V> TypedMap<K, V> {
 impl<K: MapKey> TypedMap<K, i64> {
     /// Adds `by` to the value of `key`, and returns the sum. An absent key counts as 0.
     pub async fn add(&self, key: &K, by: i64) -> Result<i64> {
-        Ok(self.clerk.add(self.key(key), by).await?)
+        let key = self.key(key);
+        self.check_key(Access::Write, &key).await?;
+        Ok(self.clerk.add(key, by).await?)
     }
 
     /// Adds `by` to the value of `key`, and returns the sum. If that creates the key, the key expires after `ttl`.
     pub async fn add_for(&self, key: &K, by: i64, ttl: Duration) -> Result<i64> {
-        Ok(self.clerk.add_for(self.key(key), by, ttl).await?)
+        let key = self.key(key);
+        self.check_key(Access::Write, &key).await?;
+        Ok(self.clerk.add_for(key, by, ttl).await?)
     }
 }
 
@@ -323,6 +408,7 @@ impl<V: Serialize + DeserializeOwned> TypedMap<String, V> {
     /// Stores `value` under a new key that sorts after all keys that were pushed before, and returns that key.
     pub async fn push(&self, value: &V) -> Result<String> {
         let json = self.encode_value(&self.prefix, value)?;
+        self.check_key(Access::Write, &self.prefix).await?;
         let key = self.clerk.push(&self.prefix, json).await?;
         self.decode_key(&key)
     }

@@ -6,16 +6,18 @@
 
 use std::ops::{ControlFlow, RangeBounds};
 use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::record::Access;
 use super::{MapKey, Result, TupleKey, TypedError, TypedMap};
-use crate::Snapshot;
 use crate::results::PairRef;
 use crate::results::Pairs;
+use crate::{Keys, Snapshot};
 
 /// A [`TypedMap`] at one point in time. Each call works and fails like the same call of [`Snapshot`].
 #[derive(Debug)]
@@ -31,6 +33,20 @@ pub struct TypedSnapshot<K, V> {
 pub struct TypedPairs<K, V> {
     map: TypedMap<K, V>,
     pairs: Pairs,
+    check: PendingCheck,
+    /// Whether the check has failed, which ends the stream.
+    is_refused: bool,
+}
+
+/// The check of the map's name that must pass before a stream yields a pair. The mutex only makes the stream `Sync`.
+struct PendingCheck(Option<Mutex<CheckFuture>>);
+
+type CheckFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+
+impl std::fmt::Debug for PendingCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.is_some().fmt(f)
+    }
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
@@ -38,13 +54,21 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// stream reads page by page, so it may see writes that happen meanwhile.
     #[doc(alias("iter"))]
     pub fn pairs(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
-        TypedPairs { map: self.clone(), pairs: self.clerk.pairs(self.keys(range)) }
+        self.stream(range, |keys| self.clerk.pairs(keys))
     }
 
     /// Returns a stream like that of [`pairs`](Self::pairs), in descending key order.
     #[doc(alias("rev", "reverse", "last", "pairs_back"))]
     pub fn range_back(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
-        TypedPairs { map: self.clone(), pairs: self.clerk.range_back(self.keys(range)) }
+        self.stream(range, |keys| self.clerk.range_back(keys))
+    }
+
+    /// Wraps the untyped stream that `open` returns for the stored keys of `range`.
+    fn stream(&self, range: impl RangeBounds<K>, open: impl FnOnce(Keys) -> Pairs) -> TypedPairs<K, V> {
+        let keys = self.keys(range);
+        let check = self.deferred_check(Access::Read, || keys.clone());
+        let check = check.map(|check| Mutex::new(Box::pin(check.run(self.clerk.clone())) as CheckFuture));
+        TypedPairs { map: self.clone(), pairs: open(keys), check: PendingCheck(check), is_refused: false }
     }
 
     /// Opens a read snapshot, whose reads all see this map as it is now. See
@@ -81,28 +105,32 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     /// Returns the value that `key` had, or `None` if the key was absent. See [`Snapshot::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
+        self.map.check_key(Access::Read, &key).await?;
         self.map.decode_if_found(&key, self.snapshot.get(&key).await?.as_ref())
     }
 
     /// Returns the values that up to 1,024 keys had, in the order of `keys`. See [`Snapshot::get_many`].
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.map.encode_keys(keys);
+        self.map.check_keys(&keys).await?;
         self.map.decode_all_found(&keys, &self.snapshot.get_many(&keys).await?)
     }
 
     /// Returns a stream of the pairs of a range in ascending key order. See [`Snapshot::range`].
     pub fn range(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
-        TypedPairs { map: self.map.clone(), pairs: self.snapshot.range(self.map.keys(range)) }
+        self.map.stream(range, |keys| self.snapshot.range(keys))
     }
 
     /// Returns a stream of the pairs of a range in descending key order. See [`Snapshot::range_back`].
     pub fn range_back(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
-        TypedPairs { map: self.map.clone(), pairs: self.snapshot.range_back(self.map.keys(range)) }
+        self.map.stream(range, |keys| self.snapshot.range_back(keys))
     }
 
     /// Returns the number of pairs in a range. See [`Snapshot::count`].
     pub async fn count(&self, range: impl RangeBounds<K>) -> Result<u64> {
-        Ok(self.snapshot.count(self.map.keys(range)).await?)
+        let keys = self.map.keys(range);
+        self.map.check(Access::Read, || keys.clone()).await?;
+        Ok(self.snapshot.count(keys).await?)
     }
 }
 
@@ -130,12 +158,30 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
     ///
     /// # Errors
     /// As [`next`](Self::next). A pair that does not match the types ends the visit.
-    pub async fn visit(self, visit: impl FnMut(K, V)) -> Result<()> {
+    pub async fn visit(mut self, visit: impl FnMut(K, V)) -> Result<()> {
+        if !self.check().await? {
+            return Ok(());
+        }
         let (pairs, decode) = self.into_untyped_visit(visit);
         match pairs.try_visit(decode).await? {
             Some(mismatch) => Err(mismatch),
             None => Ok(()),
         }
+    }
+
+    /// Waits for the check of the map's name, which must precede [`into_untyped_visit`](Self::into_untyped_visit).
+    /// Returns `false` if the stream has already ended with a refusal.
+    pub(crate) async fn check(&mut self) -> Result<bool> {
+        std::future::poll_fn(|context| self.poll_check(context)).await?;
+        Ok(!self.is_refused)
+    }
+
+    fn poll_check(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        let Some(check) = &mut self.check.0 else { return Poll::Ready(Ok(())) };
+        let checked = ready!(check.get_mut().unwrap_or_else(PoisonError::into_inner).as_mut().poll(context));
+        self.check.0 = None;
+        self.is_refused = checked.is_err();
+        Poll::Ready(checked)
     }
 
     /// Returns the untyped stream, and a visitor for it that decodes each pair and passes the result to `visit`. The
@@ -144,7 +190,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
         self,
         mut visit: impl FnMut(K, V),
     ) -> (Pairs, impl FnMut(PairRef<'_>) -> ControlFlow<TypedError>) {
-        let Self { map, pairs } = self;
+        let Self { map, pairs, .. } = self;
         let decode = move |pair: PairRef<'_>| match map.decode_pair(pair.key, pair.value) {
             Ok((key, value)) => {
                 visit(key, value);
@@ -169,6 +215,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedPairs<K, V> {
     type Item = Result<(K, V)>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.is_refused {
+            return Poll::Ready(None);
+        }
+        ready!(self.poll_check(context))?;
         let pair = ready!(Pin::new(&mut self.pairs).poll_next(context)?);
         Poll::Ready(pair.map(|pair| self.map.decode_pair(&pair.key, &pair.value)))
     }

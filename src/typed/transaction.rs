@@ -12,8 +12,9 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::record::{Access, only};
 use super::{MapKey, Result, TypedMap};
-use crate::{Condition, Transaction};
+use crate::{Condition, Keys, Transaction};
 
 /// Typed conditions and steps, which need the feature `json`. Each method takes an async or a blocking typed map. One
 /// transaction may have both typed and untyped parts.
@@ -35,8 +36,8 @@ use crate::{Condition, Transaction};
 /// committing client has. The client of another map refuses it with [`Error::OtherMap`](crate::Error::OtherMap). A
 /// transaction that was serialized loses both protections, so commit it with a client that has no prefix.
 ///
-/// The check for another map compares cluster ids. A copy of a map's directory, such as `cp` makes, has the same id and
-/// therefore passes the check.
+/// The commit also checks the name and the key type of each typed map. A refusal is an
+/// [`Error::Other`](crate::Error::Other) that holds a [`TypedError`](super::TypedError).
 ///
 /// # Errors
 /// The methods that take a value fail with [`TypedError::Value`](super::TypedError::Value) if it cannot be stored as
@@ -50,7 +51,8 @@ impl Transaction {
         key: &K,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().when(Condition::absent(map.key(key))))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Read, || only(&key), Self::new().when(Condition::absent(&key)))
     }
 
     /// Adds the condition that `key` exists.
@@ -61,7 +63,8 @@ impl Transaction {
         key: &K,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().when(Condition::present(map.key(key))))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Read, || only(&key), Self::new().when(Condition::present(&key)))
     }
 
     /// Adds the condition that `key` has this version, as from [`TypedMap::get_versioned`]. Version 0 means absent.
@@ -73,7 +76,8 @@ impl Transaction {
         version: u64,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().when(Condition::at(map.key(key), version)))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Read, || only(&key), Self::new().when(Condition::at(&key, version)))
     }
 
     /// Adds the condition that `key` holds the JSON of `value`, byte for byte.
@@ -88,7 +92,12 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().when(Condition::holds(&key, map.encode_value(&key, value)?))))
+        Ok(self.with_parts_in(
+            map,
+            Access::Read,
+            || only(&key),
+            Self::new().when(Condition::holds(&key, map.encode_value(&key, value)?)),
+        ))
     }
 
     /// Adds the condition that the number of keys in `range` is within `pairs`, and that none has a version above
@@ -102,7 +111,13 @@ impl Transaction {
         since: u64,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().when(Condition::Count { keys: map.keys(range), pairs, since }))
+        let keys = map.keys(range);
+        self.with_parts_in(
+            map,
+            Access::Read,
+            || keys.clone(),
+            Self::new().when(Condition::Count { keys: keys.clone(), pairs, since }),
+        )
     }
 
     /// Adds a step that stores `value` under `key` and clears the key's TTL, like [`put`](Self::put).
@@ -114,7 +129,12 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().put(&key, map.encode_value(&key, value)?)))
+        Ok(self.with_parts_in(
+            map,
+            Access::Write,
+            || only(&key),
+            Self::new().put(&key, map.encode_value(&key, value)?),
+        ))
     }
 
     /// Adds a step that stores `value` under `key`, which expires after `ttl`, like [`put_for`](Self::put_for).
@@ -127,7 +147,12 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().put_for(&key, map.encode_value(&key, value)?, ttl)))
+        Ok(self.with_parts_in(
+            map,
+            Access::Write,
+            || only(&key),
+            Self::new().put_for(&key, map.encode_value(&key, value)?, ttl),
+        ))
     }
 
     /// Adds a step that stores `value` under `key` and keeps the key's TTL, like [`replace`](Self::replace).
@@ -139,7 +164,12 @@ impl Transaction {
     ) -> Result<Self> {
         let map = map.as_ref();
         let key = map.key(key);
-        Ok(self.with_parts_in(map, Self::new().replace(&key, map.encode_value(&key, value)?)))
+        Ok(self.with_parts_in(
+            map,
+            Access::Write,
+            || only(&key),
+            Self::new().replace(&key, map.encode_value(&key, value)?),
+        ))
     }
 
     /// Adds a step that removes `key`, like [`delete`](Self::delete).
@@ -150,7 +180,8 @@ impl Transaction {
         key: &K,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().delete(map.key(key)))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Write, || only(&key), Self::new().delete(&key))
     }
 
     /// Adds a step that removes all keys of a range, like [`clear`](Self::clear).
@@ -161,7 +192,8 @@ impl Transaction {
         range: impl RangeBounds<K>,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().clear(map.keys(range)))
+        let keys = map.keys(range);
+        self.with_parts_in(map, Access::Write, || keys.clone(), Self::new().clear(keys.clone()))
     }
 
     /// Adds a step that sets `key` to expire after `ttl`, like [`touch`](Self::touch).
@@ -173,7 +205,8 @@ impl Transaction {
         ttl: Duration,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().touch(map.key(key), ttl))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Write, || only(&key), Self::new().touch(&key, ttl))
     }
 
     /// Adds a step that removes the TTL of `key`, like [`keep`](Self::keep).
@@ -184,14 +217,16 @@ impl Transaction {
         key: &K,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().keep(map.key(key)))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Write, || only(&key), Self::new().keep(&key))
     }
 
     /// Adds a step that adds `by` to the counter under `key`, like [`add`](Self::add).
     #[must_use]
     pub fn add_in<K: MapKey>(self, map: &impl AsRef<TypedMap<K, i64>>, key: &K, by: i64) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().add(map.key(key), by))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Write, || only(&key), Self::new().add(&key, by))
     }
 
     /// Adds a step that adds `by` to the counter under `key`, like [`add_for`](Self::add_for). If the step creates the
@@ -205,7 +240,8 @@ impl Transaction {
         ttl: Duration,
     ) -> Self {
         let map = map.as_ref();
-        self.with_parts_in(map, Self::new().add_for(map.key(key), by, ttl))
+        let key = map.key(key);
+        self.with_parts_in(map, Access::Write, || only(&key), Self::new().add_for(&key, by, ttl))
     }
 
     /// Adds a step that stores `value` under a new key that sorts after all pushed keys, like [`push`](Self::push).
@@ -216,7 +252,12 @@ impl Transaction {
         value: &V,
     ) -> Result<Self> {
         let map = map.as_ref();
-        Ok(self.with_parts_in(map, Self::new().push(&map.prefix, map.encode_value(&map.prefix, value)?)))
+        Ok(self.with_parts_in(
+            map,
+            Access::Write,
+            || only(&map.prefix),
+            Self::new().push(&map.prefix, map.encode_value(&map.prefix, value)?),
+        ))
     }
 
     /// Adds a step that pushes `value` under a new key that expires after `ttl`, like [`push_for`](Self::push_for).
@@ -229,6 +270,8 @@ impl Transaction {
         let map = map.as_ref();
         Ok(self.with_parts_in(
             map,
+            Access::Write,
+            || only(&map.prefix),
             Self::new().push_for(&map.prefix, map.encode_value(&map.prefix, value)?, ttl),
         ))
     }
@@ -244,8 +287,19 @@ impl Transaction {
         keys.iter().filter_map(|key| String::read_last(key.strip_prefix(&prefix[..])?)).collect()
     }
 
-    /// Appends the conditions and steps of `parts`, with their keys under the prefix of the client of `map`.
-    fn with_parts_in<K, V>(self, map: &TypedMap<K, V>, parts: Self) -> Self {
-        self.with_absolute_parts(map.clerk.key_prefix(), parts).owned_by(map.clerk.as_owner())
+    /// Appends the conditions and steps of `parts`, with their keys under the prefix of the client of `map`. `keys` are
+    /// the stored keys that they use.
+    fn with_parts_in<K, V>(
+        self,
+        map: &TypedMap<K, V>,
+        access: Access,
+        keys: impl FnOnce() -> Keys,
+        parts: Self,
+    ) -> Self {
+        let whole = self.with_absolute_parts(map.clerk.key_prefix(), parts).owned_by(map.clerk.as_owner());
+        match map.deferred_check(access, keys) {
+            Some(check) => whole.checked_with(check.for_commit()),
+            None => whole,
+        }
     }
 }

@@ -13,10 +13,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::record::{Access, only};
 use super::{MapKey, Result, TupleKey, TypedChange, TypedMap};
 use crate::results::{PushedKey, Update, View};
 use crate::{Attempt, Condition, Error, Keys, Mirror};
@@ -73,6 +75,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// Copies this whole typed map into the process, and keeps the copy up to date in the background. See
     /// [`Clerk::mirror`](crate::Clerk::mirror).
     pub async fn mirror(&self) -> Result<TypedMirror<K, V>> {
+        self.check(Access::Watch, || Keys::prefix(&self.prefix)).await?;
         Ok(TypedMirror { map: self.clone(), mirror: self.clerk.mirror(Keys::prefix(&self.prefix)).await? })
     }
 }
@@ -81,28 +84,50 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     /// Returns the value of `key`, or `None` if the key is absent. See [`Attempt::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
+        self.map.check_key(Access::Read, &key).await?;
         self.map.decode_if_found(&key, self.attempt.get(&key).await?.as_ref())
     }
 
     /// Returns the values of several keys, in the order of `keys`. See [`Attempt::get_many`].
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.map.encode_keys(keys);
+        self.map.check_keys(&keys).await?;
         self.map.decode_all_found(&keys, &self.attempt.get_many(&keys).await?)
     }
 
     /// Returns all pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB. See [`Attempt::range`].
     pub async fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
-        self.decode(self.attempt.range(self.map.keys(range)).await?)
+        self.decode(self.attempt.range(self.checked_keys(self.map.keys(range)).await?).await?)
     }
 
     /// Returns the first `count` pairs of a range of any length. See [`Attempt::first`].
     pub async fn first(&self, range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>> {
-        self.decode(self.attempt.first(self.map.keys(range), count).await?)
+        self.decode(self.attempt.first(self.checked_keys(self.map.keys(range)).await?, count).await?)
     }
 
     /// Returns the last `count` pairs of a range of any length, the highest key first. See [`Attempt::last`].
     pub async fn last(&self, range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>> {
-        self.decode(self.attempt.last(self.map.keys(range), count).await?)
+        self.decode(self.attempt.last(self.checked_keys(self.map.keys(range)).await?, count).await?)
+    }
+
+    /// Returns `keys` if they may be read.
+    async fn checked_keys(&self, keys: Keys) -> Result<Keys> {
+        self.map.check(Access::Read, || keys.clone()).await?;
+        Ok(keys)
+    }
+
+    /// Makes the commit fail unless `keys` may be written.
+    fn check_at_commit(&self, keys: impl FnOnce() -> Keys) {
+        if let Some(check) = self.map.deferred_check(Access::Write, keys) {
+            self.attempt.check_with(check.for_commit());
+        }
+    }
+
+    /// Returns the stored key for a write of `key`.
+    fn written_key(&self, key: &K) -> Bytes {
+        let key = self.map.key(key);
+        self.check_at_commit(|| only(&key));
+        key
     }
 
     /// Decodes `pairs`, and fails at the first pair that does not match the types.
@@ -112,7 +137,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 
     /// Stores `value` under `key` at the commit, and clears the key's TTL. See [`Attempt::put`].
     pub fn put(&self, key: &K, value: &V) -> Result<()> {
-        let key = self.map.key(key);
+        let key = self.written_key(key);
         let json = self.map.encode_value(&key, value)?;
         self.attempt.put(&key, json);
         Ok(())
@@ -120,7 +145,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 
     /// Stores `value` under `key` at the commit. The key expires after `ttl`. See [`Attempt::put_for`].
     pub fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<()> {
-        let key = self.map.key(key);
+        let key = self.written_key(key);
         let json = self.map.encode_value(&key, value)?;
         self.attempt.put_for(&key, json, ttl);
         Ok(())
@@ -128,7 +153,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 
     /// Stores `value` under `key` at the commit, and keeps the key's TTL. See [`Attempt::replace`].
     pub fn replace(&self, key: &K, value: &V) -> Result<()> {
-        let key = self.map.key(key);
+        let key = self.written_key(key);
         let json = self.map.encode_value(&key, value)?;
         self.attempt.replace(&key, json);
         Ok(())
@@ -136,17 +161,19 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 
     /// Sets `key`, if it exists, to expire `ttl` after the commit. See [`Attempt::touch`].
     pub fn touch(&self, key: &K, ttl: Duration) {
-        self.attempt.touch(self.map.key(key), ttl);
+        self.attempt.touch(self.written_key(key), ttl);
     }
 
     /// Removes the TTL of `key` at the commit, so that the key never expires. See [`Attempt::keep`].
     pub fn keep(&self, key: &K) {
-        self.attempt.keep(self.map.key(key));
+        self.attempt.keep(self.written_key(key));
     }
 
     /// Removes all keys of a range at the commit. See [`Attempt::clear`].
     pub fn clear(&self, range: impl RangeBounds<K>) {
-        self.attempt.clear(self.map.keys(range));
+        let keys = self.map.keys(range);
+        self.check_at_commit(|| keys.clone());
+        self.attempt.clear(keys);
     }
 
     /// Makes the commit depend on `condition`. See [`Attempt::when`].
@@ -156,7 +183,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 
     /// Removes `key` at the commit, if it exists. See [`Attempt::delete`].
     pub fn delete(&self, key: &K) {
-        self.attempt.delete(self.map.key(key));
+        self.attempt.delete(self.written_key(key));
     }
 }
 
@@ -172,13 +199,13 @@ impl<K: TupleKey, V> TypedAttempt<K, V> {
 impl<K: MapKey> TypedAttempt<K, i64> {
     /// Adds `by` to the value of `key` at the commit, without reading the key. See [`Attempt::add`].
     pub fn add(&self, key: &K, by: i64) {
-        self.attempt.add(self.map.key(key), by);
+        self.attempt.add(self.written_key(key), by);
     }
 
     /// Adds `by` to the value of `key` at the commit. If that creates the key, the key expires after `ttl`. See
     /// [`Attempt::add_for`].
     pub fn add_for(&self, key: &K, by: i64, ttl: Duration) {
-        self.attempt.add_for(self.map.key(key), by, ttl);
+        self.attempt.add_for(self.written_key(key), by, ttl);
     }
 }
 
@@ -188,6 +215,7 @@ impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
     pub fn push(&self, value: &V) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
         let json = self.map.encode_value(prefix, value)?;
+        self.check_at_commit(|| only(prefix));
         Ok(self.attempt.push(prefix, json))
     }
 
@@ -195,6 +223,7 @@ impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
     pub fn push_for(&self, value: &V, ttl: Duration) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
         let json = self.map.encode_value(prefix, value)?;
+        self.check_at_commit(|| only(prefix));
         Ok(self.attempt.push_for(prefix, json, ttl))
     }
 }

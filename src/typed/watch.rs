@@ -12,6 +12,7 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::record::Access;
 use super::{MapKey, Result, TypedMap};
 use crate::results::{Change, Event};
 use crate::{Error, Watch};
@@ -69,7 +70,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         // The range is encoded before the future exists, so that the future is `Send` for any type of key.
         let map = self.clone();
         let keys = self.keys(range);
-        async move { Ok(TypedWatch { watch: map.clerk.watch(keys, after).await?, map }) }
+        async move {
+            map.check(Access::Watch, || keys.clone()).await?;
+            Ok(TypedWatch { watch: map.clerk.watch(keys, after).await?, map })
+        }
     }
 
     /// Decodes untyped changes of this map's keys, with a separate result for each change.

@@ -52,6 +52,7 @@ mod short_runs;
 mod space;
 mod takeovers;
 mod threads;
+mod typed_names;
 mod unknown;
 mod vacancies;
 mod visits;

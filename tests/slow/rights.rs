@@ -77,6 +77,10 @@ fn calls_under_app(clerk: &Clerk) -> Vec<(&str, RequiredRight, CallFuture<'_>)> 
         Read: clerk.commit(Transaction::new().when(Condition::holds("app/k", "v")));
         Read: clerk.commit(Transaction::new().when(Condition::Count { keys: range(), pairs: 0..=9, since: 0 }));
         Read: clerk.transact(|attempt| async move { attempt.get("app/k").await });
+        Read: async { Ok::<_, Error>(clerk.typed::<u8, u8>("app/typed").get(&1).await?) };
+        Read: async { Ok::<_, Error>(clerk.typed::<u8, u8>("app/unwritten").mirror().await?) };
+        Write: async { Ok::<_, Error>(clerk.typed::<u8, u8>("app/typed").put(&1, &1).await?) };
+        Write: async { Ok::<_, Error>(clerk.within("app/").typed::<u8, i64>("counted").add(&1, 1).await?) };
         Write: clerk.put("app/k", "v");
         Write: clerk.within("app/").put("k", "v");
         Write: async { clerk.put_many([("app/k", "v")]).await.map_err(|mut failed| failed.results.remove(0).unwrap_err()) };

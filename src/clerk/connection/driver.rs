@@ -105,6 +105,11 @@ pub(in crate::clerk) struct ClientCore {
     pub(in crate::clerk) lent_map_reader: LentMapReader,
     /// The board and the socket of a guest's host.
     pub(in crate::clerk) shortcuts: ShortcutCell,
+    /// The device and the inode of a private map's directory, which tell it from its copies.
+    pub(in crate::clerk) directory: OnceLock<(u64, u64)>,
+    /// The number of records of typed maps that this client has stored or removed, plus 1.
+    #[cfg(feature = "json")]
+    pub(in crate::clerk) typed_record_changes: Arc<std::sync::atomic::AtomicU64>,
     /// Tells why the in-process node has failed, for error messages.
     pub(in crate::clerk) node_failure: OnceLock<NodeFailure>,
     /// The replica of a private map: the part of the node that serves requests. A blocking caller may run it on its own
@@ -171,6 +176,9 @@ impl ClientCore {
             forked_state: OnceLock::new(),
             lent_map_reader: LentMapReader::default(),
             shortcuts: ShortcutCell::default(),
+            directory: OnceLock::new(),
+            #[cfg(feature = "json")]
+            typed_record_changes: Arc::new(1.into()),
             node_failure: OnceLock::new(),
             replica: OnceLock::new(),
         });

@@ -409,6 +409,12 @@ impl Attempt {
         Self { prefix: clerk.prefix.clone(), ..self.clone() }
     }
 
+    /// Makes the attempt's later reads and its commit fail if `check` does.
+    #[cfg(feature = "json")]
+    pub(crate) fn check_with(&self, check: impl crate::clerk::same_map::PartsCheck) {
+        self.lock_state().owners.push(PartsOwner::checking(check));
+    }
+
     fn prefixed_key(&self, key: impl AsRef<[u8]>) -> Bytes {
         [&self.prefix, key.as_ref()].concat().into()
     }
