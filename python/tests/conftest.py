@@ -152,11 +152,6 @@ def in_threads(count, function):
     return [result() for result in [in_thread(run, number) for number in range(count)]]
 
 
-def stored_pairs(handle, tmp_path):
-    """Returns the number of all pairs. A backup also counts those of locks: one for each holder or waiter."""
-    return handle.backup(tmp_path / "counted").pairs
-
-
 def free_ports(count):
     """Returns different UDP ports that nothing listens on."""
     with ExitStack() as stack:

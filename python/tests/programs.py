@@ -263,6 +263,8 @@ def is_free(m, name):
 
 
 def holders_and_waiters(m):
-    """Counts the holders and waiters of all locks. Each has a key that a backup counts, and `len` does not."""
+    """Counts the holders and waiters of all locks. Each has an internal key, which only a backup shows."""
     with tempfile.TemporaryDirectory() as directory:
-        return m.backup(Path(directory, "backup")).pairs - len(m)
+        backup = Path(directory, "backup")
+        m.backup(backup)
+        return len(set(re.findall(rb"(?s)\xff\xffraftmap\xc1l.*?/0000[0-9a-f]{15}", backup.read_bytes())))

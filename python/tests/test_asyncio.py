@@ -11,7 +11,8 @@ import weakref
 from contextlib import suppress
 
 import pytest
-from conftest import LONG, PATIENCE, in_threads, stored_pairs
+from conftest import LONG, PATIENCE, in_threads
+from programs import holders_and_waiters
 
 import raftmap
 
@@ -220,10 +221,10 @@ def test_a_task_cannot_wait_for_a_lock_that_is_held_around_its_loop(m):
         asyncio.run(take(m, timeout=0))
 
 
-async def test_a_cancelled_waiter_gives_up_its_place(m, tmp_path):
+async def test_a_cancelled_waiter_gives_up_its_place(m):
     async with m.aio.lock("job", ttl=LONG):
         waiter = asyncio.create_task(take(m, timeout=None))
-        while stored_pairs(m, tmp_path) < 2:
+        while holders_and_waiters(m) < 2:
             await asyncio.sleep(0.005)
         await cancel(waiter)
     await take(m)

@@ -9,7 +9,8 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from conftest import LONG, PATIENCE, in_thread, in_threads, stored_pairs, wait_until
+from conftest import LONG, PATIENCE, in_thread, in_threads, wait_until
+from programs import holders_and_waiters
 
 import raftmap
 
@@ -212,9 +213,9 @@ def test_a_prefix_has_its_own_locks(m, either):
         assert is_taken(m, "p/job") and is_free(m, "job")
 
 
-def test_the_keys_of_locks_are_not_in_the_mapping(m, either, open_handle, tmp_path):
+def test_the_keys_of_locks_are_not_in_the_mapping(m, either, open_handle):
     with either.watch() as changes, either.lock("job", ttl=LONG) as lock:
-        assert stored_pairs(m, tmp_path) == 1
+        assert holders_and_waiters(m) == 1
         assert len(either) == len(open_handle(reads="any")) == 0
         assert not m and "job" not in either
         assert list(either.keys()) == list(either.items()) == either.transact(lambda t: t.items()) == []
@@ -276,11 +277,11 @@ def test_a_lost_lock_does_not_hide_the_exception_of_its_block(either):
         raise LookupError
 
 
-def test_a_close_ends_a_wait_and_gives_up_its_place(m, open_handle, tmp_path):
+def test_a_close_ends_a_wait_and_gives_up_its_place(m, open_handle):
     closing = open_handle()
     with m.lock("job", ttl=LONG):
         waiter = in_thread(take, closing, "job", None)
-        wait_until(lambda: stored_pairs(m, tmp_path) == 2)
+        wait_until(lambda: holders_and_waiters(m) == 2)
         closing.close()
         with pytest.raises(raftmap.NotDone):
             waiter()
