@@ -2,11 +2,12 @@
 //!
 //! ```text
 //! {"key":"color","value":"green","version":7}
-//! {"key":"code","value":"4711","version":9,"for_ms":60000}
+//! {"key":"code","value":"4711","version":9,"for_ms":60000,"until_ms":1800000060000}
 //! {"pairs":2,"index":9}
 //! ```
 //!
-//! `version` is the log index of the key's last change, and `for_ms` its remaining TTL. The last line is the *trailer*.
+//! `version` is the log index of the key's last change. `for_ms` is its remaining TTL, and `until_ms` the Unix time in
+//! milliseconds at which that TTL ends. Exports of 0.8.0 and earlier lack `until_ms`. The last line is the *trailer*.
 //! It has the number of pairs, and the log index at which they were read. A file without a trailer is truncated.
 //! Several exports may be concatenated, and each trailer then counts the pairs since the previous one.
 //!
@@ -26,7 +27,7 @@
 
 use std::io::BufRead;
 use std::num::NonZeroU64;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -39,23 +40,36 @@ use super::{LineError, decode_bytes_field, insert_bytes_field, next_line};
 /// The hint shown after a malformed line.
 const EXAMPLE_PAIR_LINE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
 /// The fields of raftmap's own format.
-const EXPORT_LINE_FIELDS: [&str; 8] =
-    ["key", "key_base64", "value", "value_base64", "version", "for_ms", "pairs", "index"];
+const EXPORT_LINE_FIELDS: [&str; 9] =
+    ["key", "key_base64", "value", "value_base64", "version", "for_ms", "until_ms", "pairs", "index"];
 /// The first bytes of a backup file, which a user may mistake for an export.
 const BACKUP_FILE_MAGIC: &[u8] = b"RAFTSNP";
 
-/// Returns the JSON object of one pair. A TTL is written as at least 1 ms, because the format does not allow 0.
-pub fn pair_to_json(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Value {
+/// Returns the JSON object of one pair, which had the TTL `ttl` left at the time `read_at`. A TTL is written as at least
+/// 1 ms, because the format does not allow 0.
+pub fn pair_to_json(
+    key: &[u8],
+    value: &[u8],
+    version: u64,
+    ttl: Option<Duration>,
+    read_at: SystemTime,
+) -> Value {
     let mut object = Map::new();
     insert_bytes_field(&mut object, "key", key);
     insert_bytes_field(&mut object, "value", value);
     object.insert("version".into(), version.into());
 
     if let Some(ttl) = ttl {
-        object.insert("for_ms".into(), u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1).into());
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        object.insert("for_ms".into(), millis(ttl).max(1).into());
+        object.insert("until_ms".into(), millis(unix_time(read_at).saturating_add(ttl)).into());
     }
 
     object.into()
+}
+
+fn unix_time(time: SystemTime) -> Duration {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Returns the trailer for `pairs` pairs, which were read at the applied index `index` or later.
@@ -72,10 +86,21 @@ pub struct ImportedPair {
     pub key: Vec<u8>,
     /// The value.
     pub value: Vec<u8>,
-    /// The remaining TTL, or `None` if the key does not expire.
+    /// The TTL that the key had left when the file was written, if the file gives one.
     pub ttl: Option<Duration>,
+    /// The Unix time at which the key expires, if the file gives one.
+    pub until: Option<Duration>,
     /// The key's version in the cluster that it was exported from, or 0 if the file gives none.
     pub version: u64,
+}
+
+impl ImportedPair {
+    /// Returns the TTL that is left at the time `now`: zero if the key has expired, and `None` if it never does. A clock
+    /// that is behind the exporter's does not lengthen it beyond `ttl`.
+    pub fn ttl_at(&self, now: SystemTime) -> Option<Duration> {
+        let by_date = self.until.map(|until| until.saturating_sub(unix_time(now)));
+        self.ttl.into_iter().chain(by_date).min()
+    }
 }
 
 /// Returns whether a file that starts with the bytes `head` is meant to be in this format: its first line has a key or
@@ -294,6 +319,7 @@ struct UnvalidatedExportLine {
     pairs: Option<Value>,
     index: Option<Value>,
     for_ms: Option<NonZeroU64>,
+    until_ms: Option<u64>,
     version: Option<Value>,
 }
 
@@ -384,7 +410,12 @@ impl<R: BufRead> ExportReader<R> {
             let key = decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
             let value = decode_bytes_field("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
             let version = raw.version.and_then(|version| version.as_u64()).unwrap_or(0);
-            return Ok(Some(ImportedPair { version, ..self.count_and_build_pair(key, value, raw.for_ms) }));
+            let until = raw.until_ms.map(Duration::from_millis);
+            return Ok(Some(ImportedPair {
+                version,
+                until,
+                ..self.count_and_build_pair(key, value, raw.for_ms)
+            }));
         }
         Ok(None)
     }
@@ -414,6 +445,7 @@ impl<R: BufRead> ExportReader<R> {
             key,
             value,
             ttl: for_ms.map(|millis| Duration::from_millis(millis.get())),
+            until: None,
             version: 0,
         }
     }
@@ -476,8 +508,10 @@ mod tests {
     fn exported_pairs_round_trip_and_a_missing_trailer_is_detected() {
         let strange: &[u8] = &[0xff, 0, b'"'];
         let pairs = [(b"a\n".to_vec(), b"x".to_vec()), (strange.to_vec(), strange.to_vec())];
-        let mut lines: Vec<String> =
-            pairs.iter().map(|(key, value)| pair_to_json(key, value, 7, None).to_string()).collect();
+        let mut lines: Vec<String> = pairs
+            .iter()
+            .map(|(key, value)| pair_to_json(key, value, 7, None, SystemTime::UNIX_EPOCH).to_string())
+            .collect();
         assert_eq!(read(lines.join("\n").as_bytes()), (pairs.to_vec(), false), "cut off");
         lines.push(export_trailer_json(2, 9).to_string());
         assert_eq!(read(lines.join("\n").as_bytes()), (pairs.to_vec(), true));
@@ -486,19 +520,47 @@ mod tests {
     #[test]
     fn a_ttl_is_kept_and_lines_of_etcd_and_consul_are_decoded() {
         let check = |line: &str, ttl| {
-            let found = ExportReader::new(line.as_bytes())
-                .next()
-                .map(|pair| ImportedPair { version: 0, ..pair.expect(line) });
+            let found = ExportReader::new(line.as_bytes()).next().map(|pair| ImportedPair {
+                version: 0,
+                until: None,
+                ..pair.expect(line)
+            });
             assert_eq!(
                 found,
-                Some(ImportedPair { line: 1, key: b"a".into(), value: b"x".into(), ttl, version: 0 })
+                Some(ImportedPair {
+                    line: 1,
+                    key: b"a".into(),
+                    value: b"x".into(),
+                    ttl,
+                    until: None,
+                    version: 0
+                })
             );
         };
         let ttl = Some(Duration::from_millis(1_500));
-        check(&pair_to_json(b"a", b"x", 7, ttl).to_string(), ttl);
-        check(&pair_to_json(b"a", b"x", 7, Some(Duration::ZERO)).to_string(), Some(Duration::from_millis(1)));
+        check(&pair_to_json(b"a", b"x", 7, ttl, SystemTime::UNIX_EPOCH).to_string(), ttl);
+        check(
+            &pair_to_json(b"a", b"x", 7, Some(Duration::ZERO), SystemTime::UNIX_EPOCH).to_string(),
+            Some(Duration::from_millis(1)),
+        );
         check(r#"{"key":"a","flags":0,"value":"eA=="}"#, None);
         check(r#"{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1,"value":"eA=="}"#, None);
+    }
+
+    #[test]
+    fn a_ttl_runs_on_from_the_date_of_its_export() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let dated = pair_to_json(b"a", b"x", 7, Some(Duration::from_secs(60)), at(1_000)).to_string();
+        assert_eq!(dated, r#"{"for_ms":60000,"key":"a","until_ms":1060000,"value":"x","version":7}"#);
+
+        let left = |line: &str, now| {
+            let pair = ExportReader::new(line.as_bytes()).next().unwrap().unwrap();
+            pair.ttl_at(at(now)).map(|left| left.as_secs())
+        };
+        assert_eq!([900, 1_045, 2_000].map(|now| left(&dated, now)), [Some(60), Some(15), Some(0)]);
+        assert_eq!(left(r#"{"key":"a","value":"x","until_ms":1060000}"#, 1_045), Some(15));
+        assert_eq!(left(r#"{"key":"a","value":"x","for_ms":60000}"#, 2_000), Some(60));
+        assert_eq!(left(r#"{"key":"a","value":"x"}"#, 2_000), None);
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod dir;
 mod examples;
 mod founding;
 mod giving_way;
+mod import;
 mod init;
 mod interrupted;
 mod keys;

@@ -43,7 +43,7 @@ fn export_and_import_copy_a_map_between_clusters() {
     let put = import(&new, &file, &["--if-absent"]).expect_code(0);
     assert_eq!(put.stdout_text(), "700 pairs put, 1 were there\n");
     assert_eq!(new.call(&["get", "k003"]).expect_code(0).stdout_text(), "mine");
-    import(&new, &file, &[]).expect_code(0);
+    import(&new, &file, &["--overwrite"]).expect_code(0);
     let pairs = |ended: &CommandOutput| -> Vec<String> {
         let lines =
             ended.stdout_text().lines().map(|line| line.split(",\"version\"").next().unwrap().to_owned());

@@ -36,7 +36,7 @@
 //! | `Err(error)`         | the source is unreadable                              |
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raftmap::backup::{self as library, BackupError, VerifiedBackup};
 use raftmap::lines::pairs;
@@ -62,7 +62,7 @@ const COPIED_FOR_PREFIX_BYTES_MAX: u64 = 256 << 20;
 
 const EXPORT_HELP: &str = "\
 One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Bytes that are not UTF-8 are in \
-key_base64 or value_base64 instead, and for_ms is the remaining TTL. The last line, {\"index\":I,\"pairs\":N}, marks the export \
+key_base64 or value_base64 instead. for_ms is the remaining TTL, and until_ms the Unix time at which it ends. The last line, {\"index\":I,\"pairs\":N}, marks the export \
 as complete: it holds everything written up to log index I, so before the command started, unless that was changed since.
 
 A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one. So is that of a \
@@ -130,15 +130,18 @@ enum ExportItem {
 }
 
 impl ExportItem {
-    fn of_pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Self {
-        Self::Line { json: pairs::pair_to_json(key, value, version, ttl), bytes: key.len() + value.len() }
+    fn of_pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>, read_at: SystemTime) -> Self {
+        Self::Line {
+            json: pairs::pair_to_json(key, value, version, ttl, read_at),
+            bytes: key.len() + value.len(),
+        }
     }
-}
 
-impl From<ExportedItem<'_>> for ExportItem {
-    fn from(item: ExportedItem<'_>) -> Self {
+    fn of_recovered(item: ExportedItem<'_>, read_at: SystemTime) -> Self {
         match item {
-            ExportedItem::Pair { key, value, version, ttl, .. } => Self::of_pair(key, value, version, ttl),
+            ExportedItem::Pair { key, value, version, ttl, .. } => {
+                Self::of_pair(key, value, version, ttl, read_at)
+            }
             ExportedItem::LostKey(key) => Self::Lost(format!("the key \"{}\"", key.escape_ascii())),
             ExportedItem::LostKeys { from, below: Some(below), .. } => Self::Lost(format!(
                 "the keys from \"{}\" to before \"{}\"",
@@ -277,6 +280,8 @@ impl ExportSource {
         prefix: &[u8],
         mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
+        // A file's TTLs do not run on while a slow reader holds up the export, so they all count from now.
+        let read_at = SystemTime::now();
         // In each `??`, the first `?` returns an error of the source, and the second an error of `take`.
         match self {
             Self::Cluster(clerk) => export_by_scan(clerk, prefix, take).await?,
@@ -286,16 +291,16 @@ impl ExportSource {
                         return take(ExportItem::Skipped);
                     }
                     let left = ttl.map(|ttl| ttl.saturating_sub(*elapsed));
-                    take(ExportItem::of_pair(pair.key, pair.value, pair.version, left))
+                    take(ExportItem::of_pair(pair.key, pair.value, pair.version, left, read_at))
                 });
                 read.map_err(backup::to_failure)??
             }
-            Self::Directory(found) => {
-                found.for_each(prefix, |item| take(item.into())).map_err(super::restore::to_failure)??
-            }
-            Self::DamagedDirectory(remains) => {
-                remains.for_each(prefix, |item| take(item.into())).map_err(super::restore::to_failure)??
-            }
+            Self::Directory(found) => found
+                .for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)))
+                .map_err(super::restore::to_failure)??,
+            Self::DamagedDirectory(remains) => remains
+                .for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)))
+                .map_err(super::restore::to_failure)??,
         }
         Ok(())
     }
@@ -355,12 +360,13 @@ async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<D
 /// omits those that were deleted or have expired meanwhile.
 pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
     let reread = clerk.ttls_of(&page.pairs).await?;
+    let read_at = SystemTime::now();
 
     // `current` is the key's value and remaining TTL at the second read, or `None` if the key is gone.
     let mut lines = Vec::new();
     for (pair, current) in page.pairs.iter().zip(reread) {
         if let Some(WithTtl { found, left, .. }) = current {
-            lines.push(pairs::pair_to_json(&pair.key, &found.value, found.version, left));
+            lines.push(pairs::pair_to_json(&pair.key, &found.value, found.version, left, read_at));
         }
     }
     Ok(lines)

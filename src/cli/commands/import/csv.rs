@@ -354,7 +354,7 @@ impl CsvColumns {
 
         let key = key.text.as_str().into();
         let value = value.text.as_str().into();
-        Ok(ImportedPair { line, key, value, ttl, version: 0 })
+        Ok(ImportedPair { line, key, value, ttl, until: None, version: 0 })
     }
 }
 

@@ -92,7 +92,7 @@ pub(super) fn read_dotenv_pairs(
         if is_guessed && differs_elsewhere {
             first_unlike_properties.get_or_insert(line);
         }
-        sink(ImportedPair { line, key, value: value.into(), ttl: None, version: 0 })?;
+        sink(ImportedPair { line, key, value: value.into(), ttl: None, until: None, version: 0 })?;
     }
 
     let note = first_unlike_properties.map(|line| {

@@ -97,7 +97,8 @@ impl JsonPairReader<'_, '_> {
 
         // serde can be stopped only by an error. The text "stopped" is never shown, because `sink_error` replaces it.
         self.sink_error =
-            (self.sink)(ImportedPair { line: self.pairs, key, value, ttl: None, version: 0 }).err();
+            (self.sink)(ImportedPair { line: self.pairs, key, value, ttl: None, until: None, version: 0 })
+                .err();
         if self.sink_error.is_some() { Err(E::custom("stopped")) } else { Ok(()) }
     }
 

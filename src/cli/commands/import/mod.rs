@@ -39,7 +39,7 @@ use raftmap::lines::pairs::ImportedPair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batches::{BatchFailure, find_cluster_change, put_batch};
+use self::batches::{BatchFailure, IfPresent, PairError, find_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
 use self::versions::{LogIndexAdvancer, inserted_key_version};
 use crate::cli::args::files::TextReader;
@@ -56,10 +56,13 @@ const IMPORT_BATCH_PAIRS_MAX: usize = 256;
 const IMPORT_BATCH_BYTES: usize = 4 << 20;
 
 const IMPORT_HELP: &str = "\
-FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. Existing \
-keys are overwritten, and get new versions. The whole file is validated before the first put, so a file with an error, or with a \
+FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. The whole file is validated before the first put, so a file with an error, or with a \
 pair above the map's limits, changes nothing. A piped export, or piped JSON lines with --partial, are imported as they arrive; any other pipe \
 goes through a temporary file.
+
+An export or a scan is refused if one of its keys has another value in the map, which may be newer. Say with --if-absent or \
+--overwrite which value counts. The other formats overwrite existing keys, as `raftmap put` does. A key expires at its \
+until_ms by this machine's clock, and is left out if that time has passed. Without until_ms, for_ms counts from the import.
 
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
 exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, the import is refused; a \
@@ -148,6 +151,9 @@ pub(crate) struct ImportArgs {
     /// Do not overwrite existing keys
     #[arg(long)]
     if_absent: bool,
+    /// Let an export replace the values that its keys have now, even newer ones
+    #[arg(long, conflicts_with = "if_absent")]
+    overwrite: bool,
     /// Accept a file whose last line has no pair count, or a wrong one
     #[arg(long)]
     partial: bool,
@@ -177,8 +183,10 @@ struct ImportInput {
 struct ImportCounts {
     /// The number of pairs that were stored.
     put: u64,
-    /// The number of pairs that were skipped because of `--if-absent`.
+    /// The number of pairs that were skipped because their keys were there.
     kept: u64,
+    /// The number of pairs that were skipped because their TTLs had passed.
+    expired: u64,
 }
 
 /// Validates the file, and then writes it batch by batch until it ends or a stop signal arrives.
@@ -227,12 +235,12 @@ async fn put_pairs(
 
         index = batch.values().map(|pair| pair.version).fold(index, u64::max);
         let last_line = batch.values().map(|pair| pair.line).max().unwrap_or(0);
-        if let Err(failed) = put_batch(clerk, batch, args.if_absent, &mut done).await {
+        if let Err(failed) = put_batch(clerk, batch, args.if_present(), &mut done).await {
             return Err(batch_failure(clerk, failed, format, &done).await);
         }
 
         next_line.set(next_line.get().max(last_line + 1));
-        progress.report_if_due(|| format!("{} pairs", done.put + done.kept));
+        progress.report_if_due(|| format!("{} pairs", done.put + done.kept + done.expired));
     }
 
     // The channel of batches has closed, so the reader has either finished the file or failed.
@@ -269,6 +277,18 @@ async fn batch_failure(
     done: &ImportCounts,
 ) -> CliFailure {
     let BatchFailure { line, error } = failed;
+    let error = match error {
+        PairError::Call(error) => error,
+        PairError::OtherValue(key) => {
+            let failure = CliFailure::not_done(format!(
+                "line {line}: `{}` has another value in the map, which may be newer: --if-absent keeps such values, and \
+                 --overwrite replaces them",
+                output::escape_for_terminal(&key)
+            ));
+            return with_resume_hint(failure, done, Some(line));
+        }
+    };
+
     if let Some(cause) = find_cluster_change(clerk, &error).await {
         // Resuming would not help, because the earlier lines went into the old cluster.
         return CliFailure::from(cause)
@@ -301,16 +321,20 @@ fn print_result(
     missing: Option<u64>,
     style: OutputStyle,
 ) -> CliCommandResult {
-    let ImportCounts { put, kept } = done;
-    let message = || match if_absent {
-        true => format!("{put} pairs put, {kept} were there"),
-        false => format!("{put} pairs put"),
-    };
-    let object = || match missing {
-        Some(entries) => json!({ "put": put, "kept": kept, "log_behind": entries }),
-        None => json!({ "put": put, "kept": kept }),
-    };
-    exit_after_effect(style.print(message, object), CliExitCode::Done)
+    let ImportCounts { put, kept, expired } = done;
+    let mut message = format!("{put} pairs put");
+    let mut object = json!({ "put": put, "kept": kept });
+    if if_absent || kept > 0 {
+        message += &format!(", {kept} were there");
+    }
+    if expired > 0 {
+        message += &format!(", {expired} had expired");
+        object["expired"] = expired.into();
+    }
+    if let Some(entries) = missing {
+        object["log_behind"] = entries.into();
+    }
+    exit_after_effect(style.print(|| message, || object), CliExitCode::Done)
 }
 
 /// Returns the failure for an error in advancing the log. The entries that advance it change no key, so even an unknown
@@ -331,6 +355,14 @@ impl ImportArgs {
     fn options(&self) -> ImportOptions {
         let Self { partial, lossy, empty_values, json_values, .. } = *self;
         ImportOptions { partial, lossy, empty_values, json_values, layout: self.layout.clone() }
+    }
+
+    fn if_present(&self) -> IfPresent {
+        match (self.if_absent, self.overwrite) {
+            (true, _) => IfPresent::Keep,
+            (false, true) => IfPresent::Overwrite,
+            (false, false) => IfPresent::RefuseOldCopy,
+        }
     }
 
     /// Returns the format that the flags state or imply, or `None` if it must be detected.

@@ -56,6 +56,7 @@ pub(super) fn read_java_properties(
             key: unescaped(key)?.into(),
             value: unescaped(value)?.into(),
             ttl: None,
+            until: None,
             version: 0,
         })?;
     }

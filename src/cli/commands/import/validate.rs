@@ -5,6 +5,7 @@
 //!
 //! - Keys that occur twice (`duplicates`).
 //! - The cluster's limits on the size of keys and values.
+//! - Keys of an export that have another value in the map. This takes a pass of its own, and is repeated at each put.
 //! - The key prefixes that this client's certificate may write.
 //! - Log indexes that are too far ahead of this cluster's log, such as those in inserted keys.
 //!
@@ -31,10 +32,11 @@ use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
 use raftmap::settings::Limits;
 
+use super::batches::{IfPresent, check_batch};
 use super::duplicates::DuplicateKeyDetector;
 use super::formats::{self, ImportFileSummary, ImportFormat};
 use super::versions::{LogIndexAdvancer, inserted_key_version};
-use super::{ImportArgs, ImportInput};
+use super::{ImportArgs, ImportCounts, ImportInput, batch_failure};
 use crate::cli::args::files::{self, TextReader};
 use crate::cli::exit::{CliExitCode, CliFailure};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
@@ -129,10 +131,32 @@ impl ImportArgs {
         versions.reject_unreachable_insert_version(needs.inserted).await?;
         versions.reject_unreachable_index(summary.index.max(needs.version), needs.puts).await?;
 
+        if format == ImportFormat::Jsonl && self.if_present() == IfPresent::RefuseOldCopy {
+            self.reject_other_values(clerk, reopen().map_err(unreadable)?).await?;
+        }
+
         for note in summary.notes.iter().chain(&duplicates.replaced_lines_warning()) {
             self.print_note_about_input(note);
         }
         Ok(ImportInput { format, input: reopen().map_err(unreadable)?, replaced: duplicates.replaced })
+    }
+
+    /// Fails if a pair of the export `input` would be refused because its key has another value in the map.
+    async fn reject_other_values(&self, clerk: &Clerk, input: TextReader) -> Result<(), CliFailure> {
+        let format = ImportFormat::Jsonl;
+        // The import itself meets any error of reading again.
+        let (mut batches, _summary) =
+            self.read_in_batches(ImportInput { format, input, replaced: BTreeSet::new() });
+        let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
+
+        while let Some(batch) = batches.recv().await {
+            let line = batch.values().map(|pair| pair.line).max().unwrap_or(0);
+            if let Err(failed) = check_batch(clerk, batch, self.if_present()).await {
+                return Err(batch_failure(clerk, failed, format, &ImportCounts::default()).await);
+            }
+            progress.report_if_due(|| format!("comparing line {line} with the map"));
+        }
+        Ok(())
     }
 
     /// Reads and checks every pair from `--from-line` on. Returns the file's summary, and what its pairs need of

@@ -292,9 +292,14 @@ fn read_json_lines(
     let mut pairs =
         ExportReader::new(input).allow_count_mismatch(options.partial).allow_dropping_metadata(options.lossy);
     let mut is_empty = true;
+    let mut first_undated = None;
     for pair in &mut pairs {
+        let pair = pair.map_err(|error| error.to_string())?;
         is_empty = false;
-        sink(pair.map_err(|error| error.to_string())?)?;
+        if pair.version > 0 && pair.ttl.is_some() && pair.until.is_none() {
+            first_undated.get_or_insert(pair.line);
+        }
+        sink(pair)?;
     }
 
     options.reject_keys_only_export(pairs.is_keys_only_export())?;
@@ -307,10 +312,13 @@ fn read_json_lines(
         );
     }
 
+    let note = first_undated.map(|line| {
+        format!("has TTLs without a date, first in line {line}: they count from now, even if the keys have expired since the export")
+    });
     Ok(ImportFileSummary {
         lines: pairs.lines_read(),
         index: pairs.log_index_from_trailers(),
-        notes: Vec::new(),
+        notes: note.into_iter().collect(),
     })
 }
 

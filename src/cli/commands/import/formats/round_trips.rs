@@ -48,7 +48,9 @@ fn generated_file(name: &'static str, text: String, map: Map) -> GeneratedImport
 
 fn random_json_lines_file(random: &mut Lcg) -> GeneratedImportFile {
     let map = random_map(random);
-    let lines = map.iter().map(|(key, value)| pairs::pair_to_json(key.as_bytes(), value.as_bytes(), 7, None));
+    let lines = map.iter().map(|(key, value)| {
+        pairs::pair_to_json(key.as_bytes(), value.as_bytes(), 7, None, std::time::UNIX_EPOCH)
+    });
     let lines: Vec<String> =
         lines.chain([pairs::export_trailer_json(map.len() as u64, 9)]).map(|line| line.to_string()).collect();
     generated_file("-", lines.join(random.pick(&["\n", "\r\n", "\n\n"])), map)
