@@ -157,7 +157,7 @@ def fault(case: Case, done: subprocess.CompletedProcess[str], written: Pairs) ->
 def judge(node: Node, part: str, cases: Iterator[Case]) -> bool:
     read = refused = faults = 0
     for case in cases:
-        done = node.call("import", str(case.path))
+        done = node.call("import", "--format", part, str(case.path))
         read, refused = read + (done.returncode == 0), refused + (done.returncode != 0)
         if words := fault(case, done, node.written()):
             print(f"{case.path.read_bytes()!r} {words}", flush=True)

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use raftmap::lines::pairs::ImportedPair;
 
-use super::formats::{FORMAT_DETECTION_BYTES, ImportFileSummary, PairSink};
+use super::formats::{FORMAT_DETECTION_BYTES, ImportFileSummary, ImportOptions, PairSink};
 use super::rows::{CsvCell, CsvRow, CsvRowReader};
 
 /// The delimiters that are detected, in the order in which they are tried.
@@ -317,6 +317,19 @@ impl CsvColumns {
         cells.any(|cell| !cell.is_quoted && cell.text.trim_ascii().len() < cell.text.len())
     }
 
+    /// Returns whether `row` spans lines that would each be a row if its quotes were stray, as in `a,"x` and `b,5"`.
+    fn may_be_several_rows(&self, row: &CsvRow, delimiter: u8) -> bool {
+        const LINE_ENDS: [char; 2] = ['\r', '\n'];
+        if !row.cells.iter().any(|cell| cell.text.contains(LINE_ENDS)) {
+            return false;
+        }
+
+        let delimiter = char::from(delimiter).to_string();
+        let text = Vec::from_iter(row.cells.iter().map(|cell| cell.text.as_str())).join(&delimiter);
+        let lines = || text.split(LINE_ENDS).filter(|line| !line.trim().is_empty());
+        lines().count() > 1 && lines().all(|line| line.split(&delimiter).count() >= self.count_min)
+    }
+
     /// Turns a row into a pair, or says why the row is ambiguous or invalid.
     fn row_to_pair(&self, CsvRow { line, cells }: CsvRow) -> Result<ImportedPair, String> {
         if !cells.iter().skip(self.count).all(CsvCell::is_blank) {
@@ -441,7 +454,7 @@ impl DoubtfulLines {
 /// Reads a table from `input`, and passes each of its pairs to `sink`.
 pub(super) fn read_csv_pairs(
     mut input: impl BufRead,
-    layout: &CsvLayoutArgs,
+    ImportOptions { layout, is_format_named, .. }: &ImportOptions,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
     let mut head = Vec::new();
@@ -489,6 +502,13 @@ pub(super) fn read_csv_pairs(
             }
             Some(_) if delimiter == b'|' && row.cells.iter().all(is_markdown_rule) => {
                 return Err(at_line("is the rule of a Markdown table: save the table as CSV".into()));
+            }
+            Some(columns) if !is_format_named && columns.may_be_several_rows(&row, delimiter) => {
+                return Err(at_line(
+                    "starts a quoted cell whose lines look like rows: if they are rows, remove the stray quotes; if they are \
+                     one cell, pass --format csv"
+                        .into(),
+                ));
             }
             Some(columns) => {
                 doubtful.inspect(&row, columns, delimiter);

@@ -4,19 +4,26 @@
 //! earlier lines are skipped, with a warning. In a table or a JSON document nothing says which value counts, so two
 //! different values are an error. JSON lines are not checked.
 //!
-//! The check runs while the file is validated. It keeps only hashes, for a bounded number of keys, because the file may
-//! be larger than memory.
+//! The check runs while the file is validated. The file may be larger than memory, so the check keeps only hashes, and
+//! those of a bounded number of keys. Further keys are *spilled*: their hashes are spread over temporary files, each of
+//! which is checked by itself at the end.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek, Write};
 
 use raftmap::lines::pairs::ImportedPair;
 
 use super::formats::ImportFormat;
 use crate::cli::terminal::output;
 
-/// The most keys that are remembered, which bounds the memory used. Further keys are not checked against each other, so
-/// the last of their pairs wins.
-const DUPLICATE_CHECK_KEYS_MAX: usize = 250_000;
+/// The most keys that are remembered in memory.
+const DUPLICATE_CHECK_KEYS_MAX: usize = if cfg!(test) { 100 } else { 250_000 };
+/// The number of files for spilled keys. One at a time is read into memory, which takes less than a byte per key.
+const SPILL_FILES: u8 = 64;
+/// The size of a spilled pair: the hash of its key, its line in big-endian order, and the hash of its value and TTL.
+const SPILLED_PAIR_BYTES: usize = 16 + 8 + 16;
 
 /// A BLAKE3 hash, cut to 128 bits.
 type Hash = [u8; 16];
@@ -31,6 +38,8 @@ pub(super) struct DuplicateKeyDetector {
     pub(super) replaced: BTreeSet<usize>,
     /// The warning about the first replaced line.
     first_warning: Option<String>,
+    /// The files with the spilled pairs, by a number that depends only on the key.
+    spilled: BTreeMap<u8, BufWriter<File>>,
 }
 
 impl DuplicateKeyDetector {
@@ -53,7 +62,11 @@ impl DuplicateKeyDetector {
         let value_hash = hash(&[&ttl, &pair.value]);
 
         if self.seen.len() >= DUPLICATE_CHECK_KEYS_MAX && !self.seen.contains_key(&key_hash) {
-            return Ok(());
+            return if last_wins {
+                Ok(())
+            } else {
+                self.spill(key_hash, pair.line, value_hash).map_err(spill_failure)
+            };
         }
         let Some((earlier_hash, earlier)) = self.seen.insert(key_hash, (value_hash, pair.line)) else {
             return Ok(());
@@ -76,6 +89,36 @@ impl DuplicateKeyDetector {
         Err(format!("{unit} {line}: `{key}` has another value in {unit} {earlier}: remove one of the two"))
     }
 
+    fn spill(&mut self, key_hash: Hash, line: usize, value_hash: Hash) -> io::Result<()> {
+        let file = match self.spilled.entry(key_hash[0] % SPILL_FILES) {
+            Entry::Occupied(file) => file.into_mut(),
+            Entry::Vacant(place) => place.insert(BufWriter::new(tempfile::tempfile()?)),
+        };
+        file.write_all(&[&key_hash[..], &(line as u64).to_be_bytes(), &value_hash].concat())
+    }
+
+    /// Fails if two spilled pairs give a key different values. Call this after the file's last pair.
+    pub(super) fn check_spilled_keys(&mut self, format: ImportFormat) -> Result<(), String> {
+        for file in std::mem::take(&mut self.spilled).into_values() {
+            let mut bytes = read_back(file).map_err(spill_failure)?;
+            let (pairs, _) = bytes.as_chunks_mut::<SPILLED_PAIR_BYTES>();
+            pairs.sort_unstable();
+
+            let differ = |two: &&[[u8; SPILLED_PAIR_BYTES]]| {
+                two[0][..16] == two[1][..16] && two[0][24..] != two[1][24..]
+            };
+            if let Some(two) = pairs.windows(2).find(differ) {
+                let [earlier, line] =
+                    [two[0], two[1]].map(|pair| u64::from_be_bytes(std::array::from_fn(|at| pair[16 + at])));
+                let unit = format.position_unit();
+                return Err(format!(
+                    "{unit} {line}: its key has another value in {unit} {earlier}: remove one of the two"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the warning about lines that later lines replace, or `None` if there are no such lines.
     pub(super) fn replaced_lines_warning(&self) -> Option<String> {
         self.first_warning.as_ref().map(|first| match self.replaced.len() {
@@ -83,6 +126,22 @@ impl DuplicateKeyDetector {
             lines => format!("{first}; {lines} lines in all are replaced"),
         })
     }
+}
+
+fn read_back(file: BufWriter<File>) -> io::Result<Vec<u8>> {
+    let mut file = file.into_inner()?;
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn spill_failure(error: io::Error) -> String {
+    let dir = std::env::temp_dir();
+    format!(
+        "cannot be checked for repeated keys in {}: {error}; set TMPDIR to a folder with room",
+        dir.display()
+    )
 }
 
 /// Hashes the concatenation of `parts`.

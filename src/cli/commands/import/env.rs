@@ -49,15 +49,12 @@ pub(super) fn is_unambiguous_dotenv_assignment(line: &str) -> bool {
 /// Reads a `.env` file from `input`, and passes each of its pairs to `sink`.
 ///
 /// `is_guessed` means that only its `KEY=VALUE` lines suggest the format, so the file may also be Java properties, TOML
-/// or INI. A line with escapes that those formats read differently is then refused, and quotes or a comment cause a
-/// warning.
+/// or INI. A line with escapes, quotes or a comment, which those formats read differently, is then refused.
 pub(super) fn read_dotenv_pairs(
     input: impl BufRead,
     is_guessed: bool,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
-    // The first line whose value would be different if the file were Java properties or INI.
-    let mut first_unlike_properties = None;
     let mut lines = RecordLineReader::new(input);
     let mut text = String::new();
 
@@ -90,15 +87,15 @@ pub(super) fn read_dotenv_pairs(
         // Java would keep the quotes and comments that were removed here, and INI starts a comment at ` ;`.
         let differs_elsewhere = value != written.trim_end_matches(['\r', '\n']) || value.contains(" ;");
         if is_guessed && differs_elsewhere {
-            first_unlike_properties.get_or_insert(line);
+            return Err(format!(
+                "line {line}: has quotes, a comment or blanks at its end, which .env files, Java properties and INI read \
+                 differently: name the format with --format env or --format properties, or convert INI or TOML to a JSON object"
+            ));
         }
         sink(ImportedPair { line, key, value: value.into(), ttl: None, until: None, version: 0 })?;
     }
 
-    let note = first_unlike_properties.map(|line| {
-        format!("is read as a .env file, and Java properties or INI would have another value in line {line}; --format says which is meant")
-    });
-    Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: note.into_iter().collect() })
+    Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: Vec::new() })
 }
 
 /// Returns the quote with which the value `written` begins, if any.

@@ -74,11 +74,11 @@ Exit codes: 0 all pairs were imported, 2 the file is invalid or lacks its last l
 
 The format is detected from the file's name and first bytes. Input may be gzipped, have CRLF line endings, and be UTF-8, or \
 UTF-16 with a byte order mark. Spreadsheets, archives, backups, and YAML, TOML or INI with more than `KEY=VALUE` lines are \
-refused. `KEY=VALUE` lines under another name than `.env` are read as `env`; a backslash that Java \
-or TOML would read otherwise then needs `--format`, and quotes or a comment give a warning.
+refused. `KEY=VALUE` lines under another name than `.env` are read as `env`; a backslash, quotes or a comment that Java, \
+INI or TOML would read otherwise then need `--format`.
 
 Of two values for one key, the last wins in `env` and `properties`, with a warning, and in JSON lines. The other formats refuse \
-the second. Only a file's first 250,000 keys are checked for this.
+the second.
 
 A value is stored as its text, without quotes. Python reads values as JSON, and would take `1.10` for a number, so import for it \
 with --json-values. Each value of a JSON object then stays the JSON that it is, and any other becomes a JSON string. An export of \
@@ -109,7 +109,7 @@ warning. One whose name suggests a TTL or base64 is refused, unless flags name t
 
 Quotes follow RFC 4180, in TSV too. A quote inside an unquoted cell (`5\" disk`) is kept. So are blanks around a cell, with a \
 warning; but after a header like `key, value`, spaces at the start of a cell are padding. A quoted cell whose lines look like \
-rows causes a warning too.
+rows needs `--format csv`, because its quotes may be stray.
 
 These are refused: an unclosed quote, text after a closing quote, a blank before an opening quote, a second header, a cell \
 beyond the header's columns, and a short row whose pair may have moved.
@@ -354,7 +354,15 @@ impl ImportArgs {
     /// Returns the flags that the format readers need.
     fn options(&self) -> ImportOptions {
         let Self { partial, lossy, empty_values, json_values, .. } = *self;
-        ImportOptions { partial, lossy, empty_values, json_values, layout: self.layout.clone() }
+        let is_format_named = self.format.is_some();
+        ImportOptions {
+            partial,
+            lossy,
+            empty_values,
+            json_values,
+            is_format_named,
+            layout: self.layout.clone(),
+        }
     }
 
     fn if_present(&self) -> IfPresent {

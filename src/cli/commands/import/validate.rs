@@ -126,6 +126,8 @@ impl ImportArgs {
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
         let (summary, needs) = checked?;
 
+        duplicates.check_spilled_keys(format).map_err(|why| self.invalid_input(why))?;
+
         // The file is valid. Only now fail if the cluster did not answer above.
         limits?;
         versions.reject_unreachable_insert_version(needs.inserted).await?;

@@ -69,6 +69,8 @@ pub(super) struct ImportOptions {
     pub(super) empty_values: bool,
     /// Store each value as JSON (`--json-values`).
     pub(super) json_values: bool,
+    /// Whether `--format` is given, by which the user vouches that the file follows that format's rules.
+    pub(super) is_format_named: bool,
     /// The columns and the delimiter of a table.
     pub(super) layout: csv::CsvLayoutArgs,
 }
@@ -124,9 +126,7 @@ impl ImportFormat {
 
         match self {
             Self::Jsonl => read_json_lines(input, options, sink),
-            Self::Csv => {
-                csv::read_csv_pairs(input, &options.layout, sink).map_err(|why| format!("as CSV: {why}"))
-            }
+            Self::Csv => csv::read_csv_pairs(input, options, sink).map_err(|why| format!("as CSV: {why}")),
             Self::Properties => properties::read_java_properties(input, sink)
                 .map_err(|why| format!("as Java properties: {why}")),
             Self::Env | Self::GuessedEnv => env::read_dotenv_pairs(input, self == Self::GuessedEnv, sink)

@@ -130,7 +130,7 @@ fn random_csv_file(random: &mut Lcg) -> GeneratedImportFile {
     GeneratedImportFile {
         name: "a.csv",
         text,
-        options: ImportOptions { layout, ..ImportOptions::default() },
+        options: ImportOptions { layout, is_format_named: true, ..ImportOptions::default() },
         map,
     }
 }

@@ -16,6 +16,7 @@ pub(super) fn read_pairs(
     let (mut pairs, mut duplicates) = (Vec::new(), DuplicateKeyDetector::default());
     let end = format
         .read(open(), options, &mut |pair| duplicates.check(format, &pair).map(|()| pairs.push(pair)))?;
+    duplicates.check_spilled_keys(format)?;
     pairs.retain(|pair| !duplicates.replaced.contains(&pair.line));
     Ok((pairs, end.notes.into_iter().chain(duplicates.replaced_lines_warning()).collect()))
 }
@@ -55,7 +56,7 @@ fn assert_refused(name: &str, text: impl AsRef<[u8]>, message: &str) {
 fn csv_files_are_read_in_the_dialects_that_spreadsheets_save() {
     assert_pairs("key,value\na,1\nb,\n", "a=1|b=");
     assert_pairs("Key;Value\r\na;1,5\r\n;\r\n\r\n", "a=1,5");
-    assert_pairs("sep=;\nSettings;\n;\n\"value\";\"key\";\n\"x;\"\"y\"\"\nz\";a;\n", "a=x;\"y\"\nz");
+    assert_pairs("sep=;\nSettings;\n;\n\"value\";\"key\";\n\"z\nx;\"\"y\"\"\";a;\n", "a=z\nx;\"y\"");
     assert_pairs("key\tvalue\tfor_ms\na\t 007\t1500\nb\tx\t\n", "a= 007 for 1.5s|b=x");
     assert_pairs("key, value\na, 1\n", "a=1");
     assert_pairs("key,value\ra,1\rb,2\r", "a=1|b=2");
@@ -63,6 +64,31 @@ fn csv_files_are_read_in_the_dialects_that_spreadsheets_save() {
     assert_pairs("key, value\nprompt,\"> \"\nb, \"1,5\"\n", "prompt=> |b=1,5");
     assert_pairs("key\tvalue\ndisk\t5\" wide\njson\t{\"a\":\"b\"}\n", "disk=5\" wide|json={\"a\":\"b\"}");
     assert_pairs("sep=|\nkey|value\n\" \"|\" \"\n", " = ");
+}
+
+#[test]
+fn a_quoted_cell_that_may_have_swallowed_rows_is_read_only_if_the_format_is_named() {
+    let named = ImportOptions { is_format_named: true, ..ImportOptions::default() };
+    for text in [
+        "key\tvalue\nmotto\t\"Be brief\nb\t2\n\ndisk\t5\"\n",
+        "key,value\ra,\"\rb,\"\r",
+        "key,value\n\"a,1\nb\",2\n",
+    ] {
+        assert_refused("a.csv", text, "line 2: starts a quoted cell whose lines look like rows");
+        assert_eq!(read_pairs("a.csv", text.as_bytes(), &named).unwrap().0.len(), 1);
+    }
+    assert_pairs("key,value\na,\"[\n1,\n2]\"\nb,\"1,2\n\"\n", "a=[\n1,\n2]|b=1,2\n");
+}
+
+#[test]
+fn a_key_with_two_values_is_found_beyond_the_keys_that_memory_holds() {
+    let rows = String::from_iter((2..400).map(|line| format!("k{line},{line}\n")));
+    assert_refused(
+        "a.csv",
+        format!("key,value\n{rows}k300,x\n"),
+        "line 400: its key has another value in line 300",
+    );
+    read("a.csv", format!("key,value\n{rows}k300,300\n"), &ImportOptions::default()).unwrap();
 }
 
 #[test]
@@ -75,7 +101,7 @@ fn extra_csv_columns_are_skipped_with_a_note() {
         notes("key,value\na,\" 1\"\nb, 2\n"),
         "blanks around a key or value are kept, first in line 3"
     );
-    assert!(notes("key\tvalue\nmotto\t\"Be brief\nb\t2\ndisk\t5\"\n").contains("quoted cell in line 2"));
+    assert!(notes("key,value\nmotto,\"Be brief,\nbe kind,\ngo\"\n").contains("quoted cell in line 2"));
     assert_eq!(notes("sep=;\nkey;value;\n"), "");
 }
 
@@ -234,24 +260,21 @@ fn properties_are_read_as_java_writes_them_under_any_name() {
 }
 
 #[test]
-fn lines_of_a_guessed_format_that_its_neighbours_read_otherwise_are_refused_or_noted() {
+fn lines_of_a_guessed_format_that_its_neighbours_read_otherwise_are_refused() {
     assert_refused("-", "a=1\nurl=db\\://x\n", "line 2: has a backslash");
     assert_refused("-", "a=1,\\\n  2\n", "line 1: has a backslash");
     assert_refused("app.toml", "city = \"K\\u00f6ln\"\n", "--format env");
-    assert!(notes("a=1\nb=\"x\"\n").contains("another value in line 2"));
-    assert!(notes("a = 1 ; seconds\n").contains("another value in line 1"));
-    assert_eq!(notes("a=1\nb = two words\n"), "");
+    assert_refused("-", "a=1\nb=\"x\"\n", "line 2: has quotes");
+    assert_refused("app.conf", "pw=abc #1\n", "line 1: has quotes, a comment");
+    assert_refused("-", "a = 1 ; seconds\n", "--format env");
+    assert_pairs("a=1\nb = two words\n", "a=1|b=two words");
     assert_eq!(read(".env", "a=db\\://x\n", &ImportOptions::default()).as_deref(), Ok("a=db\\://x"));
 }
 
 #[test]
 fn key_value_lines_are_read_despite_a_misleading_file_name_or_first_key() {
     for name in ["a.ini", "a.yaml", "a.toml", ".env.properties"] {
-        assert_eq!(
-            read(name, "A=1\nb = \"x\"\n", &ImportOptions::default()).as_deref(),
-            Ok("A=1|b=x"),
-            "{name}"
-        );
+        assert_eq!(read(name, "A=1\nb = x\n", &ImportOptions::default()).as_deref(), Ok("A=1|b=x"), "{name}");
     }
     assert_pairs("REDIS00_HOST=db\n", "REDIS00_HOST=db");
 }
