@@ -91,7 +91,7 @@ pub enum BackupError {
         /// What is wrong.
         source: SnapshotDecodeError,
     },
-    /// The file cannot be created under its name.
+    /// The file cannot be created under its name, or would replace a file that is no backup of this map.
     #[error("cannot write {}", path.display())]
     Io {
         /// The file.
@@ -148,7 +148,7 @@ impl From<SnapshotError> for BackupError {
 }
 
 /// Writes a backup of the map to `file`. The backup contains every write that was acknowledged before the call. An
-/// existing file is replaced only once the new file is complete and synced.
+/// earlier backup of this map is replaced once the new file is complete and synced. Any other file with content is refused.
 ///
 /// The map is read from a follower if `servers` names one. The first server to respond determines the cluster, and
 /// servers of other clusters are skipped. `progress` is called with the number of bytes received so far.
@@ -232,8 +232,8 @@ async fn hold_image_on_servers(
 /// # Backups
 impl Clerk {
     /// Writes a backup of the whole map to `file`, while reads and writes go on. The backup contains every write that
-    /// was acknowledged before the call, also outside the prefix of [`within`](Self::within). An existing file is
-    /// replaced only once the new file is complete, verified and synced.
+    /// was acknowledged before the call, also outside the prefix of [`within`](Self::within). An earlier backup of
+    /// this map is replaced once the new file is complete, verified and synced. Any other file with content is refused.
     ///
     /// A [`Node`](crate::Node) and its clients read that node's own copy, without the network. Any other client reads
     /// from a member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each
@@ -366,6 +366,8 @@ async fn download_to_file(
     received: impl FnMut(u64),
     progress: ProgressReporter,
 ) -> Result<Backup, BackupError> {
+    let (header, configuration) = (held.header.clone(), held.configuration.clone());
+    output.check_may_replace(&header, &configuration)?;
     let writer = download_image(held, OsFs, &output.folder, timeout, received, &progress).await?;
 
     // Publishing completes and syncs the file, and gives it a snapshot's name within the temporary folder.
@@ -375,6 +377,8 @@ async fn download_to_file(
     // Verify what is on disk before it replaces an earlier backup.
     let to_verify = published.clone();
     let backup = run_blocking_io(move || VerifiedBackup::read(&to_verify, &progress)).await??.summary();
+    // Another map's backup may have taken the name meanwhile.
+    output.check_may_replace(&header, &configuration)?;
     output.rename_to_target(&published)?;
 
     Ok(backup)

@@ -6,18 +6,23 @@
 //! The folder is removed when the backup ends, but a killed process leaves it behind. The next backup to the same
 //! target removes such folders. A running backup holds a lock on its folder, which distinguishes that folder from an
 //! abandoned one.
+//!
+//! The rename destroys the file that has the target's name. That file must be empty, or an earlier backup of the same map.
 
 use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use raftmap_process::without_forks;
 use raftmap_storage::fs::{DirectoryLockMode, Fs, LOCK};
 use raftmap_storage::names::{HOST_LOCK_FILE, is_data_dir_file_name};
 use raftmap_storage::os::{OsFs, absolute_path_if_accessible};
-use raftmap_storage::snapshot::parse_file_name;
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileHeader, parse_file_name, read_header};
 
+use super::image::cluster_id_in;
 use super::{BackupError, run_blocking_io};
+use crate::raft::membership::configuration::Configuration;
 
 /// The number of hexadecimal digits at the end of a temporary folder's name, which spell a random `u128`.
 const RANDOM_DIGITS: usize = 32;
@@ -63,6 +68,7 @@ impl PartialBackup {
         }
 
         let file = absolute_path_if_accessible(&file);
+        read_earlier_backup(&file)?;
         name.push(".part-");
         remove_abandoned_backup_folders(parent_directory(&file), &name);
 
@@ -73,6 +79,24 @@ impl PartialBackup {
         let lock = OsFs.lock(&folder.join(LOCK)).ok();
 
         Ok(Self { file, folder, _lock: lock })
+    }
+
+    /// Fails unless a backup with this `header` and encoded `configuration` may replace what is at the target: a backup of
+    /// its own cluster, or of the one from which that was restored.
+    pub(super) fn check_may_replace(
+        &self,
+        header: &SnapshotFileHeader,
+        configuration: &[u8],
+    ) -> Result<(), BackupError> {
+        let Some((earlier, earlier_configuration)) = read_earlier_backup(&self.file)? else { return Ok(()) };
+        let parent = Configuration::decode(configuration).ok().and_then(|own| own.restored_from_cluster_id());
+
+        let is_own = match (cluster_id_in(&earlier_configuration), cluster_id_in(configuration)) {
+            (Some(theirs), Some(own)) => theirs == own || Some(theirs) == parent,
+            // At cluster version 1 a backup has no id, only the name from the certificate authority.
+            (None, _) | (_, None) => earlier.cluster == header.cluster,
+        };
+        if is_own { Ok(()) } else { Err(occupied(&self.file, "a backup of another map or cluster")) }
     }
 
     /// Renames the finished file `published` to the target, and syncs the target's directory.
@@ -87,6 +111,27 @@ impl Drop for PartialBackup {
     fn drop(&mut self) {
         remove_partial_backup_folder(&self.folder);
     }
+}
+
+/// Returns the header and the encoded configuration of the backup at `file`, or `None` if that file is missing or empty.
+/// Fails if it is any other file.
+fn read_earlier_backup(file: &Path) -> Result<Option<(SnapshotFileHeader, Bytes)>, BackupError> {
+    if file.metadata().is_ok_and(|found| found.len() == 0) {
+        return Ok(None);
+    }
+    match read_header(&OsFs, file) {
+        Ok(found) => Ok(Some(found)),
+        Err(_) if !file.exists() => Ok(None),
+        Err(error @ SnapshotError::Io { .. }) => Err(error.into()),
+        Err(_) => Err(occupied(file, "not a backup that this version can read")),
+    }
+}
+
+fn occupied(file: &Path, what: &str) -> BackupError {
+    let why = format!(
+        "the file with that name is {what}, and would be lost: choose another name, or delete that file"
+    );
+    BackupError::Io { path: file.into(), source: io::Error::new(io::ErrorKind::AlreadyExists, why) }
 }
 
 /// Returns whether `file` lies in a data directory, and has a name that the directory's map uses. A backup would destroy that

@@ -424,8 +424,8 @@ impl Map {
 /// # Backups, limits and the quota
 impl Map {
     /// Writes a backup of the whole map to `file`, while other threads go on reading and writing. The backup contains
-    /// every write that was acknowledged before the call. An existing file is replaced only once the new file is
-    /// complete and synced.
+    /// every write that was acknowledged before the call. An earlier backup of this map is replaced once the new file
+    /// is complete and synced. Any other file with content is refused.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();

@@ -40,6 +40,27 @@ fn a_backup_during_writes_is_consistent_and_holds_every_acknowledged_write() {
 }
 
 #[test]
+fn a_backup_replaces_only_an_empty_file_or_a_backup_of_its_own_map() {
+    let home = tempfile::tempdir().unwrap();
+    let [file, notes] = ["backup", "notes"].map(|name| home.path().join(name));
+    let assert_is_kept = |map: &Map, file: &Path, what: &str| {
+        let before = std::fs::read(file).unwrap();
+        let refused = raftmap::chain(&map.backup(file).unwrap_err());
+        assert!(refused.contains(what) && std::fs::read(file).unwrap() == before, "{refused}");
+    };
+
+    let map = Map::open(home.path().join("map")).unwrap();
+    std::fs::write(&notes, "text").unwrap();
+    assert_is_kept(&map, &notes, "not a backup");
+    std::fs::write(&file, "").unwrap();
+    map.backup(&file).unwrap();
+    assert_is_kept(&Map::temporary().unwrap(), &file, "another map");
+
+    restore_and_open(&file, &home.path().join("restored")).backup(&file).unwrap();
+    assert_is_kept(&map, &file, "another map");
+}
+
+#[test]
 fn a_restored_private_map_supports_all_calls() {
     let home = tempfile::tempdir().unwrap();
     let [old, file, new] = ["old", "backup", "new"].map(|name| home.path().join(name));

@@ -27,7 +27,8 @@ use crate::cli::terminal::progress::{self, LatestBackupProgress};
 
 const BACKUP_HELP: &str = "\
 The backup is a snapshot at one log index, and holds every write acknowledged before the command started. The file is renamed \
-into place once it is complete and synced, replacing any existing file. The command prints the cluster id, and skips servers \
+into place once it is complete and synced. It replaces an earlier backup of this cluster, or of the one that it was restored \
+from, and refuses any other file with content. The command prints the cluster id, and skips servers \
 that belong to a different cluster than the first one to respond.
 
 With `-` the backup goes to standard output, and the summary to standard error. It first passes through a nameless file in TMPDIR, \
