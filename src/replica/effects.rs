@@ -240,6 +240,9 @@ pub trait MembershipEffects {
 
     /// Deletes the files that were set aside when a corrupt or stale data directory was rebuilt.
     fn delete_quarantine(&mut self);
+
+    /// Marks those files as needed, so that no later rebuild replaces them.
+    fn keep_quarantine(&mut self) {}
 }
 
 /// Measurements of the machine and of the components outside the replica. No method may block. The default methods

@@ -105,7 +105,7 @@ pub use verify::{SegmentRole, VerifiedDirectorySummary, VerifiedLogFile, in_use,
 // Internals, public only for raftmap and its tests. They have no stability guarantee.
 #[doc(hidden)]
 pub use self::{
-    aside::{DAMAGED, clear_aside, quarantine_log},
+    aside::{DAMAGED, clear_aside, is_aside_kept, keep_aside, quarantine_log},
     error::{ADVICE, ReadError, is_out_of_file_descriptors},
     foreign::{find_conflicting_foreign_file, has_log},
     kind::PathKind,

@@ -1,12 +1,13 @@
 //! Members whose tables are damaged while they run, or while they are down. The simulator has the variants.
 
-use std::fs::OpenOptions;
+use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap::NodeOptions;
-use support::{AppendLoad, Nodes, WAIT_UNIT, eventually};
+use raftmap::storage::os::OsFs;
+use raftmap::{Node, NodeOptions};
+use support::{AppendLoad, Nodes, WAIT_UNIT, copy_dir, eventually, read_data_files};
 
 const PAIRS: u32 = 80;
 
@@ -35,7 +36,7 @@ async fn start_nodes_with_tables() -> Nodes {
 }
 
 fn largest_table(nodes: &Nodes, id: u64) -> PathBuf {
-    let paths = std::fs::read_dir(&nodes.configs[&id].dir).unwrap().map(|file| file.unwrap().path());
+    let paths = fs::read_dir(&nodes.configs[&id].dir).unwrap().map(|file| file.unwrap().path());
     let tables = paths.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("table-"));
     tables.max_by_key(|path| path.metadata().map_or(0, |file| file.len())).unwrap()
 }
@@ -70,9 +71,46 @@ async fn a_member_that_starts_without_a_table_is_rebuilt() {
     let mut nodes = start_nodes_with_tables().await;
     let id = nodes.leader().await % 3 + 1;
     nodes.shutdown(id).await;
-    std::fs::remove_file(largest_table(&nodes, id)).unwrap();
+    fs::remove_file(largest_table(&nodes, id)).unwrap();
     nodes.spawn_with(id, with_small_memory).await;
     let quarantine = nodes.configs[&id].dir.join("damaged");
     eventually("the member to vote again", async || !quarantine.exists()).await;
     nodes.wait_equal_digests().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_does_not_replace_quarantined_writes_that_the_cluster_lacks() {
+    let mut nodes = Nodes::start(3).await;
+    let home = nodes.dir.path().to_owned();
+    let dirs = [1, 2, 3].map(|id| (nodes.configs[&id].dir.clone(), home.join(format!("old-{id}"))));
+    let stop_all = async |nodes: &mut Nodes| {
+        nodes.wait_all_applied().await;
+        for id in 1..=3 {
+            nodes.shutdown(id).await;
+        }
+    };
+    stop_all(&mut nodes).await;
+    dirs.iter().for_each(|(dir, old)| copy_dir(dir, old));
+    nodes.spawn_all().await;
+    nodes.clerk().put("last", "copy").await.unwrap();
+    stop_all(&mut nodes).await;
+
+    // All members go back to their old directories, and have their later ones in quarantine.
+    for (dir, old) in &dirs {
+        fs::rename(dir, old.join("damaged")).unwrap();
+        fs::rename(old, dir).unwrap();
+    }
+    nodes.spawn_all().await;
+    let (dir, damaged) = (&dirs[2].0, dirs[2].0.join("damaged"));
+    eventually("the files to be kept", async || damaged.join("KEEP").exists()).await;
+    nodes.shutdown(3).await;
+
+    let before = read_data_files(&damaged);
+    raftmap::storage::forgot::write_stale_marker(&OsFs, dir, "it was rolled back").unwrap();
+    let refused = raftmap::chain(&Node::start(nodes.configs[&3].clone()).await.unwrap_err());
+    assert!(refused.contains("move that folder") && read_data_files(&damaged) == before, "{refused}");
+
+    fs::rename(&damaged, home.join("saved")).unwrap();
+    nodes.spawn_with(3, |options| options.wait_unit(WAIT_UNIT / 10)).await;
+    eventually("the member to vote again", async || !damaged.exists()).await;
 }

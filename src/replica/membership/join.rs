@@ -604,7 +604,8 @@ impl Membership {
                     dir = %self.dir,
                     "the files in `damaged` stay: their committed entry {index} is not known to be in this cluster's log; after a \
                      rollback they may hold the last copy of acknowledged writes, so export them before you delete them"
-                )
+                );
+                effects.keep_quarantine();
             }
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
             // The files come from a second restore of the same lost cluster, which stopped in favour of this cluster.

@@ -259,6 +259,10 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
         // Nothing waits for the deletion. If no thread can be started, the node's next start deletes the files.
         let _detached = raftmap_process::threads::spawn("raftmap-unlink", move || files.delete_quarantine());
     }
+
+    fn keep_quarantine(&mut self) {
+        self.files.keep_quarantine();
+    }
 }
 
 impl<F: Fs> MeasurementEffects for ProductionEffects<F> {

@@ -309,6 +309,18 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
+    /// Marks the files in `damaged/` as needed. After a failure, the node's next start tries again.
+    pub fn keep_quarantine(&self) {
+        if let Err(error) = raftmap_storage::keep_aside(&self.fs, &self.dir) {
+            tracing::error!(
+                target: "raftmap::node::io::state_files",
+                dir = %self.dir.display(),
+                error = chain(&error),
+                "cannot protect the quarantined files from another rebuild: move them elsewhere"
+            );
+        }
+    }
+
     /// Replaces a file, and syncs the directory so that the new content survives a crash.
     fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
         self.sync_replaced(name, self.replace(name, bytes))

@@ -9,6 +9,8 @@
 //! - They have answered a request for their list of members, so a quorum without this node has just confirmed a leader.
 //! - Their membership can change, which requires cluster version 2.
 //! - Their configuration lists this very data directory, identified by its *disk id*, at this node's address.
+//!
+//! A rebuild replaces an earlier quarantine, so it is refused while that holds writes which the cluster lacks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +23,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::names::is_data_dir_file_name;
 use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::types::NodeId;
-use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, salvage};
+use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, is_aside_kept, salvage};
 use tokio::runtime::Handle;
 
 use crate::clerk::Clerk;
@@ -71,6 +73,12 @@ pub(crate) async fn members_to_rebuild_from<F: Fs>(
     let dir = options.config.dir.display();
     if options.repair == Repair::Never {
         return Err(error);
+    }
+
+    if is_aside_kept(fs, &options.config.dir)? {
+        let why = "`damaged` may hold the last copy of acknowledged writes, which a repair would replace; nothing was touched: \
+                   move that folder elsewhere";
+        return Err(OpenError::Damaged(damage.not_rebuilt(why)).into());
     }
 
     // Ask the other members for their configuration.

@@ -30,6 +30,9 @@ pub(crate) const QUARANTINE_STAGING_DIR: &str = "damaged.part";
 /// The file that marks a quarantine in progress. While it exists, the other files must not be opened as a log.
 pub(crate) const QUARANTINE_IN_PROGRESS_MARKER_FILE: &str = "ASIDE";
 
+/// The empty file in `damaged/` that marks its files as the possible last copy of some writes.
+const KEEP_MARKER_FILE: &str = "KEEP";
+
 /// Quarantines a log that does not open: moves its files into `damaged/`, where [`crate::verify()`] and [`crate::dump`] can
 /// inspect them. An earlier quarantine is deleted once all the new files are staged. Files that are not part of a log stay.
 ///
@@ -46,11 +49,7 @@ pub fn quarantine_log<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 
     // Stage the files, and commit the quarantine by publishing the marker.
     hard_link_files(fs, dir, &dir.join(QUARANTINE_STAGING_DIR), &names)?;
-    let mark = dir.join(QUARANTINE_IN_PROGRESS_MARKER_FILE);
-    let temp = fs.temp(dir).map_err(OpenError::io("make", &mark))?;
-    temp.sync_data().map_err(OpenError::io("sync", &mark))?;
-    fs.persist(temp, &mark).map_err(OpenError::io("name", &mark))?;
-    fs.sync_dir(dir).map_err(OpenError::io("sync", dir))?;
+    publish_marker(fs, dir, QUARANTINE_IN_PROGRESS_MARKER_FILE)?;
 
     // The remaining steps are the same as after a crash at this point.
     resume_quarantine(fs, dir)
@@ -61,7 +60,42 @@ pub fn quarantine_log<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// A file system call failed. The call may be retried.
 pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    remove_node_dir(fs, &dir.join(DAMAGED))
+    let damaged = dir.join(DAMAGED);
+    if is_aside_kept(fs, dir)? {
+        remove_files(fs, &damaged, &[KEEP_MARKER_FILE.to_owned()])?;
+    }
+    remove_node_dir(fs, &damaged)
+}
+
+/// Durably marks the quarantined files as needed, so that a node does not replace them. The directory may be in use.
+///
+/// # Errors
+/// A file system call failed. The call may be retried.
+pub fn keep_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
+    let damaged = dir.join(DAMAGED);
+    if list_node_data_files(fs, &damaged)?.is_empty() || is_aside_kept(fs, dir)? {
+        return Ok(());
+    }
+    publish_marker(fs, &damaged, KEEP_MARKER_FILE)
+}
+
+/// Returns whether there are quarantined files that [`keep_aside`] has marked.
+///
+/// # Errors
+/// The files cannot be listed.
+pub fn is_aside_kept<F: Fs>(fs: &F, dir: &Path) -> Result<bool, OpenError> {
+    let damaged = dir.join(DAMAGED);
+    Ok(!list_node_data_files(fs, &damaged)?.is_empty()
+        && list_directory(fs, &damaged)?.iter().any(|name| name == KEEP_MARKER_FILE))
+}
+
+/// Durably creates the empty file `name` in `dir`.
+fn publish_marker<F: Fs>(fs: &F, dir: &Path, name: &str) -> Result<(), OpenError> {
+    let mark = dir.join(name);
+    let temp = fs.temp(dir).map_err(OpenError::io("make", &mark))?;
+    temp.sync_data().map_err(OpenError::io("sync", &mark))?;
+    fs.persist(temp, &mark).map_err(OpenError::io("name", &mark))?;
+    fs.sync_dir(dir).map_err(OpenError::io("sync", dir))
 }
 
 /// Completes a quarantine that has been committed, and removes the staged files of any quarantine. The caller must hold

@@ -97,6 +97,10 @@ fn real_files_are_quarantined_and_then_deleted() {
     assert_ne!(open(&fs, dir).unwrap(), disk);
     let there = crate::verify(OsFs, &dir.join(DAMAGED), |_| {}).unwrap();
     assert_eq!(there.hard_state.term, Term(1));
+    assert!(!is_aside_kept(&fs, dir).unwrap());
+    keep_aside(&fs, dir).unwrap();
+    assert!(is_aside_kept(&fs, dir).unwrap());
     clear_aside(&fs, dir).unwrap();
+    keep_aside(&fs, dir).unwrap();
     assert!(!dir.join(DAMAGED).exists() && !dir.join(QUARANTINE_STAGING_DIR).exists());
 }
