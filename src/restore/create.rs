@@ -10,7 +10,7 @@
 //! 4. Record the snapshot in the log, and sync. Only this step makes the directory valid.
 //!
 //! For example, if the sources end at index 500 and have seen term 7, the new log starts at index 500 + 2^32 in term 8.
-//! The pairs keep their versions.
+//! It starts later still if the clock says so, see [`first_index_by_clock`]. The pairs keep their versions.
 
 use std::io;
 use std::path::Path;
@@ -39,6 +39,18 @@ use crate::server::{NodeOptions, OptionsError, StartError};
 /// The number of log indexes that the new cluster skips. Key versions and session ids are log indexes. The lost members
 /// may have assigned further indexes after the end of the sources, and those must never be reused.
 pub(super) const RESTORE_INDEX_GAP: u64 = 1 << 32;
+
+/// Returns the lowest index at which a cluster may begin that is restored at the Unix time `now_ms`, from one of the era
+/// `source_era`.
+///
+/// The sources know nothing of an earlier restore from them, whose versions and fencing tokens must not repeat either.
+/// The Unix time in microseconds is beyond those, because no log grows that fast. A gap for each era keeps it ahead of the
+/// gap after a source that was itself just restored. A clock beyond the year 2112 is ignored, so that indexes stay exact in
+/// the doubles of JSON.
+fn first_index_by_clock(now_ms: u64, source_era: u32) -> Option<Index> {
+    let index = now_ms.checked_mul(1_000)?.checked_add(u64::from(source_era) * RESTORE_INDEX_GAP)?;
+    (index < 1 << 52).then_some(Index(index))
+}
 
 impl<F: Fs> Found<F> {
     /// Creates the data directory of `config` from the recovered state. `address` is where peers will reach the new
@@ -81,12 +93,14 @@ impl<F: Fs> Found<F> {
             return Err(not_empty());
         }
 
-        // The new log starts far beyond the old log, in a higher term than any source has seen. `base` keeps the old
-        // term, so that two restores can tell which of them had the newer sources.
+        // The new log starts far beyond the old log, in a higher term than any source has seen. `base` depends only
+        // on the sources, so that two restores can tell which of them had the newer sources.
         let RecoveredState { mut map, in_file, configuration, term, progress, .. } = state;
         let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
         let term = term.next();
         let base = Position { index, term: map.applied().term };
+        let by_clock = state.read_at_ms.and_then(|now_ms| first_index_by_clock(now_ms, configuration.era));
+        let index = by_clock.map_or(index, |by_clock| index.max(by_clock));
         map.jump_to_position(Position { index, term });
 
         // The configuration's origin holds the new cluster id, followed by the id of the sources' cluster.
@@ -99,7 +113,9 @@ impl<F: Fs> Found<F> {
 
         // Step 2: once `CLUSTER` exists, no node bootstraps in this directory, and the marker can go.
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
-        record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
+        let mut lineage = RestoreLineage::for_restore(&configuration, base);
+        lineage.no_writes_through = Some(index);
+        record_cluster_id(&files, cluster_id, lineage, dir)?;
         remove_marker(&fs, dir).map_err(failed)?;
 
         // The first open as a private map removes the leased keys, such as locks, whose holders never open this map.

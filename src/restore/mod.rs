@@ -160,7 +160,7 @@ pub struct Restored {
 /// # Errors
 /// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
 pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
-    read_sources_on(OsFs, sources)
+    read_sources(sources, &SourceReadOptions::new(ProgressReporter::default()))
 }
 
 /// Like [`look`], but calls `progress` often, both during this call and while the result is restored.
@@ -177,10 +177,12 @@ pub fn look_with_progress(
 /// Reads `sources` from the real file system. This is not generic, so the recovery is compiled only in this crate.
 #[inline(never)]
 fn read_sources(sources: &[PathBuf], options: &SourceReadOptions) -> Result<Found, RestoreError> {
-    Ok(Found(recovered::recover_from_sources(&OsFs, sources, options)?, OsFs))
+    let mut state = recovered::recover_from_sources(&OsFs, sources, options)?;
+    state.read_at_ms = Some(crate::server::io::private_files::wall_clock_ms());
+    Ok(Found(state, OsFs))
 }
 
-/// Like [`look`], but on the given file system.
+/// Like [`look`], but on the given file system, and without a clock.
 #[doc(hidden)]
 pub fn read_sources_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
     let options = SourceReadOptions::new(ProgressReporter::default());

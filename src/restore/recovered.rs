@@ -61,6 +61,8 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) term: Term,
     /// The index after the map's last entry, if the replay ended because of damage. See `replay` for the three cases.
     pub(super) missing: Option<Index>,
+    /// The Unix time at which the sources were read, or `None` in a simulation.
+    pub(super) read_at_ms: Option<u64>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
     _held: Vec<OpenedSource<F>>,
 }
@@ -137,6 +139,7 @@ fn merge_restore_sources<F: Fs>(
         progress: reading.progress.clone(),
         configuration,
         missing: None,
+        read_at_ms: None,
         _held: Vec::new(),
     };
 

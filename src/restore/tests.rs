@@ -328,20 +328,21 @@ fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
         .unwrap()
         .restore(&options("127.0.0.1:7001"), AcceptLostWrites)
         .unwrap();
-    assert_eq!((restored.era, restored.index, restored.pairs), (1, LAST + RESTORE_INDEX_GAP, 40));
+    assert_eq!((restored.era, restored.pairs), (1, 40));
+    assert!((LAST + RESTORE_INDEX_GAP..1 << 53).contains(&restored.index));
     assert_eq!(files(), before);
     let again =
         look(std::slice::from_ref(&old)).unwrap().restore(&options("127.0.0.1:7001"), AcceptLostWrites);
     assert!(matches!(again, Err(RestoreError::NotEmpty { .. })));
     let both = look(&[old, new.clone()]).map(|found| found.index());
-    assert_eq!(both.unwrap(), LAST + RESTORE_INDEX_GAP, "the restored cluster continues its source");
+    assert_eq!(both.unwrap(), restored.index, "the restored cluster continues its source");
 
     raftmap_storage::forgot::write_stale_marker(&OsFs, &new, "it had acknowledged more").unwrap();
     let second = look(&[new]).unwrap();
     assert_eq!(second.sources()[0].damage.as_deref(), Some("it had acknowledged more"));
     assert_eq!(
         (second.index(), second.0.configuration.era, second.0.configuration.members.len()),
-        (LAST + RESTORE_INDEX_GAP, 1, 1)
+        (restored.index, 1, 1)
     );
     assert_eq!(second.0.map.scan(&all()).unwrap(), maps[&LAST].scan(&all()).unwrap());
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raftmap::cluster::{MemberRole, StopReason};
 use raftmap::restore::{self, AcceptLostWrites};
+use raftmap::storage::os::OsFs;
 use raftmap::{Clerk, ConnectOptions, Error, NodeOptions};
 use support::{Member, eventually, free_addresses, node_config, within_deadline};
 use tempfile::TempDir;
@@ -49,7 +50,10 @@ impl Machines {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
     let machines = Machines::restore_both().await;
-    // As release 0.3.0 restores.
+    // As release 0.3.0 restores: without a clock, and without `LINEAGE`.
+    std::fs::remove_dir_all(machines.path(2)).unwrap();
+    let found = restore::read_sources_on(OsFs, &[machines.dir.path().join("map.backup")]).unwrap();
+    found.restore(&machines.options_without_peers(2), AcceptLostWrites).unwrap();
     std::fs::remove_file(machines.path(2).join("LINEAGE")).unwrap();
     let first = Member::start(machines.options_with_join(1)).await;
     let refused = first.with_deadline(Duration::from_millis(100)).put("early", "1").await;

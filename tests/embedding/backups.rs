@@ -61,6 +61,24 @@ fn a_backup_replaces_only_an_empty_file_or_a_backup_of_its_own_map() {
 }
 
 #[test]
+fn each_restore_of_one_backup_goes_on_with_higher_versions_and_tokens() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("backup");
+    Map::temporary().unwrap().backup(&file).unwrap();
+
+    let mut highest = 0;
+    for name in ["first", "again", "of a restored map", "that again"] {
+        let map = restore_and_open(&file, &home.path().join(name));
+        if name == "again" {
+            map.backup(&file).unwrap();
+        }
+        let token = map.lease(DEADLINE).unwrap().lock("job").unwrap().token();
+        assert!(token > highest, "{name}: {token} after {highest}");
+        highest = map.put("key", "value").unwrap();
+    }
+}
+
+#[test]
 fn a_restored_private_map_supports_all_calls() {
     let home = tempfile::tempdir().unwrap();
     let [old, file, new] = ["old", "backup", "new"].map(|name| home.path().join(name));

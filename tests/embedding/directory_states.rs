@@ -35,8 +35,10 @@ fn an_unfinished_restore_is_named_at_each_of_its_stages() {
     let [backup, marked, without_map] =
         ["backup", "marked", "without-map"].map(|name| home.path().join(name));
     Map::temporary().unwrap().backup(&backup).unwrap();
+    // Without a clock, each restore gives its snapshot the same name.
     let restore_into = |dir: &Path| {
-        restore::look(std::slice::from_ref(&backup)).unwrap().restore_alone(dir, AcceptLostWrites)
+        let found = restore::read_sources_on(raftmap::storage::os::OsFs, std::slice::from_ref(&backup));
+        found.unwrap().restore_alone(dir, AcceptLostWrites)
     };
 
     fs::create_dir(&marked).unwrap();

@@ -95,7 +95,9 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
             && done.stdout_text().contains("new cluster id"),
         "{done:?}"
     );
-    assert!(done.stdout_text().starts_with("node 1 begins restore epoch 1 at entry 42949"), "{done:?}");
+    let entry = done.stdout_text().strip_prefix("node 1 begins restore epoch 1 at entry ").unwrap();
+    let entry: u64 = entry.split(' ').next().unwrap().parse().unwrap();
+    assert!(entry > cut.json()["index"].as_u64().unwrap().max(1 << 32), "{done:?}");
     assert!(
         ["stop all old members", "--join"].iter().all(|step| done.stdout_text().contains(step)),
         "{done:?}"

@@ -31,7 +31,7 @@ pub struct RestoreLineage {
     /// The id of the original cluster, to which the restored backups or directories (the *sources*) belonged, if they
     /// showed an id.
     pub parent: Option<ClusterUuid>,
-    /// How new the sources were: the index at which the restored log starts, and the term of the sources' last entry.
+    /// How new the sources were: the index of their last entry plus 2^32, and its term.
     /// See [`RestoredClusterInfo::base`](crate::wire::restored::RestoredClusterInfo::base).
     pub base: Position,
     /// The index up to which the log is known to hold no client write. `None` if the log has a write, if the cluster

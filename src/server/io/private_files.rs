@@ -25,7 +25,7 @@ const LEASES_FILE_MAGIC: &[u8] = b"RAFTLEAS\x01\0\0\0";
 const LEASES_FILE_BYTES_MAX: usize = 1 << 30;
 
 /// Returns the wall clock in milliseconds since 1970, or 0 if it shows an earlier time.
-pub(super) fn wall_clock_ms() -> u64 {
+pub(crate) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -59,8 +59,9 @@ pub(super) fn current_lineage(
     let mut lineage = match stored {
         Some(stored) => stored,
         // Release 0.3.0 wrote no `LINEAGE`, so reconstruct it. That release's restore left a snapshot whose term is one
-        // above the last term of the data that it was restored from (`base`).
-        None if is_untouched_restore(own, log, snapshot, newest) => {
+        // above the last term of the data that it was restored from (`base`). An index that a later release has
+        // taken from the clock says nothing of that data.
+        None if snapshot.index.0 < 1 << 48 && is_untouched_restore(own, log, snapshot, newest) => {
             let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
             RestoreLineage::for_restore(newest, base)
         }
