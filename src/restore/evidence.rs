@@ -367,7 +367,7 @@ fn is_sole_voter<F: Fs>(
 }
 
 /// Returns the readable configurations in a source's log with their positions, oldest first.
-fn logged_configurations<F: Fs>(source: &OpenedSource<F>) -> Vec<(Position, Configuration)> {
+pub(super) fn logged_configurations<F: Fs>(source: &OpenedSource<F>) -> Vec<(Position, Configuration)> {
     // The log was opened so that it keeps its configuration entries in memory.
     let entries = source.log.iter().flat_map(SalvagedLog::kept);
     entries.filter_map(|entry| Some((entry.position, Configuration::decode(&entry.payload).ok()?))).collect()

@@ -478,6 +478,24 @@ fn a_restore_reports_the_sources_that_reach_beyond_its_result() {
 }
 
 #[test]
+fn a_revocation_and_a_removal_behind_a_lost_entry_are_restored() {
+    let before = Log::new(2).id(X);
+    let mut banning = Configuration::decode(&before.0.last().unwrap().payload).unwrap();
+    banning.revoked.insert([5; 32]);
+    banning.closed.insert(NodeId(2));
+
+    let sources = Sources::new();
+    sources.dir("1", &before.puts("x", 5).push(banning.encode().unwrap()).puts("y", 1));
+    sources.corrupt("1", 7);
+    let found = sources.look(&["1"]).unwrap();
+    assert_eq!(found.missing(), Some(7));
+    found.restore_alone(sources.path("new"), AcceptLostWrites).unwrap();
+
+    let restored = sources.look(&["new"]).unwrap().0.configuration;
+    assert_eq!((restored.revoked, restored.closed), (banning.revoked, banning.closed));
+}
+
+#[test]
 fn a_restore_reports_a_quarantined_log_that_is_not_among_its_sources() {
     let sources = Sources::new();
     sources.dir("1", &Log::new(2).id_entry(X).puts("x", 3));

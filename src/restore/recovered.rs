@@ -25,7 +25,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{ContiguousLogRun, SalvagedLog};
 
-use super::evidence::RestoreSourceFacts;
+use super::evidence::{RestoreSourceFacts, logged_configurations};
 use super::in_file::FileBackedSnapshot;
 use super::lineage::RestoreSourceComparison;
 use super::past_damage::DamageTolerantReplay;
@@ -145,6 +145,7 @@ fn merge_restore_sources<F: Fs>(
 
     // Steps 3 and 4: replay the logs.
     state.replay(&mut used)?;
+    state.adopt_later_bans(&used);
     comparison.check_ignored_sources(state.map.applied())?;
     state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
     Ok(state)
@@ -275,6 +276,23 @@ impl<F: Fs> RecoveredState<F> {
 
         self.missing = is_cut_short.then(|| end.index.next());
         Ok(())
+    }
+
+    /// Takes the revoked keys and the removed ids from the newest configuration that lies beyond the replayed entries.
+    /// Damage that cuts the history short must not give anybody their access back.
+    fn adopt_later_bans(&mut self, opened: &[&mut OpenedSource<F>]) {
+        let in_log = opened.iter().flat_map(|source| logged_configurations(source));
+        let headers = opened.iter().flat_map(|source| &source.headers);
+        let all = in_log.chain(headers.map(|header| (header.position, header.configuration.clone())));
+
+        if let Some((position, mut newest)) = all.max_by_key(|(position, _)| up_to_date_rank(*position))
+            && up_to_date_rank(position) > up_to_date_rank(self.map.applied())
+        {
+            // The header of a backup has marks among its revoked keys.
+            LeaseMarks::take_from(&mut newest);
+            self.configuration.revoked = newest.revoked;
+            self.configuration.closed = newest.closed;
+        }
     }
 
     /// Applies the next entry to the map, and keeps track of the newest configuration.

@@ -200,6 +200,7 @@ fn restored_text(id: u64, restored: &Restored) -> String {
          new data directories; keep the old directories until you have checked the data\n\
          it serves once a node has answered at every address of its --join or --peers; to go on without a machine, start it \
          without that address\n\
+         a key that was revoked after the sources were written has its access back: revoke it again\n\
          cluster id of the sources: {}\nnew cluster id: {}",
         cluster_id_text(restored.source_cluster_id),
         restored.cluster_id
