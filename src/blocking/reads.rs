@@ -141,7 +141,7 @@ impl Iterator for Watch {
 impl Mirror {
     forward! { crate::Mirror;
         /// Returns all mirrored keys at one log index. Sends no request, and copies nothing. After a close it is the
-        /// last view.
+        /// last view. Panics in a forked child.
         direct fn view() -> View;
         /// Returns how long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
         direct fn age() -> Duration;

@@ -236,13 +236,13 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
 
     /// Returns the value of `key` in the local copy. Sends no request.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
-        self.map.clerk.check_usable()?;
+        self.mirror.check_following()?;
         self.view().get(key)
     }
 
     /// Returns the pairs of a range, all at one log index. Sends no request.
     pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
-        self.map.clerk.check_usable()?;
+        self.mirror.check_following()?;
         self.view().range(range)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::results::Event;
+use raftmap::typed::TypedError;
 use raftmap::{Clerk, ConnectOptions, Error, Keys, NodeOptions, Transacted, Transaction};
 use support::{DEADLINE, Member, copy_dir, eventually, free_addresses, node_config, within_deadline};
 
@@ -135,6 +136,7 @@ async fn check_client_refuses(replacement: Replacement) {
     let lock = lease.lock("job").await.unwrap();
     let mut watch = map.watch(Keys::prefix("k/"), None).await.unwrap();
     let mut mirror = map.mirror(Keys::prefix("k/")).await.unwrap();
+    let mut typed = map.typed::<u64, u64>("typed").mirror().await.unwrap();
     server.node.shutdown().await.unwrap();
     let next = Member::start(node_config(1, path("next"), address)).await;
 
@@ -149,6 +151,8 @@ async fn check_client_refuses(replacement: Replacement) {
     assert!(errors.iter().all(|error| matches!(error, Some(Error::HistoryLost { .. }))), "{errors:?}");
     within_deadline(lock.lost()).await;
     assert_eq!(mirror.view().get("k/balance").unwrap().value, "new");
+    within_deadline(typed.changed()).await.unwrap_err();
+    assert!(matches!(typed.get(&1), Err(TypedError::Call(Error::HistoryLost { .. }))));
 
     // The remedies: a new client takes the server as it is, and the right data ends the refusal of another cluster.
     connect(address).put("k/balance", "newer").await.unwrap();

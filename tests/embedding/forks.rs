@@ -71,17 +71,22 @@ fn a_forked_child_does_not_wait_for_a_mutex_that_a_parent_thread_held() {
         let (map, is_done) = (Map::open(dir).unwrap(), AtomicBool::new(false));
         let (lock, mirror) =
             (map.lease(HOUR).unwrap().lock("job").unwrap(), map.mirror(Keys::all()).unwrap());
-        let take_locks = || (map.seen(), map.cluster_id(), lock.is_held(), mirror.view());
+        let take_locks = || (map.seen(), map.cluster_id(), lock.is_held(), mirror.age());
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
                     take_locks();
+                    mirror.view();
                 }
             });
             let fork_often = || {
                 for _ in 0..30 {
                     run_in_forked_child((), |()| {
                         take_locks();
+                        assert!(
+                            catch_unwind(AssertUnwindSafe(|| mirror.view())).is_err(),
+                            "an empty view is wrong"
+                        );
                         assert!(matches!(map.put("key", "value"), Err(Error::Forked)));
                     });
                 }

@@ -64,6 +64,25 @@ struct MirrorCopy {
     request_cluster: u64,
     /// The cluster that the visible view comes from. It is below `request_cluster` while a new cluster's copy loads.
     view_cluster: u64,
+    /// The error that has ended the task, after which the copy no longer changes.
+    failure: Option<Error>,
+}
+
+/// Returns an equal of `error`, which has ended a mirror. Errors in general cannot be cloned.
+fn repeat_failure(error: &Error) -> Error {
+    match error {
+        Error::ClusterChanged => Error::ClusterChanged,
+        Error::HistoryLost { why } => Error::HistoryLost { why: why.clone() },
+        Error::NotConnected { deadline, why } => {
+            Error::NotConnected { deadline: *deadline, why: why.clone() }
+        }
+        Error::PermissionDenied { key, is_range, is_write } => {
+            Error::PermissionDenied { key: key.clone(), is_range: *is_range, is_write: *is_write }
+        }
+        Error::Protocol(why) => Error::Protocol(why.clone()),
+        Error::RuntimeEnded => Error::RuntimeEnded,
+        _ => Error::Stopped,
+    }
 }
 
 impl SharedMirror {
@@ -127,6 +146,14 @@ impl SharedMirror {
                 Ok(response) => self.apply_response(&bound, &request, response),
                 Err(error) if clerk.survives_cluster_change(&error) => {}
                 Err(error) => {
+                    if clerk.check_usable().is_ok() {
+                        tracing::error!(
+                            target: "raftmap::clerk::watch::mirror",
+                            %error,
+                            "a mirror has ended, and its view no longer changes: create a new mirror"
+                        );
+                    }
+                    self.lock().failure = Some(repeat_failure(&error));
                     let _reader_may_be_gone = updates.send(Err(error)).await;
                     return;
                 }
@@ -165,6 +192,7 @@ impl Clerk {
             confirmed: clock::time_since_boot(),
             request_cluster: changes,
             view_cluster: changes,
+            failure: None,
         };
         let state = Arc::new(SharedMirror(Mutex::new(copy)));
 
@@ -196,14 +224,21 @@ impl Clerk {
 }
 
 impl Mirror {
-    /// Returns a snapshot of all mirrored keys at one log index, without sending a request. After the map is closed,
-    /// this returns the last snapshot. In a forked child, the snapshot is empty.
+    /// Returns a snapshot of all mirrored keys at one log index, without sending a request. After the map is closed, or
+    /// an error has ended the mirror, this returns the last snapshot, and [`age`](Self::age) grows.
+    ///
+    /// # Panics
+    /// In a forked child, where nothing keeps the copy up to date. Create the mirror after the fork.
+    #[track_caller]
     pub fn view(&self) -> View {
-        if self.clerk.is_forked() {
-            return View::default();
-        }
-
+        assert!(!self.clerk.is_forked(), "cannot read a mirror: {}", Error::Forked);
         self.state.with_state(MirrorState::take_baseline)
+    }
+
+    /// Fails if the copy will never change again.
+    pub(crate) fn check_following(&self) -> Result<()> {
+        self.clerk.check_usable()?;
+        self.state.lock().failure.as_ref().map(repeat_failure).map_or(Ok(()), Err)
     }
 
     /// Waits for changes since the previous call, or since the initial copy. This method is cancel-safe: dropping the
@@ -221,7 +256,7 @@ impl Mirror {
     /// # Errors
     /// As [`Clerk::get`]; also [`Error::NoAnswer`] if the log does not reach `index` before the deadline.
     pub async fn reached(&self, index: u64) -> Result<()> {
-        self.clerk.check_usable()?;
+        self.check_following()?;
 
         // The index of a view from an earlier cluster cannot be compared with `index`.
         let is_behind = || {
