@@ -139,7 +139,7 @@ Examples:
 
 const CERT_REVOKE_HELP: &str = "\
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked. \
-The secret cannot be revoked: replace it with `cert new-authority`. The Redis port does not check revocations.
+The secret cannot be revoked: replace it with `cert new-authority`.
 
 Exit codes: 0 revoked, 1 refused, 3 requested but not committed in time, 4 not allowed, or no server responded.
 
