@@ -23,6 +23,12 @@ pub(super) fn check_users_are_known(address: SocketAddr) -> io::Result<()> {
     find_socket(address, SocketAddr::new(anywhere, 0)).map(drop)
 }
 
+/// Returns whether the connection from `client` to `listener` comes from this machine, or this container.
+pub(super) fn is_on_this_machine(client: SocketAddr, listener: SocketAddr) -> bool {
+    raftmap_net::is_loopback(client)
+        || find_socket(unmapped(client), unmapped(listener)).is_ok_and(|socket| !socket.is_listening)
+}
+
 /// Checks that the connection from `client` to `listener` belongs to this process's user or to root. The error says
 /// whose it is instead.
 pub(super) fn check_is_own_user(client: SocketAddr, listener: SocketAddr) -> Result<(), String> {

@@ -384,16 +384,7 @@ async fn serve_connection(
         keep_alive(&stream)?;
         let own_address =
             server.advertised.clone().unwrap_or(raftmap_net::listen::unmapped(stream.local_addr()?).into());
-        let mut admitted = if server.access.authenticates_clients() {
-            Ok(())
-        } else {
-            local_user::check_is_own_user(stream.peer_addr()?, stream.local_addr()?).map_err(|user| {
-                format!(
-                    "DENIED without a password, this listener admits only its own user and root, but this is {user}: give the \
-                     node a --redis-password-file"
-                )
-            })
-        };
+        let mut admitted = server.access.check_local_user(stream.peer_addr()?, stream.local_addr()?);
 
         let (stream, certificate): (Pin<Box<dyn connection::ClientStream>>, _) = match &server.access.tls {
             Some(tls) => {

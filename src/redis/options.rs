@@ -6,6 +6,7 @@
 
 use std::io::{self, BufRead, Read};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use raftmap_process::ParentOnly;
 use raftmap_process::error::{apply, debug_with_message};
 
 use super::database::RedisDatabase;
-use super::store;
+use super::{local_user, store};
 use crate::Address;
 
 /// The longest password.
@@ -34,7 +35,8 @@ pub struct Options {
     /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA
     /// (mTLS).
     pub tls: Option<PathBuf>,
-    /// A file whose first line is the password of the user `default`. It may be a pipe.
+    /// A file whose first line is the password of the user `default`. It may be a pipe. While every user of this
+    /// machine can read the file, only this process's user and root may connect from this machine.
     pub password_file: Option<PathBuf>,
     /// The path and the password of a pipe that has been read. A pipe can be read only once, but both `validate` and
     /// `listen` need the password.
@@ -117,12 +119,36 @@ pub(super) struct Credentials {
     /// The hashes of the two accepted forms of the password: as written in its file, and with whitespace trimmed.
     /// Hashes are compared in constant time. `None` if no password is required.
     pub(super) password: Option<[blake3::Hash; 2]>,
+    /// Whether every user of this machine could read the password's file when the listener started.
+    is_password_public: bool,
 }
 
 impl Credentials {
     /// Returns whether a client must present a password or a certificate.
     pub(super) fn authenticates_clients(&self) -> bool {
         self.password.is_some() || self.tls.as_ref().is_some_and(TcpTls::checks_clients)
+    }
+
+    /// Refuses another user of this machine, unless a certificate or a password is required that such a user cannot
+    /// simply read. The error is the reply for the client.
+    pub(super) fn check_local_user(&self, client: SocketAddr, listener: SocketAddr) -> Result<(), String> {
+        let (cause, remedy) = if !self.authenticates_clients() {
+            ("without a password", "give the node a --redis-password-file")
+        } else if self.is_password_public
+            && !self.tls.as_ref().is_some_and(TcpTls::checks_clients)
+            && local_user::is_on_this_machine(client, listener)
+        {
+            (
+                "while all users can read its password file",
+                "run `chmod o-r` on that file, and restart the node",
+            )
+        } else {
+            return Ok(());
+        };
+
+        local_user::check_is_own_user(client, listener).map_err(|user| {
+            format!("DENIED {cause}, this listener admits only its own user and root, but this is {user}: {remedy}")
+        })
     }
 }
 
@@ -158,7 +184,8 @@ impl Options {
             None => None,
         };
 
-        let credentials = Credentials { tls, password };
+        let is_password_public = self.password_file.as_deref().is_some_and(is_readable_by_all);
+        let credentials = Credentials { tls, password, is_password_public };
         let is_protected = credentials.tls.is_some() && credentials.authenticates_clients();
         if is_protected || is_loopback(self.address) {
             Ok(credentials)
@@ -181,6 +208,18 @@ impl Options {
         }
         Ok(hashes)
     }
+}
+
+/// Returns whether the permissions of the file at `path`, and of all folders above it, let every user read it.
+fn is_readable_by_all(path: &Path) -> bool {
+    const OTHERS_READ: u32 = 0o004;
+    const OTHERS_ENTER: u32 = 0o001;
+
+    let Ok(path) = path.canonicalize() else { return false };
+    let allows = |path: &Path, bit: u32| path.metadata().is_ok_and(|found| found.mode() & bit != 0);
+    path.is_file()
+        && allows(&path, OTHERS_READ)
+        && path.ancestors().skip(1).all(|dir| allows(dir, OTHERS_ENTER))
 }
 
 /// Returns the error for a password file that cannot be read. The error names the path only if it exists, because the

@@ -1,6 +1,7 @@
 //! Who may use the Redis port.
 
 use std::io::BufReader;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -29,7 +30,9 @@ fn get_as(uid: u32, host: &str, port: &str, flags: &[&str]) -> String {
         .gid(uid)
         .current_dir("/");
     let ended = CommandOutput::from_output(client.output().expect("redis-cli"));
-    ended.stdout_text().trim().to_owned()
+    // Only the refusal of `AUTH` goes to standard error.
+    let refusal = ended.stderr.lines().find(|line| line.contains("DENIED"));
+    refusal.unwrap_or(ended.stdout_text().trim()).to_owned()
 }
 
 /// A node with the key `token`, and its port.
@@ -64,10 +67,20 @@ fn another_local_user_needs_a_password() {
         }
     }
 
-    let password = tempfile::NamedTempFile::new().unwrap();
+    // Every user can enter the folders above `/tmp`, unlike those above `TMPDIR`.
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let password = dir.path().join("password");
     std::fs::write(&password, "sesame").unwrap();
-    let (_alone, port) = start_at("127.0.0.1", &["--redis-password-file", password.path().to_str().unwrap()]);
-    assert_eq!(get_as(OTHER_UID, "127.0.0.1", &port, &["-a", "sesame"]), "private");
+    for (dir_mode, file_mode, reply) in
+        [(0o755, 0o640, "private"), (0o750, 0o644, "private"), (0o755, 0o644, "chmod o-r")]
+    {
+        std::fs::set_permissions(&dir, PermissionsExt::from_mode(dir_mode)).unwrap();
+        std::fs::set_permissions(&password, PermissionsExt::from_mode(file_mode)).unwrap();
+        let (_alone, port) = start_at("127.0.0.1", &["--redis-password-file", password.to_str().unwrap()]);
+        assert_eq!(get_as(0, "127.0.0.1", &port, &["-a", "sesame"]), "private");
+        let got = get_as(OTHER_UID, "127.0.0.1", &port, &["-a", "sesame"]);
+        assert!(got.contains(reply), "{dir_mode:o} {file_mode:o}: {got}");
+    }
 }
 
 /// A client with the identity in `dir`. Its later connections resume the TLS session of an earlier one.
