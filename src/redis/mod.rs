@@ -95,7 +95,7 @@
 //!
 //! A script runs on the member that received it, and only its writes reach the log. If a key that the script has read
 //! changes before the commit, the script runs again in a *turn*, during which it has its keys to itself. A script that a
-//! busy machine cannot finish within the deadline gets `TRYAGAIN`.
+//! busy machine cannot finish within the deadline gets `LOADING`, which is a script's form of `TRYAGAIN`.
 //!
 //! A script that *raises* an error changes nothing. A script that *returns* an error keeps its writes, as in Redis.
 //!

@@ -78,6 +78,19 @@ impl ErrorReply {
     }
 }
 
+impl RespReply {
+    /// Gives a script's `TRYAGAIN` the code `LOADING`, which redis-py raises as an error of the connection. After any other
+    /// error of its script, django-redis increments with `GET` and `SET`, and so loses concurrent increments.
+    pub(super) fn for_script(self) -> Self {
+        match self {
+            Self::Error(ErrorReply { text, kind: kind @ FailureKind::TryAgain }) => {
+                Self::Error(ErrorReply { text: text.replacen("TRYAGAIN", "LOADING", 1), kind })
+            }
+            reply => reply,
+        }
+    }
+}
+
 pub(super) type CommandResult = Result<RespReply, ErrorReply>;
 
 pub(super) const OK_REPLY: RespReply = RespReply::Status("OK");

@@ -128,14 +128,17 @@ impl RedisSession {
     /// Executes or queues one command, and writes its reply. `command` is an error if it could not be parsed.
     async fn run_and_reply(&mut self, command: Result<RedisCommand, ErrorReply>) {
         match command.and_then(|command| self.admit_command(command)) {
-            Ok(Some(command)) => match self.dispatch(command).await {
-                Ok(Some(reply)) => self.reply(reply),
-                Ok(None) => {}
-                Err(refusal) => {
-                    self.refuse_pipeline_if_timeout(&refusal);
-                    self.reply(RespReply::Error(refusal));
+            Ok(Some(command)) => {
+                let kind = command.kind;
+                match self.dispatch(command).await {
+                    Ok(Some(reply)) => self.reply_to(kind, reply),
+                    Ok(None) => {}
+                    Err(refusal) => {
+                        self.refuse_pipeline_if_timeout(&refusal);
+                        self.reply_to(kind, RespReply::Error(refusal));
+                    }
                 }
-            },
+            }
             Ok(None) => self.reply(RespReply::Status("QUEUED")),
             Err(refusal) => {
                 // As in Redis, a rejected command makes the `EXEC` of its transaction fail.
@@ -352,6 +355,10 @@ impl RedisSession {
     async fn info(&mut self, command: &RedisCommand) -> CommandResult {
         let has_quorum = self.check_quorum().await.is_ok();
         server_info::info(command, &self.server.stores, has_quorum).await
+    }
+
+    fn reply_to(&mut self, kind: RedisCommandKind, reply: RespReply) {
+        self.reply(if matches!(kind, RedisCommandKind::Eval) { reply.for_script() } else { reply });
     }
 
     fn reply_all(&mut self, replies: Vec<RespReply>) {

@@ -140,7 +140,9 @@ impl RedisSession {
             }
         };
 
-        self.reply_all(replies);
+        for (command, reply) in commands.iter().zip(replies) {
+            self.reply_to(command.kind, reply);
+        }
         self.reply_by = Instant::now() + self.current_database().deadline;
     }
 

@@ -59,7 +59,7 @@ pub(crate) fn assert_no_increment_is_lost(
     let [done, unknown] = [success, "unknown outcome"].map(|message| replies.matches(message).count());
     let sum: usize = cluster.call(&["get", "n"]).stdout_text().parse().unwrap();
     assert!((done..=done + unknown).contains(&sum), "{sum} of {replies}");
-    unknown + replies.matches("-TRYAGAIN").count()
+    unknown + replies.matches(" not done: ").count()
 }
 
 pub(crate) struct RedisClient<S = TcpStream>(pub(crate) BufReader<S>);

@@ -74,6 +74,13 @@ async fn every_node_serves_the_same_map_over_redis_and_replies_without_a_quorum(
         })
     };
     assert!(ask("GET n").starts_with("-TRYAGAIN not done"));
+    let script = "EVAL return(redis.call('incr',KEYS[1])) 1 n";
+    let replies = ask(&format!("{script}\nGET n\nECHO x\n{script}"));
+    assert_eq!(
+        ["-LOADING not done", "-TRYAGAIN"].map(|code| replies.matches(code).count()),
+        [2, 1],
+        "{replies}"
+    );
 
     // Only the first command waits, unless the others take long to arrive.
     let replies = ask("GET n\nDBSIZE\nMULTI\nINCR n\nEXEC\nECHO x\n".repeat(5).trim_end());
