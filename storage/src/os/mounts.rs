@@ -169,8 +169,8 @@ pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
     non_durability_reason(&mounts, id)
 }
 
-/// Describes the file system of `dir` if a reboot or the removal of a container deletes its files. If `dir` does not
-/// exist, this judges the file system on which it would be created. Changes nothing.
+/// Describes the file system of `dir` if a reboot, a power cut or the removal of a container loses its data. If `dir`
+/// does not exist, this judges the file system on which it would be created. Changes nothing.
 #[cfg(target_os = "linux")]
 pub fn ephemeral_storage(dir: &Path) -> Option<String> {
     use rustix::fs::{Mode, OFlags};
@@ -301,11 +301,24 @@ impl<'a> Mount<'a> {
             || ["/dev/ram", "/dev/zram"].iter().any(|device| self.source.starts_with(device))
     }
 
-    /// Names the file system and what deletes its files, if it is in memory or is of a kind that containers run on.
+    /// Returns the option that switches write barriers off, as ext4, xfs and btrfs allow. On f2fs, `nobarrier` is the value
+    /// of another option.
+    fn option_without_barriers(&self) -> Option<&str> {
+        self.option(|option| option.ends_with("nobarrier") || option == "barrier=0")
+    }
+
+    /// Names the file system and what loses its data, if it is in memory, does not flush, or is of a kind that containers
+    /// run on.
     #[cfg(any(target_os = "linux", test))]
     fn describe_if_ephemeral(&self) -> Option<String> {
         if self.is_memory() {
             return Some(format!("in memory ({}), where a reboot deletes it", self.kind));
+        }
+
+        if let Some(option) = self.option_without_barriers() {
+            return Some(format!(
+                "on a mount without write barriers (`{option}`), where a power cut loses synced writes"
+            ));
         }
 
         let is_layer = matches!(self.kind, "overlay" | "fuse.fuse-overlayfs" | "aufs");
@@ -326,8 +339,7 @@ fn non_durability_reason(mounts: &[Mount<'_>], id: u32) -> Option<String> {
         return overlay_non_durability_reason(mounts, mount);
     }
 
-    // Write barriers can be switched off on ext4, xfs and btrfs. On f2fs, `nobarrier` is the value of another option.
-    let unflushed = mount.option(|option| option.ends_with("nobarrier") || option == "barrier=0")?;
+    let unflushed = mount.option_without_barriers()?;
     Some(format!("{} is mounted `{unflushed}`: fsync does not flush the device's write cache", mount.at))
 }
 
@@ -409,6 +421,9 @@ garbage
         check("fuse.fuse-overlayfs fuse-overlayfs", Some("writable layer (fuse.fuse-overlayfs)"));
         check("ext4 /dev/sda", None);
         check("fuse.bindfs /volume", None);
+
+        let unflushed = Mount::parse("1 1 8:1 / /mnt rw - ext4 /dev/sda rw,nobarrier").unwrap();
+        assert!(unflushed.describe_if_ephemeral().unwrap().contains("without write barriers (`nobarrier`)"));
     }
 
     #[test]
