@@ -253,6 +253,12 @@ impl Clerk {
         self.is_private
     }
 
+    /// Returns the place for the data directory of this client's node, which is set if the directory must be on lasting
+    /// storage for the node to serve other machines.
+    pub(crate) fn dir_that_must_last(&self) -> &std::sync::OnceLock<std::path::PathBuf> {
+        &self.shared.dir_that_must_last
+    }
+
     /// Returns whether the calls of this handle have a deadline.
     pub(crate) fn has_deadline(&self) -> bool {
         self.deadline != NO_DEADLINE

@@ -73,7 +73,13 @@ impl Backing {
 
 impl Node {
     fn new(backing: Backing) -> Self {
-        Self { monitor: Monitor::new(&backing), backing }
+        let monitor = Monitor::new(&backing);
+        let is_temporary =
+            matches!(&backing, Backing::Owns(node) if node.link.shared.temporary_dir.get().is_some());
+        if !is_temporary && !backing.options().allows_ephemeral_storage {
+            monitor.clerk().dir_that_must_last().get_or_init(|| backing.options().config.dir.clone());
+        }
+        Self { monitor, backing }
     }
 
     /// Waits until this node's calls work, which is as soon as a majority has a leader. Call it when the application starts.

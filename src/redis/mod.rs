@@ -305,6 +305,13 @@ async fn start_listener(clerk: &Clerk, options: &Options) -> Result<Listener, Li
         advertised: options.advertise.as_ref().and_then(HostAndPort::from_address),
     };
 
+    if !raftmap_net::is_loopback(options.address)
+        && let Some(dir) = clerk.dir_that_must_last().get()
+        && let Some(place) = crate::storage::os::ephemeral_storage(dir)
+    {
+        return Err(ListenError::EphemeralStorage { dir: dir.clone(), place, address: options.address });
+    }
+
     let bind_error = |source| ListenError::Bind { address: options.address, source };
     let socket =
         ParentOnly::open_async(raftmap_net::listen::listen_tcp(options.address)).await.map_err(bind_error)?;

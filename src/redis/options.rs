@@ -84,6 +84,22 @@ pub enum ListenError {
         /// The cause.
         source: io::Error,
     },
+    /// The listener would serve other machines from a node whose directory does not last, as for
+    /// [`StartError::EphemeralStorage`](crate::errors::StartError::EphemeralStorage).
+    #[error(
+        "{} is {place}, and this listener serves other machines at {address}: put the directory on a disk, in a container on \
+         a volume; if its data may be lost, use `Node::temporary` or `NodeOptions::allow_ephemeral_storage`",
+        dir.display()
+    )]
+    #[non_exhaustive]
+    EphemeralStorage {
+        /// The node's data directory.
+        dir: PathBuf,
+        /// The kind of file system, and what loses its data.
+        place: String,
+        /// The requested address.
+        address: SocketAddr,
+    },
     /// The TLS files cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TcpTlsError),
@@ -171,7 +187,7 @@ impl Options {
     /// Checks the options and reads their files, without binding the address.
     ///
     /// # Errors
-    /// The errors of [`listen`](super::listen), except those that need a bound address.
+    /// The errors of [`listen`](super::listen), except those that need a node or a bound address.
     pub fn validate(&self) -> Result<(), ListenError> {
         RedisDatabase::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
     }

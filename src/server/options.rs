@@ -68,7 +68,7 @@ pub struct NodeOptions {
     pub(crate) no_lead: bool,
     pub(crate) scrub_period: Duration,
     /// Whether the node may serve other machines from a directory in memory or in a container's writable layer.
-    allows_ephemeral_storage: bool,
+    pub(crate) allows_ephemeral_storage: bool,
     /// Whether the node creates a cluster of one if its directory is new.
     pub(crate) is_standalone: bool,
     /// Whether several processes may start this member at once.

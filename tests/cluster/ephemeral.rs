@@ -47,3 +47,26 @@ fn a_member_that_listens_beyond_loopback_refuses_memory_unless_that_is_allowed()
     let allowed = Map::start(everywhere.allow_ephemeral_storage()).unwrap().with_deadline(DEADLINE);
     assert_eq!(allowed.len().unwrap(), 1);
 }
+
+#[tokio::test]
+async fn a_redis_listener_beyond_loopback_refuses_a_map_in_memory() {
+    if skips_without_tmpfs(MEMORY) {
+        return;
+    }
+    let memory = tempfile::tempdir_in(MEMORY).unwrap();
+    let path = |name| memory.path().join(name);
+    raftmap::net::new_cluster(&path("secret")).unwrap();
+    raftmap::net::issue_node(&path("secret"), 1, &path("tls")).unwrap();
+    let mut options = raftmap::redis::Options::new((Ipv4Addr::UNSPECIFIED, 0).into());
+    options.tls = Some(path("tls"));
+
+    let map = raftmap::Node::open(path("map")).await.unwrap();
+    let refusal = raftmap::redis::listen(&map, &options).await.unwrap_err();
+    assert!(refusal.to_string().contains("(tmpfs)"), "{refusal}");
+
+    let config = support::node_config(1, path("allowed"), support::free_address());
+    let allowed = raftmap::Node::start(NodeOptions::of(config).allow_ephemeral_storage()).await.unwrap();
+    drop(raftmap::redis::listen(&allowed, &options).await.unwrap());
+    options.address.set_ip(Ipv4Addr::LOCALHOST.into());
+    drop(raftmap::redis::listen(&map, &options).await.unwrap());
+}

@@ -112,6 +112,8 @@ pub(in crate::clerk) struct ClientCore {
     pub(in crate::clerk) typed_record_changes: Arc<std::sync::atomic::AtomicU64>,
     /// Tells why the in-process node has failed, for error messages.
     pub(in crate::clerk) node_failure: OnceLock<NodeFailure>,
+    /// The data directory of this client's node, if it must be on lasting storage for the node to serve other machines.
+    pub(in crate::clerk) dir_that_must_last: OnceLock<std::path::PathBuf>,
     /// The replica of a private map: the part of the node that serves requests. A blocking caller may run it on its own
     /// thread.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn CallerThreadReplica>>,
@@ -180,6 +182,7 @@ impl ClientCore {
             #[cfg(feature = "json")]
             typed_record_changes: Arc::new(1.into()),
             node_failure: OnceLock::new(),
+            dir_that_must_last: OnceLock::new(),
             replica: OnceLock::new(),
         });
 
