@@ -1,6 +1,6 @@
 """What `compare` and `scale` share: three nodes on loopback, and their figures on the page."""
 
-import json, os, re, socket, statistics, subprocess, time
+import functools, json, os, re, socket, statistics, subprocess, time
 from typing import Any
 
 HERE = os.path.dirname(os.path.realpath(__file__))
@@ -14,6 +14,12 @@ def lines(*command):
     if ended.returncode:
         raise SystemExit(f"{command} ended with {ended.returncode}: {ended.stderr[-2000:]}")
     return [json.loads(line) for line in ended.stdout.splitlines() if line.startswith("{")]
+
+
+@functools.cache
+def bare_keys(binary: str) -> tuple[str, ...]:
+    """The flags with which `bench` of any release uses `key-%012d`, as the fills and the other systems do."""
+    return ("--prefix=",) if "--prefix" in subprocess.check_output([binary, "bench", "--help"], text=True) else ()
 
 
 class Processes:
@@ -63,7 +69,8 @@ class Cluster(Processes):
                                     "--listen", addresses[id], *self.listener_flags(id), *self.flags)
 
     def command(self, *words):
-        return [self.binary, *words, "--json", "--servers", self.SERVERS]
+        keys = bare_keys(self.binary) if words[0] == "bench" else ()
+        return [self.binary, *words, *keys, "--json", "--servers", self.SERVERS]
 
     def ask(self, *words):
         return lines(*self.command(*words))[-1]

@@ -202,7 +202,8 @@ class Raftmap(Members):
         self, pairs: int, seconds: int, *arguments: object, clients: int = 0, warm_up: int = 0
     ) -> Client:
         shape = "--clients", clients or self.options.clients, "--keys", pairs, "--seed", next(SEEDS)
-        return self.client("bench", *shape, "--seconds", seconds, "--warm-up", f"{warm_up}s", *arguments)
+        times = "--seconds", seconds, "--warm-up", f"{warm_up}s"
+        return self.client("bench", "--prefix=", *shape, *times, *arguments)
 
     def load(self, pairs: int) -> Result:
         return self.bench(pairs, self.options.load_seconds, "--order", "sequential").result()

@@ -109,6 +109,10 @@ fn watch_prints_changes_and_get_accepts_every_read_consistency_level() {
     let first = map.call(&["watch", "w/", "--after", "0", "--limit", "1", "--json"]).expect_code(0).json();
     assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
     assert!(map.call(&["status"]).stdout_text().contains("cluster version 6; the only voter may not fail"));
+    map.call(&["bench", "--order", "sequential", "--keys", "1", "--seconds", "600", "--clients", "1"])
+        .expect_code(0);
+    map.call(&["get", "bench/key-000000000000"]).expect_code(0);
+    map.call(&["get", "key-000000000000"]).expect_code(1);
     for op in ["add", "transfer", "follow", "lock", "put-for"] {
         let measured = map
             .call(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--json"])

@@ -93,7 +93,8 @@ impl BenchOperation {
 }
 
 const BENCH_HELP: &str = "\
-Keys are `key-%012d`, chosen by --order; numbers, locks and watched keys have the prefix `bench/`. Measuring \
+Keys are `bench/key-%012d`, chosen by --order, and stay in the map: `raftmap delete --prefix bench/` removes them. With \
+--prefix or --embedded, only numbers, locks and watched keys have `bench/` in their names. Measuring \
 starts after waiting up to 10 s for a leader, and the warm-up. An error rate above 1% gives exit code 4.
 
 The leader's metrics break a write's latency into stages: waiting in its inbox (queue), until the write is sent to all disks \
@@ -138,9 +139,9 @@ pub(crate) struct BenchArgs {
     /// Unmeasured time at the start. Default: 1s, and none with --order sequential
     #[arg(long, value_name = "DURATION", value_parser = parse_warm_up)]
     warm_up: Option<Duration>,
-    /// Put this before every key, as a restricted client must
-    #[arg(long, default_value = "", hide_default_value = true)]
-    prefix: String,
+    /// Put this before every key, as a restricted client must. Keys under it are overwritten
+    #[arg(long)]
+    prefix: Option<String>,
     /// Percentage of operations that are reads instead
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     read_ratio: u8,
@@ -153,6 +154,17 @@ pub(crate) struct BenchArgs {
     /// An empty directory for the embedded cluster's data. Default: a temporary directory, which may be in memory
     #[arg(long, value_name = "DIR", requires = "embedded")]
     dir: Option<PathBuf>,
+}
+
+impl BenchArgs {
+    fn prefix(&self) -> &str {
+        self.prefix.as_deref().unwrap_or_default()
+    }
+
+    /// Returns what keeps the keys of puts, appends and gets apart from the user's, where no `--prefix` does.
+    fn plain_key_prefix(&self) -> &'static str {
+        if self.prefix.is_some() || self.embedded { "" } else { "bench/" }
+    }
 }
 
 fn parse_warm_up(text: &str) -> Result<Duration, String> {
@@ -176,7 +188,7 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
         args.op,
         args.clients,
         &clerks,
-        &target.clerk()?.within(&args.prefix),
+        &target.clerk()?.within(args.prefix()),
     )
     .await?;
 
@@ -227,7 +239,7 @@ async fn run_clients(
     let mut tasks = Vec::new();
     for ((number, clerk), workload) in (0..).zip(clerks.iter().cycle()).zip(workloads) {
         let client = BenchClient {
-            clerk: clerk.clone(),
+            clerk: clerk.within(args.plain_key_prefix()),
             workload,
             key_count: args.keys,
             key_chooser: key_chooser.clone(),
@@ -250,7 +262,7 @@ async fn run_clients(
 /// Creates the clerks that the clients share, at most one for each client.
 fn connect(args: &BenchArgs, target: &BenchCluster) -> Result<Vec<Clerk>, CliFailure> {
     let clerks = args.clerks.unwrap_or(args.clients.div_ceil(BENCH_CLIENTS_PER_CLERK));
-    (0..clerks.min(args.clients)).map(|_| Ok(target.clerk()?.within(&args.prefix))).collect()
+    (0..clerks.min(args.clients)).map(|_| Ok(target.clerk()?.within(args.prefix()))).collect()
 }
 
 /// Waits until the cluster has a leader, by retrying a linearizable read, which only a leader can confirm.
