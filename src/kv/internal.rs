@@ -34,6 +34,8 @@ pub enum InternalSpace {
     Locks = b'l',
     /// What each typed map has recorded of itself.
     TypedMaps = b't',
+    /// The prefixes under which each member serves Redis clients.
+    RedisPrefixes = b'r',
     /// Never stored. The condition of a held lock has such a key until the client commits it.
     HeldLocks = b'h',
 }

@@ -13,6 +13,7 @@
 //! members. In that case the process does not exit, but returns to step 2.
 
 mod args;
+mod redis_prefixes;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,7 +24,7 @@ use raftmap::errors::StartError;
 use raftmap::net::listen::ListenAddress;
 use raftmap::net::{IdentityError, RenewError};
 use raftmap::storage::os::OsFs;
-use raftmap::{Node, NodeOptions, http, redis};
+use raftmap::{Clerk, Node, NodeOptions, http, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::args::warn_of_small_sizes;
@@ -112,7 +113,17 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
         }
 
         // The Redis listener runs until it is dropped.
-        let _redis = serve_redis(&node, redis.as_ref(), report).await?;
+        let listener = serve_redis(&node, redis.as_ref(), report).await?;
+        let clerk = node.clerk();
+        let keep_listener = async {
+            match &redis {
+                Some(options) if !is_standalone => {
+                    redis_prefixes::serve_while_members_agree(&clerk, id, options, listener, report).await
+                }
+                Some(_) | None => std::future::pending().await,
+            }
+        };
+        let mut keep_listener = std::pin::pin!(keep_listener);
         report(&format!("{SERVE_LISTENING_MESSAGE} {listen}"));
         for message in startup_hint.iter().flatten() {
             output::print_note(message);
@@ -137,6 +148,7 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
                 }
                 return Err(node_stop_failure(fault));
             }
+            failure = &mut keep_listener => return Err(failure),
             signal = &mut stop_signal => signal,
             () = signals::wait_for_stdin_eof(), if exit_with_stdin => "the end of its parent",
             never = report_when_ready(id, ready) => match never {},
@@ -173,14 +185,15 @@ async fn serve_http(
     Ok(Some(listener))
 }
 
-/// Starts the Redis listener for `node`. Returns `None` if there are no `options`.
+/// Starts the Redis listener for a node's `clerk`. Returns `None` if there are no `options`.
 async fn serve_redis(
-    node: &Node,
+    clerk: &Clerk,
     options: Option<&redis::Options>,
     report: impl Fn(&str),
 ) -> Result<Option<redis::Listener>, CliFailure> {
     let Some(options) = options else { return Ok(None) };
-    let listener = redis::listen(node, options).await.map_err(|error| CliFailure::not_done(chain(&error)))?;
+    let listener =
+        redis::listen(clerk, options).await.map_err(|error| CliFailure::not_done(chain(&error)))?;
     report(&format!("speaks the Redis protocol on {}", listener.address()));
     Ok(Some(listener))
 }
