@@ -17,7 +17,7 @@ use raftmap_process::ParentOnly;
 use raftmap_process::error::{apply, debug_with_message};
 
 use super::database::RedisDatabase;
-use super::{local_user, store};
+use super::{local_user, session, store};
 use crate::Address;
 
 /// The longest password.
@@ -149,7 +149,7 @@ impl Credentials {
     /// simply read. The error is the reply for the client.
     pub(super) fn check_local_user(&self, client: SocketAddr, listener: SocketAddr) -> Result<(), String> {
         let (cause, remedy) = if !self.authenticates_clients() {
-            ("without a password", "give the node a --redis-password-file")
+            ("without a password", session::ADVICE_TO_SET_A_PASSWORD)
         } else if self.is_password_public
             && !self.tls.as_ref().is_some_and(TcpTls::checks_clients)
             && local_user::is_on_this_machine(client, listener)

@@ -50,8 +50,17 @@ const WALL_CLOCK_NAMES: &[&str] = &["SystemTime", "UNIX_EPOCH", "modified"];
 const DIRS_WITHOUT_WALL_CLOCK: &[&str] = &["src/", "storage/process/src/", "storage/src/", "net/src/"];
 /// Clients of Redis may name a date. It becomes a length of time before anything is written. A private map may ask for
 /// TTLs that run by the wall clock. The time of a file's creation is only compared with a record of itself.
-const FILES_WITH_WALL_CLOCK: &[&str] =
-    &["src/redis/handlers/expiry.rs", "src/server/io/private_files.rs", "storage/src/os/birth.rs"];
+/// A client's certificate and the TTLs in an export end at a date.
+const FILES_WITH_WALL_CLOCK: &[&str] = &[
+    "net/src/identity/expiry.rs",
+    "src/cli/commands/export.rs",
+    "src/cli/commands/import/batches.rs",
+    "src/cli/commands/import/formats/round_trips.rs",
+    "src/lines/pairs.rs",
+    "src/redis/handlers/expiry.rs",
+    "src/server/io/private_files.rs",
+    "storage/src/os/birth.rs",
+];
 
 pub(crate) fn find_wall_clock_uses(source: &Source) -> Vec<String> {
     if FILES_WITH_WALL_CLOCK.contains(&source.path.as_str())

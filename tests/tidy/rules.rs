@@ -174,7 +174,10 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ),
     // Applications of the map: they stand on the public API, and no other module imports them.
     ("src/mapreduce", &["crate::mapreduce", PUBLIC_API]),
-    ("src/redis", &["crate::redis", PUBLIC_API, "crate::Turn", "raftmap_net"]),
+    (
+        "src/redis",
+        &["crate::redis", PUBLIC_API, "crate::Turn", "crate::storage::os::ephemeral_storage", "raftmap_net"],
+    ),
     ("src/typed", &["crate::typed", PUBLIC_API]),
     ("src/blocking", &["crate"]),
     (
@@ -407,7 +410,14 @@ const RESTRICTED_PACKAGES: &[(&[&str], &[&str])] = &[
     (&["bincode"], &["src/codec.rs"]),
     (
         &["quinn", "quinn_proto", "rustls", "tokio_rustls", "rcgen", "x509_parser", "socket2", "webpki"],
-        &["net", "tests/wire", "tests/timed", "tests/fuzz"],
+        &[
+            "net",
+            "tests/wire",
+            "tests/timed",
+            "tests/fuzz",
+            "tests/slow/ended_access.rs",
+            "tests/slow/redis/access.rs",
+        ],
     ),
 ];
 

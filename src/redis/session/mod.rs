@@ -41,6 +41,9 @@ use super::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, RespVersion, 
 use super::resp::parse_integer_arg;
 use super::store::{RedisDatabaseStore, WatchedKeys};
 
+/// What a client is told who is refused as another user of this machine.
+pub(super) const ADVICE_TO_SET_A_PASSWORD: &str = "give the node a --redis-password-file";
+
 /// The size limit of one command, and of all commands queued by `MULTI`.
 const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// The limit on unread reply bytes. Beyond it the connection is closed.
