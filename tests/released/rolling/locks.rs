@@ -117,6 +117,9 @@ struct Contest {
 impl Contest {
     /// `place` has the arguments by which the command finds the map.
     fn begin(place: &[String]) -> Self {
+        // The first use may build the command, which must not count against a wait for its turns.
+        Program::current();
+
         let folder = tempfile::tempdir().unwrap();
         let is_over = Arc::new(AtomicBool::new(false));
         let threads = Build::BOTH.repeat(2).into_iter().map(|build| {
