@@ -15,8 +15,8 @@ use raftmap::{OpenOptions, Transaction};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = std::env::args().nth(1).unwrap_or_else(|| "data/map".into());
-    // Python opens every map with these options, and all processes that may host must agree on the clock.
-    let map = Map::open_with(dir, OpenOptions::new().shared().wall_clock_ttls())?;
+    // Python opens every map with this option.
+    let map = Map::open_with(dir, OpenOptions::new().shared())?;
     let lease = map.lease(Duration::from_secs(60))?;
 
     while map.get("stop")?.is_none() {

@@ -54,7 +54,7 @@ impl Queue {
     }
 
     /// The time on the queue's clock after `wait`. The clocks of machines differ, so the queue reads how much of one key's TTL has
-    /// run. That is the same for all workers, and it stands still during an outage, which therefore ends no lease.
+    /// run. That is the same for all workers.
     async fn time_after(&self, wait: Duration) -> Result<u64> {
         let left = self.map.get_with_ttl(["clock"]).await?.pop().flatten().and_then(|clock| clock.left);
         let left = left.ok_or_else(|| Error::Other("the queue's key `clock` was changed".into()))?;

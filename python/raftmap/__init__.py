@@ -101,10 +101,10 @@ def open(
 ) -> Map[V]:
     """Opens or creates the map in the directory `path`, which any number of processes may have open.
 
-    TTLs follow the wall clock, so they continue while the map is closed. They do not advance while a virtual
+    TTLs continue while the map is closed. They do not advance while a virtual
     machine is paused, such as that of a container on a sleeping laptop. A key may expire slightly late.
 
-    A Rust program can share the map with `OpenOptions::new().shared().wall_clock_ttls()`, as
+    A Rust program can share the map with `OpenOptions::new().shared()`, as
     examples/beside_python.rs shows. If root opens a map in another user's directory, that user owns the map's
     files. A secret or a backup that root creates still belongs to root.
     """

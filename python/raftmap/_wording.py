@@ -4,9 +4,6 @@
 _PYTHON_NAMES = {
     # Opening a map.
     "open it without `OpenOptions::read_only` to change it, in": "change it in",
-    ": do the same, or use `OpenOptions::guest`": ": open the map with Python first, or let that program follow",
-    "without `OpenOptions::wall_clock_ttls`": "without TTLs by the wall clock, which Python needs",
-    "`OpenOptions::wall_clock_ttls`": "TTLs by the wall clock",
     ", or use `OpenOptions::guest`": "",
     "`OpenOptions::shared`": "`raftmap.open`",
     "`NodeOptions::shared`": "`raftmap.start`",

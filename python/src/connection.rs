@@ -46,8 +46,7 @@ impl Connector {
     }
 
     fn open(&self, dir: PathBuf, memory: u64, may_create: bool, timeout: Option<Seconds>) -> Call {
-        // Workers come and go, and a session or a rate limit must end by the clock even while none of them runs.
-        let mut options = OpenOptions::new().shared().wall_clock_ttls().memory(memory);
+        let mut options = OpenOptions::new().shared().memory(memory);
         if let Some(Seconds(timeout)) = timeout {
             options = options.lock_timeout(timeout);
         }

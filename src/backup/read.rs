@@ -17,6 +17,8 @@ use super::image::cluster_id_in;
 use super::{Backup, BackupError};
 use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
 use crate::progress::{Progress, ProgressReporter, Step};
+use crate::raft::membership::configuration::Configuration;
+use crate::replica::wall_clock::{take_clock_mark, time_since};
 use crate::source;
 
 /// Verifies a whole backup, and returns its summary. The backup's pairs need not fit in memory.
@@ -111,22 +113,31 @@ impl VerifiedBackup {
     }
 
     /// Returns whether any pair has a TTL.
-    pub fn has_ttls(&self) -> bool {
+    fn has_ttls(&self) -> bool {
         self.outline.ttl_count() > 0
     }
 
-    /// Passes each pair and its remaining TTL to `visit`, in key order. Stops at the first error of `visit`.
+    /// Passes each pair that has not expired by the Unix time `now_ms`, and its remaining TTL, to `visit` in key order. Stops at the first
+    /// error of `visit`.
     ///
     /// # Errors
     /// The outer error means that the file can no longer be read. The inner error is the error of `visit`.
     pub fn for_each<E>(
         &self,
-        visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
+        now_ms: u64,
+        mut visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        self.visit_pairs(&ProgressReporter::default(), visit)
+        let configuration = Configuration::decode(self.reader.roster()).ok();
+        let offset_ms = configuration.and_then(|mut configuration| take_clock_mark(&mut configuration));
+        let age = time_since(self.outline.to_map().log_time(), offset_ms, now_ms);
+
+        self.visit_pairs(&ProgressReporter::default(), |pair, ttl| match ttl {
+            Some(ttl) if ttl <= age => Ok(()),
+            _ => visit(pair, ttl.map(|ttl| ttl - age)),
+        })
     }
 
-    /// Implements [`Self::for_each`], and reports the bytes that it reads to `progress`.
+    /// Passes each pair and its TTL at the backup's last entry to `visit`, and reports the bytes that it reads to `progress`.
     fn visit_pairs<E>(
         &self,
         progress: &ProgressReporter,

@@ -29,7 +29,7 @@ impl Clerk {
     pub async fn has_internal_space(&self) -> Result<bool> {
         self.check_usable()?;
         let changes = self.cluster_changes();
-        if self.shared.apply_input(|state, _| state.internal_space_in) == Some(changes) {
+        if self.has_seen_internal_space() {
             return Ok(true);
         }
 
@@ -40,6 +40,11 @@ impl Clerk {
             self.shared.apply_input(|state, _| state.internal_space_in = Some(changes));
         }
         Ok(has_space)
+    }
+
+    /// Returns whether [`Self::has_internal_space`] has been true for the present cluster.
+    pub(super) fn has_seen_internal_space(&self) -> bool {
+        self.shared.apply_input(|state, _| state.internal_space_in) == Some(self.cluster_changes())
     }
 
     /// Refuses a write of the user to `key`, which includes the handle's prefix, if that is an internal key.

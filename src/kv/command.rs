@@ -26,6 +26,8 @@ use serde::{Deserialize, Serialize};
 
 use super::command_ref::CommandRef;
 use super::limits::{LimitError, Limits};
+use super::outage::RESUMED_KEYS_MAX;
+use super::query::select::SelectedKey;
 use super::transaction::{Aborted, Transact, Transacted};
 use crate::codec::{self, CodecError, octets};
 
@@ -236,6 +238,12 @@ pub enum Request {
         /// The transaction and its request id.
         transact: Transact,
     },
+    /// Advance log time over an outage, which does not count for sessions and leases. Requires cluster version 7.
+    Resume {
+        /// The keys whose TTLs are those of leases.
+        #[serde(deserialize_with = "codec::deserialize_at_most::<RESUMED_KEYS_MAX, _, _>")]
+        leased: Vec<SelectedKey>,
+    },
 }
 
 impl Request {
@@ -244,7 +252,7 @@ impl Request {
         match self {
             Self::Write { owner, write: Write { id, .. } }
             | Self::Transact { owner, transact: Transact { id, .. } } => Some((*owner, *id)),
-            Self::Open { .. } | Self::Close { .. } | Self::Tick => None,
+            Self::Open { .. } | Self::Close { .. } | Self::Tick | Self::Resume { .. } => None,
         }
     }
 
@@ -253,7 +261,7 @@ impl Request {
         match self {
             Self::Write { write, .. } => Some(write.command.fingerprint()),
             Self::Transact { transact, .. } => Some(transact.transaction.fingerprint()),
-            Self::Open { .. } | Self::Close { .. } | Self::Tick => None,
+            Self::Open { .. } | Self::Close { .. } | Self::Tick | Self::Resume { .. } => None,
         }
     }
 }

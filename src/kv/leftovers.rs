@@ -5,9 +5,9 @@
 //! until they expire. This module tells the node what to remove.
 //!
 //! A client holds its locks, claims and registrations through a *lease*: it stores them as keys with a TTL, and keeps
-//! renewing the TTL. To the map these look like any other key with a TTL. The client of a private map therefore *marks*
-//! the transactions of its leases, with an extra condition that is always met. A key counts as *leased* while the last
-//! transaction that set its TTL had the mark.
+//! renewing the TTL. To the map these look like any other key with a TTL. The client therefore *marks* the
+//! transactions of its leases, with an extra condition that is always met. A key counts as *leased* while the last
+//! transaction that set its TTL had the mark. A cluster needs the mark too, to [postpone](super::outage) leases.
 //!
 //! The set of leased keys is not replicated state. It changes no outcome, releases that do not know the mark ignore it,
 //! and snapshots omit it. The node saves the set in a file of its own.
@@ -20,8 +20,19 @@ use super::query::scan::Keys;
 use super::store::ttl::KEYS_EXPIRED_PER_TICK_MAX;
 use super::transaction::{Condition, Transaction};
 
-/// The version bound that identifies the mark's condition. No log reaches this index.
-const LEASE_MARK: u64 = u64::from_be_bytes(*b"\xffleased!");
+/// Who holds a lease. The discriminant is the version bound in the mark's condition. No log reaches such an index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u64)]
+pub enum LeaseKind {
+    /// A client of a private map, which is gone when the map is next opened.
+    Private = u64::from_be_bytes(*b"\xffleased!"),
+    /// A client of a node with a network, which may outlive any run of that node.
+    Remote = u64::from_be_bytes(*b"\xffremote!"),
+}
+
+impl LeaseKind {
+    pub(crate) const BOTH: [Self; 2] = [Self::Private, Self::Remote];
+}
 
 /// A leased key, with the expiry time that its lease has set.
 pub type LeasedKeyExpiry = (Bytes, LogTime);
@@ -30,22 +41,25 @@ impl Transaction {
     /// Marks the TTLs that this transaction sets as those of a lease. The mark must remain the last condition.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_lease_mark(self) -> Self {
+    pub fn with_lease_mark(self, kind: LeaseKind) -> Self {
         // An empty range always has zero keys, so the condition is always met.
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
-        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK })
+        self.when(Condition::Count { keys, pairs: 0..=0, since: kind as u64 })
     }
 
-    /// Returns whether the TTLs that this transaction sets are those of a lease.
-    pub(super) fn has_lease_mark(&self) -> bool {
-        self.conditions.last().is_some_and(Condition::is_lease_mark)
+    /// Returns the kind of the lease whose TTLs this transaction sets, if it has a mark.
+    pub(super) fn lease_kind(&self) -> Option<LeaseKind> {
+        self.conditions.last()?.lease_kind()
     }
 }
 
 impl Condition {
-    /// Returns whether this condition is the lease mark. The mark has effect only as a transaction's last condition.
-    pub(super) fn is_lease_mark(&self) -> bool {
-        matches!(self, Self::Count { since: LEASE_MARK, .. })
+    /// Returns the kind of lease if this condition is a mark. A mark has effect only as a transaction's last condition.
+    pub(crate) fn lease_kind(&self) -> Option<LeaseKind> {
+        let Self::Count { keys: Keys::Range { start, end: Some(end) }, since, .. } = self else {
+            return None;
+        };
+        LeaseKind::BOTH.into_iter().find(|kind| *kind as u64 == *since && start == end)
     }
 }
 
@@ -55,18 +69,23 @@ impl StateMachine {
         self.sessions.table.iter().map(|(id, session)| (*id, session.owner))
     }
 
-    /// Returns the leased keys with their expiry times, in key order.
-    pub(crate) fn leased_keys(&self) -> impl Iterator<Item = LeasedKeyExpiry> {
-        self.pairs.ttls.leased.iter().map(|(key, end)| (Bytes::copy_from_slice(key), *end))
+    /// Returns the leased keys of one kind with their expiry times, in key order.
+    pub(crate) fn leased_keys(&self, kind: LeaseKind) -> impl Iterator<Item = LeasedKeyExpiry> {
+        let of_kind = self.pairs.ttls.leased.iter().filter(move |(_, (found, _))| *found == kind);
+        of_kind.map(|(key, (_, end))| (Bytes::copy_from_slice(key), *end))
+    }
+
+    pub(crate) fn has_leased_keys(&self) -> bool {
+        !self.pairs.ttls.leased.is_empty()
     }
 
     /// Marks a key as leased again, in a map that was loaded from a snapshot. May wait for the disk.
     ///
     /// Does nothing if the key's expiry time differs from the saved one, or cannot be read.
-    pub(crate) fn restore_leased_key(&mut self, (key, end): &LeasedKeyExpiry) {
+    pub(crate) fn restore_leased_key(&mut self, kind: LeaseKind, (key, end): &LeasedKeyExpiry) {
         let found = self.pairs.clone_allowing_blocking_reads().expiry(key);
         if found.is_ok_and(|found| found == Some(*end)) {
-            self.pairs.mark_leased(key, *end);
+            self.pairs.mark_leased(kind, key, *end);
         }
     }
 
@@ -101,12 +120,15 @@ mod tests {
             let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
             let request = Request::Transact { owner, transact: Transact { id, transaction } };
             map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap();
-            assert_eq!(map.leased_keys().count(), usize::from(is_leased), "entry {index}");
+            assert_eq!(map.leased_keys(LeaseKind::Private).count(), usize::from(is_leased), "entry {index}");
         };
         let new = Transaction::new;
         check(new().put_for("k", "", ttl), false);
-        check(new().when(Condition::absent("k")).put_for("k", "", ttl).with_lease_mark(), false);
-        check(new().touch("k", ttl).with_lease_mark(), true);
+        check(
+            new().when(Condition::absent("k")).put_for("k", "", ttl).with_lease_mark(LeaseKind::Private),
+            false,
+        );
+        check(new().touch("k", ttl).with_lease_mark(LeaseKind::Private), true);
         check(new().replace("k", "other").append("k", "more"), true);
         let take_overs = [
             new().put_for("k", "", ttl),
@@ -116,14 +138,15 @@ mod tests {
             new().delete("k"),
         ];
         for take_over in take_overs {
-            check(new().put_for("k", "", ttl).with_lease_mark(), true);
+            check(new().put_for("k", "", ttl).with_lease_mark(LeaseKind::Private), true);
             check(take_over, false);
         }
     }
 
     #[test]
     fn the_lease_mark_of_a_transaction_matches_its_golden_bytes() {
-        let bytes = crate::codec::encode(&Transaction::new().with_lease_mark(), 64).unwrap();
-        assert_eq!(bytes, b"\x01\x03\x01\0\x01\0\0\0\xfd!desael\xff\0");
+        let bytes = |kind| crate::codec::encode(&Transaction::new().with_lease_mark(kind), 64).unwrap();
+        assert_eq!(bytes(LeaseKind::Private), b"\x01\x03\x01\0\x01\0\0\0\xfd!desael\xff\0");
+        assert_eq!(bytes(LeaseKind::Remote), b"\x01\x03\x01\0\x01\0\0\0\xfd!etomer\xff\0");
     }
 }

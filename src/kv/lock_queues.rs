@@ -50,7 +50,7 @@ pub(crate) fn split_contender_value(value: &[u8]) -> (u32, &[u8]) {
 }
 
 /// Returns the prefix of the queue whose range begins at `start`.
-fn queue_starting_at(start: &[u8]) -> Option<&[u8]> {
+pub(super) fn queue_starting_at(start: &[u8]) -> Option<&[u8]> {
     start.strip_suffix(FIRST_DIGITS).filter(|queue| queue.ends_with(b"/") && !is_internal(queue))
 }
 

@@ -134,7 +134,10 @@ impl StateMachine {
         proposal: Proposal,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
-        self.advance_time(position, proposal.at, max_keys_expired_by(&proposal.request), observer)?;
+        match &proposal.request {
+            Request::Resume { leased } => self.resume(position, proposal.at, leased)?,
+            request => self.advance_time(position, proposal.at, max_keys_expired_by(request), observer)?,
+        }
 
         match proposal.request {
             Request::Open { owner } => Ok(self.open_session(owner)),
@@ -142,7 +145,7 @@ impl StateMachine {
             Request::Write { owner, write } => {
                 self.execute_command(owner, write.id, (&write.command).into(), observer)
             }
-            Request::Tick => Ok(ApplyOutcome::Ticked),
+            Request::Tick | Request::Resume { .. } => Ok(ApplyOutcome::Ticked),
             Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
                 owner,
                 id,
@@ -249,6 +252,7 @@ impl StateMachine {
         expired_keys_max: usize,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<()> {
+        debug_assert!(self.pairs.hidden.is_none(), "an entry must see every key");
         self.advance_to_next_entry(position);
         self.log_time = self.log_time.max(at);
 
@@ -274,7 +278,7 @@ impl StateMachine {
     }
 
     /// Records `position` as applied. Panics unless it directly follows the last applied entry.
-    fn advance_to_next_entry(&mut self, position: Position) {
+    pub(super) fn advance_to_next_entry(&mut self, position: Position) {
         let applied = self.applied;
         assert!(position.index == applied.index.next(), "entry {position} does not follow {applied}");
         assert!(position.term >= applied.term, "entry {position} is older than {applied}");

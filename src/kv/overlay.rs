@@ -171,9 +171,9 @@ impl PairStore {
         for (key, expires_at) in expiries {
             self.set_expiry(&key, true, expires_at)?;
             if let Some(expires_at) = expires_at
-                && transaction.has_lease_mark()
+                && let Some(kind) = transaction.lease_kind()
             {
-                self.mark_leased(&key, expires_at);
+                self.mark_leased(kind, &key, expires_at);
             }
         }
 

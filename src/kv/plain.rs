@@ -78,13 +78,13 @@ impl PairStore {
 
         // Test the conditions. The last one may be a *lease mark*, which is always met. It says that a client keeps
         // renewing the TTLs that this transaction sets, as for a lock.
-        let mut has_lease_mark = false;
+        let mut lease_kind = None;
         let mut wants_permit = false;
         for (position, condition) in transaction.conditions().enumerate() {
             if let Some(current) = self.check_condition(&condition)? {
                 return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
-            has_lease_mark = condition.is_lease_mark();
+            lease_kind = condition.lease_kind();
             wants_permit |= condition.wanted_permit().is_some();
         }
 
@@ -123,9 +123,9 @@ impl PairStore {
             let expires_at = ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl)));
             self.set_expiry(key, has_existed, expires_at)?;
             if let Some(expires_at) = expires_at
-                && has_lease_mark
+                && let Some(kind) = lease_kind
             {
-                self.mark_leased(key, expires_at);
+                self.mark_leased(kind, key, expires_at);
             }
         }
 

@@ -194,6 +194,18 @@ impl Sessions {
         Ok((found, ReplyCacheSlot { session, replies: &mut self.replies }))
     }
 
+    /// Gives every session that has not expired by `now` another `millis` before it does.
+    pub(super) fn postpone(&mut self, millis: u64, now: LogTime, limits: &Limits) {
+        for (id, mut session) in self.table.clone() {
+            if !session.last_used.has_expired(limits.session_ttl_ms, now) {
+                // The session keeps its place in the queue, and is queued again when that is due.
+                let last_used = &mut Arc::make_mut(&mut session).last_used;
+                last_used.0 = last_used.0.saturating_add(millis);
+                self.table.insert(id, session);
+            }
+        }
+    }
+
     fn remove(&mut self, id: SessionId) {
         if let Some(session) = self.table.remove(&id) {
             self.queue.remove(&(session.queued, id));

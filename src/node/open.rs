@@ -63,8 +63,7 @@ impl Node {
     /// directory is that of node 1, so it can later be [started](Self::start) as the first member of a cluster.
     ///
     /// Its calls have no deadline unless one is set. The sessions, locks, claims and registrations of earlier private runs are gone
-    /// when it returns. The TTLs of other keys stand still while the map is closed, unless it has
-    /// [`OpenOptions::wall_clock_ttls`].
+    /// when it returns. So are the keys whose TTLs have ended while the map was closed.
     ///
     /// An open takes a few milliseconds at any size: a map above 4 MiB lies in tables on disk, and is loaded into memory only
     /// once the run has read much of it. After a crash, the open first replays the latest writes.

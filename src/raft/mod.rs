@@ -186,6 +186,11 @@ enum RoleTransition {
 }
 
 impl Raft {
+    /// Sets the version up to which this node raises the cluster, in place of [`RaftConfig::max_protocol`].
+    pub fn allow_version(&mut self, version: Version) {
+        self.core.config.max_protocol = version;
+    }
+
     /// Creates a follower from the restored state. It knows no leader yet.
     ///
     /// # Errors

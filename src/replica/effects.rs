@@ -191,7 +191,7 @@ pub trait ReplicaEffects {
     /// Announces the leader and the members, which may have changed.
     fn publish_cluster_view(&mut self, view: ClusterView);
 
-    /// Durably stores how the log's time relates to the wall clock. Returns `false` if the disk is full.
+    /// Durably stores how a private map's log time relates to the wall clock. Returns `false` if the disk is full.
     ///
     /// # Errors
     /// The disk has failed.
@@ -265,13 +265,12 @@ pub trait MeasurementEffects {
         0
     }
 
-    /// Returns the milliseconds since 1970. Only a private map (a map without a network) calls this, if its TTLs run by
-    /// the wall clock.
+    /// Returns the milliseconds since 1970.
     fn wall_clock_ms(&self) -> Option<u64> {
         None
     }
 
-    /// Returns the time since the machine's boot, including suspension. Only a private map calls this.
+    /// Returns the time since the machine's boot, including suspension.
     fn uptime(&self) -> Option<Duration> {
         None
     }

@@ -23,12 +23,13 @@
 //! | the driver's calls | `inputs`, `ready`, `idle` |
 //! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
 //! | disk and memory | `snapshots`, `tables`, `disks`, `process_share` |
-//! | the expiry of keys and sessions | `expiry`, `removals` |
+//! | the expiry of keys and sessions | `expiry`, `cluster_time`, `removals`, `overdue` |
 //! | a private map, which has no network | `private_time`, `earlier_runs` |
 //! | giving up leadership | `leaving`, `no_lead` |
 //! | reports to operators | `status`, `members`, `stall`, `descriptors` |
 
 mod apply;
+mod cluster_time;
 pub(crate) mod descriptors;
 mod disks;
 mod earlier_runs;
@@ -38,6 +39,7 @@ mod inputs;
 mod leaving;
 mod members;
 mod no_lead;
+mod overdue;
 pub mod pending;
 mod private_time;
 mod process_share;
@@ -61,6 +63,7 @@ use raftmap_storage::types::{Index, NodeId, SnapshotId};
 use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
+use self::cluster_time::ClusterTime;
 use self::descriptors::DescriptorWatch;
 use self::earlier_runs::StartupCleanup;
 use self::expiry::LogClock;
@@ -174,6 +177,8 @@ pub struct Replica {
     expects_first_write: bool,
     /// The extra clocks of a private map. `None` on a node with a network.
     private_time: Option<PrivateMapClocks>,
+    /// The time of a node with a network. `None` in a private map.
+    cluster_time: Option<ClusterTime>,
     /// `Some` while a private map removes the sessions and keys that earlier runs have left.
     cleanup: Option<StartupCleanup>,
     /// When a node that should not lead next tries to transfer leadership.
@@ -331,6 +336,7 @@ impl Replica {
             removals: RemovalPace::default(),
             expects_first_write: false,
             private_time: None,
+            cluster_time: None,
             cleanup: None,
             snapshot: SnapshotState::new(latest),
             compaction: CompactionState::default(),

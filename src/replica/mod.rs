@@ -15,7 +15,7 @@
 //! | [`tables`]     | when a map that is larger than memory is flushed, merged and repaired        |
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
 //! | [`log`]        | when the write-ahead log is written and synced                               |
-//! | `wall_clock`   | how the TTLs of a private map follow true time                               |
+//! | `wall_clock`   | how TTLs follow the clocks of a machine                                      |
 //!
 //! Work that needs the disk is described by a value, called a *job*. The code of some jobs is here too, beside
 //! the code that asks for them, but only a thread of the server or the simulator runs that code.

@@ -36,6 +36,7 @@ use crate::wire::lent::LentMap;
 
 mod batches;
 mod calls;
+mod deadlines;
 mod disks;
 mod ends;
 mod following;
@@ -84,6 +85,13 @@ pub(super) struct RecordingEffects {
     anchors: Vec<WallClockAnchor>,
     /// The content of `SCRUB`.
     scrub_mark: crate::replica::tables::damage::ScrubResumeMark,
+}
+
+impl RecordingEffects {
+    fn advance_clocks(&mut self, time: Duration) {
+        self.wall_ms.iter_mut().for_each(|ms| *ms += time.as_millis() as u64);
+        self.uptime += time;
+    }
 }
 
 impl ReplicaEffects for RecordingEffects {
@@ -207,6 +215,7 @@ impl TestCluster {
     fn run_ticks(&mut self, ticks: u32) {
         for _ in 0..ticks {
             self.now += TICK;
+            self.nodes.iter_mut().for_each(|(_, effects)| effects.advance_clocks(TICK));
             for at in 0..self.nodes.len() {
                 self.step(at, ReplicaInput::Tick);
             }
@@ -248,11 +257,12 @@ impl TestCluster {
         true
     }
 
-    /// Passes on a question about a commit mark, or its answer, without which a reconnected node follows no leader.
+    /// Passes on a question about the time or a commit mark, or its answer, without which a node cannot go on.
     fn deliver_mark_note(&mut self, at: usize) -> bool {
         let notes = &mut self.nodes[at].1.notes;
-        let is_about_mark =
-            |(_, note): &(_, _)| matches!(note, PeerNote::CompareMark(_) | PeerNote::MarkCompared { .. });
+        let is_about_mark = |(_, note): &(_, _)| {
+            matches!(note, PeerNote::CompareMark(_) | PeerNote::MarkCompared { .. } | PeerNote::Time(_))
+        };
         let Some(position) = notes.iter().position(is_about_mark) else { return false };
 
         let (to, note) = notes.remove(position);

@@ -1,8 +1,8 @@
 //! Makes TTLs follow true time, even while the map is closed and although the wall clock may be wrong.
 //!
-//! Keys expire by *log time*, the time that is written into each log entry. This module computes it for a private map
-//! (one without a network) that is opened with `OpenOptions::wall_clock_ttls`. The replica calls
-//! [`WallClockMapping::read_log_time`] whenever it needs the time.
+//! Keys expire by *log time*, the time that is written into each log entry. This module computes it from the clocks of one
+//! machine. A private map (one without a network) takes the result as it is, and the members of a cluster compare theirs.
+//! The replica calls [`WallClockMapping::read_log_time`] whenever it needs the time.
 //!
 //! Within one boot of the machine, log time follows the *uptime*, which includes suspension and cannot be set. That
 //! also works while the map is closed. The wall clock is needed only to measure the time across a reboot.
@@ -37,8 +37,10 @@
 //! - [`anchor`] ties log time to the uptime and the baselines, and is stored on disk. [`old_anchor`] converts what
 //!   older releases stored.
 //! - [`mapping`] drives the anchor while the map is open, and [`store_schedule`] says when to store it.
+//! - [`backup_mark`] dates a backup.
 
 mod anchor;
+mod backup_mark;
 mod baselines;
 mod mapping;
 mod old_anchor;
@@ -50,6 +52,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Index, Term};
 
 pub use self::anchor::WallClockAnchor;
+pub(crate) use self::backup_mark::{add_clock_mark, take_clock_mark, time_since};
 pub(crate) use self::baselines::{CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines};
 pub use self::mapping::WallClockMapping;
 use crate::kv::LogTime;

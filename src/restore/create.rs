@@ -24,6 +24,7 @@ use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
 use super::recovered::RecoveredState;
 use super::{Found, RestoreError, Restored, target};
 use crate::config::NodeConfig;
+use crate::kv::LeaseKind;
 use crate::progress::Step;
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
@@ -31,6 +32,7 @@ use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration
 use crate::replica::membership::files::{ClusterRecord, StateFileError, StateFileWrite};
 use crate::replica::membership::lineage::RestoreLineage;
 use crate::replica::sizes;
+use crate::replica::wall_clock::WallClockAnchor;
 use crate::server::io::snapshot::save;
 use crate::server::io::state_files::StateFiles;
 use crate::server::start::open;
@@ -95,7 +97,7 @@ impl<F: Fs> Found<F> {
 
         // The new log starts far beyond the old log, in a higher term than any source has seen. `base` depends only
         // on the sources, so that two restores can tell which of them had the newer sources.
-        let RecoveredState { mut map, in_file, configuration, term, progress, .. } = state;
+        let RecoveredState { mut map, in_file, configuration, clock_offset_ms, term, progress, .. } = state;
         let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
         let term = term.next();
         let base = Position { index, term: map.applied().term };
@@ -120,8 +122,20 @@ impl<F: Fs> Found<F> {
 
         // The first open as a private map removes the leased keys, such as locks, whose holders never open this map.
         match &in_file {
-            Some(file) => files.store_leased_keys_at(index, file.leased.iter().cloned()),
-            None => files.store_leased_keys_at(index, map.leased_keys()),
+            Some(file) => files.store_leased_keys_at(LeaseKind::Private, index, file.leased.iter().cloned()),
+            None => {
+                files.store_leased_keys_at(LeaseKind::Private, index, map.leased_keys(LeaseKind::Private))
+            }
+        }
+
+        // The first open counts the time since the sources' last entry towards the TTLs.
+        if let Some(offset_ms) = clock_offset_ms {
+            let anchor = WallClockAnchor::after_restore(term, map.log_time(), offset_ms);
+            match files.store_clock_anchor(&anchor) {
+                Ok(true) => {}
+                Ok(false) => return Err(failed(io::ErrorKind::StorageFull.into()).into()),
+                Err(why) => return Err(failed(io::Error::other(why)).into()),
+            }
         }
 
         // Step 3: write the map as a snapshot. The pairs of a large backup were never loaded, and are streamed from its

@@ -155,8 +155,8 @@ impl Found {
         self
     }
 
-    /// Passes the pairs with this prefix to `visit` in key order. The outer error means that a source can no longer be
-    /// read, and the inner error is the first error of `visit`.
+    /// Passes the pairs with this prefix to `visit` in key order, but for those that have expired by now. The outer error
+    /// means that a source can no longer be read, and the inner error is the first error of `visit`.
     #[doc(hidden)]
     pub fn for_each<E>(
         &self,
@@ -164,8 +164,15 @@ impl Found {
         mut visit: impl FnMut(ExportedItem<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
         let state = &self.0;
-        let mut visit =
-            |item: ExportedItem<'_>| if item.may_have_prefix(prefix) { visit(item) } else { Ok(()) };
+        let age = state.age();
+        let mut visit = |item: ExportedItem<'_>| match item {
+            _ if !item.may_have_prefix(prefix) => Ok(()),
+            ExportedItem::Pair { ttl: Some(ttl), .. } if ttl <= age => Ok(()),
+            ExportedItem::Pair { key, value, version, ttl } => {
+                visit(ExportedItem::Pair { key, value, version, ttl: ttl.map(|ttl| ttl - age) })
+            }
+            _ => visit(item),
+        };
 
         // The pairs of a large snapshot are streamed from its file.
         if let Some(file) = &state.in_file {

@@ -64,7 +64,7 @@ impl LaterWrites {
     /// Records the keys that a request, which was executed at the log index `index`, may have changed.
     fn record(&mut self, request: &Request, index: u64, is_aborted: bool) {
         match request {
-            Request::Open { .. } | Request::Close { .. } | Request::Tick => {}
+            Request::Open { .. } | Request::Close { .. } | Request::Tick | Request::Resume { .. } => {}
             Request::Write { write, .. } => {
                 let (key, is_blind) = match &write.command {
                     Command::Put { key, .. } | Command::Delete { key } => (key, true),

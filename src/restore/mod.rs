@@ -265,7 +265,7 @@ impl<F: Fs> Found<F> {
             Some(file) if self.0.map.keys_with_ttl_count() > 0 => file.to_state_machine()?.remaining_ttl(key),
             Some(_) | None => self.0.map.remaining_ttl(key),
         };
-        ttl.map_err(snapshot::table_read_error)
+        Ok(ttl.map_err(snapshot::table_read_error)?.map(|ttl| ttl.saturating_sub(self.0.age())))
     }
 
     /// Returns the index of the entry after [`index`](Self::index), if the result ends there because of damage. That

@@ -20,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
@@ -32,9 +33,12 @@ use super::past_damage::DamageTolerantReplay;
 use super::snapshot::{SourceReadOptions, SourceSnapshot};
 use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
-use crate::kv::StateMachine;
+use crate::kv::{LeaseKind, StateMachine};
 use crate::progress::ProgressReporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
+use crate::replica::wall_clock::{take_clock_mark, time_since};
+use crate::server::io::clock_file::read_clock_offset;
+use crate::server::io::private_files::wall_clock_ms;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::load;
 
@@ -57,6 +61,8 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) progress: ProgressReporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
+    /// The wall clock minus log time in milliseconds, if a source knows it. It tells how old the state is.
+    pub(super) clock_offset_ms: Option<i64>,
     /// The highest term in any source.
     pub(super) term: Term,
     /// The index after the map's last entry, if the replay ended because of damage. See `replay` for the three cases.
@@ -68,6 +74,11 @@ pub(super) struct RecoveredState<F: Fs> {
 }
 
 impl<F: Fs> RecoveredState<F> {
+    /// Returns the time that has passed since the map's last entry, or zero if that is unknown.
+    pub(super) fn age(&self) -> Duration {
+        time_since(self.map.log_time(), self.clock_offset_ms, wall_clock_ms())
+    }
+
     /// Releases the locks on the sources, so that nodes can start from them. The state stays readable, because it is in
     /// memory or in files that are held open and never changed.
     pub(super) fn unlock_sources(&mut self) {
@@ -120,14 +131,17 @@ fn merge_restore_sources<F: Fs>(
     // Step 2: load the starting state from the sources that belong to the history.
     let used = opened.iter_mut().enumerate().filter(|(at, _)| comparison.is_source_used(*at));
     let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
-    let Some(StartingState { cluster, configuration, map, in_file }) = starting_state_for_replay(&mut used)?
+    let Some(StartingState { cluster, mut configuration, map, in_file }) =
+        starting_state_for_replay(&mut used)?
     else {
         comparison.check_ignored_sources(Position::ZERO)?;
         return Err(no_beginning_error(&used));
     };
     comparison.check_replaced_sources(map.applied())?;
 
-    // Three fields are set later: `missing` by the replay, `cluster_id` after it, and `_held` by the caller.
+    let backup_offset_ms = take_clock_mark(&mut configuration);
+
+    // The replay sets `missing`, the lines after it `cluster_id` and `clock_offset_ms`, and the caller `_held`.
     let mut state = RecoveredState {
         sources,
         cluster,
@@ -138,6 +152,7 @@ fn merge_restore_sources<F: Fs>(
         past_damage: reading.passes_damage.then(DamageTolerantReplay::default),
         progress: reading.progress.clone(),
         configuration,
+        clock_offset_ms: None,
         missing: None,
         read_at_ms: None,
         _held: Vec::new(),
@@ -148,6 +163,11 @@ fn merge_restore_sources<F: Fs>(
     state.adopt_later_bans(&used);
     comparison.check_ignored_sources(state.map.applied())?;
     state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
+
+    // The highest offset gives the lowest age, so that one wrong clock expires nothing early.
+    let (logged, version) = (state.map.applied().term, state.configuration.cluster_version);
+    let offsets = used.iter().filter_map(|source| read_clock_offset(fs, &source.path, logged, version));
+    state.clock_offset_ms = offsets.chain(backup_offset_ms).max();
     Ok(state)
 }
 
@@ -203,7 +223,7 @@ fn starting_state_for_replay<F: Fs>(
             // The replay keeps track of the leased keys from here on.
             let leased = snapshot.leased_keys(&LeaseMarks::take_from(&mut configuration))?;
             for key in &leased {
-                map.restore_leased_key(key);
+                map.restore_leased_key(LeaseKind::Private, key);
             }
 
             let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline, leased));
@@ -290,6 +310,7 @@ impl<F: Fs> RecoveredState<F> {
         {
             // The header of a backup has marks among its revoked keys.
             LeaseMarks::take_from(&mut newest);
+            take_clock_mark(&mut newest);
             self.configuration.revoked = newest.revoked;
             self.configuration.closed = newest.closed;
         }

@@ -16,8 +16,6 @@ use std::time::Duration;
 
 use raftmap_storage::os::Access;
 
-use crate::replica::machine::{BootId, ClockReading};
-
 /// How long an open waits for the directory by default. A killed process frees its memory before it releases its locks,
 /// which can take seconds.
 const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,8 +33,6 @@ const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct OpenOptions {
-    /// Whether TTLs run by the wall clock, and so also while the map is closed.
-    pub(crate) wall_clock_ttls: bool,
     /// The bytes of memory that the map may use. `None` if it shares the memory of its process.
     pub(crate) memory: Option<u64>,
     /// The bound of the log in bytes. `None` if the bound grows with the map.
@@ -53,62 +49,15 @@ pub struct OpenOptions {
     /// Whether the sessions and leases in the map must be kept, because other running processes may hold them. The open
     /// sets this itself.
     pub(crate) keeps_clients: bool,
-    /// Whether TTLs run by the wall clock if they did so in the last run.
-    pub(crate) keeps_clock: bool,
     /// The timeout of the `raftmap` command, if the command is what opens the map. See
     /// [`for_command`](Self::for_command).
     pub(crate) command_timeout: Option<Duration>,
-    /// The boot id and the clocks of a simulated machine at the open. `None` if the real clocks are read.
-    pub(crate) clocks_at_open: Option<(Option<BootId>, ClockReading)>,
 }
 
 impl OpenOptions {
     /// Returns the default options, which [`Node::open`](crate::Node::open) uses.
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Lets TTLs run by the wall clock, and so also while the map is closed or the machine is suspended. Keys that have expired
-    /// meanwhile are gone when the open returns, unless the disk is full. By default TTLs stand still during that time.
-    ///
-    /// The time between two runs counts only if both have this option.
-    ///
-    /// Until the machine restarts, TTLs follow its uptime, whether the map is open or closed. Setting the clock, forward or back,
-    /// then changes no TTL and no lease. The wall clock only measures the time from one boot to the next:
-    ///
-    /// - If the clock is behind after a boot, TTLs continue from where they were. The time between the boots is counted
-    ///   within a minute after the clock is corrected. It is not counted if a TTL has been set meanwhile, because that
-    ///   TTL would end early. A correction that overshoots is counted as well.
-    /// - A clock that is ahead after a boot looks like a long time without power, and **ends TTLs early**. A correct
-    ///   clock has the same effect if the clock was behind before that boot, and the map took it to be correct. The map
-    ///   never takes a date before 2025 to be correct.
-    /// - If a clock that was ahead is set back, the time between boots is counted again once the new time has lasted as
-    ///   long as the wrong time did, or for a day. A long time between boots may still be counted short, by as much as
-    ///   the clock was ahead.
-    ///
-    /// TTLs stand still for any time that only a jump of the clock reveals: the pause of a virtual machine, or the time without
-    /// power on a device that boots with the time of its last shutdown. Where `/proc` is missing, every open counts as a boot.
-    ///
-    /// With or without this option, TTLs keep running while the process is paused, for example by `SIGSTOP`. No read after the
-    /// pause returns an expired key. Without this option, only part of a pause of more than a few seconds may count: every lock
-    /// keeps at least half of the time that it had left, so that its holder can renew it.
-    ///
-    /// ```
-    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// use raftmap::{OpenOptions, blocking::Map};
-    /// use std::time::Duration;
-    ///
-    /// let open = || Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls());
-    /// let cache = open()?;
-    /// cache.put_for("token", "abc", Duration::from_millis(300))?;
-    /// cache.close()?;
-    /// std::thread::sleep(Duration::from_millis(400));
-    /// assert!(open()?.get("token")?.is_none());
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn wall_clock_ttls(self) -> Self {
-        Self { wall_clock_ttls: true, ..self }
     }
 
     /// Sets the bytes of memory that the map may use, like [`NodeOptions::memory`](crate::NodeOptions::memory). The
@@ -314,22 +263,6 @@ impl OpenOptions {
     #[must_use]
     pub fn guest(self) -> Self {
         Self { is_shared: true, never_hosts: true, ..self }
-    }
-
-    /// Lets TTLs run by the wall clock if they did so in the last run. This is for the `raftmap` command, which does
-    /// not know the options of the program that owns the map.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn keep_clock(self) -> Self {
-        Self { keeps_clock: true, ..self }
-    }
-
-    /// Replaces the machine's boot id and clocks at the open. This is for the simulator, whose machines have their own
-    /// clocks.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_clocks_at_open(self, boot: Option<BootId>, reading: ClockReading) -> Self {
-        Self { clocks_at_open: Some((boot, reading)), ..self }
     }
 
     /// Marks the open as that of the `raftmap` command, which must never keep a program out of its directory.

@@ -22,6 +22,7 @@ use crate::config::{
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::replica::machine::LogGrowthPolicy;
+use crate::replica::machine::{BootId, ClockReading};
 use crate::wire::client::ServerTiming;
 
 /// The default time in which a node reads all its tables once to find damage: a week.
@@ -75,6 +76,8 @@ pub struct NodeOptions {
     pub(crate) is_shared: bool,
     /// The options of a private map, which is a single node without a network. `None` for a member of a cluster.
     pub(crate) private: Option<OpenOptions>,
+    /// The boot id and the clocks of a simulated machine at the start. `None` if the real clocks are read.
+    pub(crate) clocks_at_open: Option<(Option<BootId>, ClockReading)>,
 }
 
 /// What a member does when its data directory is damaged.
@@ -124,6 +127,7 @@ impl NodeOptions {
             is_standalone: false,
             is_shared: false,
             private: None,
+            clocks_at_open: None,
         }
     }
 
@@ -230,6 +234,22 @@ impl NodeOptions {
     #[must_use]
     pub fn replacing(self, id: u64) -> Self {
         Self { wanted_role: JoinerWantedRole::Vote { replacing: Some(NodeId(id)) }, ..self }
+    }
+
+    /// Replaces the machine's boot id and clocks at the start. This is for the simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_clocks_at_open(self, boot: Option<BootId>, reading: ClockReading) -> Self {
+        Self { clocks_at_open: Some((boot, reading)), ..self }
+    }
+
+    /// Makes the start look like a boot with the wall clock this far ahead, which is then corrected. This is for tests.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn boot_clock_ahead(self, ahead: Duration) -> Self {
+        let (_, reading) = crate::server::io::private_files::read_machine_clocks();
+        let wall_ms = reading.wall_ms.saturating_add(ahead.as_millis() as u64);
+        self.with_clocks_at_open(None, ClockReading { wall_ms, ..reading })
     }
 
     /// Makes this node a permanent learner: it never votes, and holds a copy for reads.

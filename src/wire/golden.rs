@@ -416,6 +416,12 @@ fn notes_between_peers_have_their_golden_bytes() {
     check(PeerNote::Health(super::health::MemberHealth::Impaired), "0401");
     check(PeerNote::Health(super::health::MemberHealth::Full), "0402");
     let member = Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) };
+    check(PeerNote::Time(super::handshake::TimeNote::Question { asked_at_ms: 9 }), "060009");
+    let (time, term, is_leading) = (crate::kv::LogTime(7), Term(3), true);
+    check(
+        PeerNote::Time(super::handshake::TimeNote::Answer { asked_at_ms: 9, time, term, is_leading }),
+        "060109070301",
+    );
     check(PeerNote::Witnessed(vec![(member, SEEN)]), "050101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d106050802");
     check(PeerNote::CompareMark(mark), "010902fc0d0c0b0a");
     check(PeerNote::MarkCompared { mark, is_absent: false, leader_term: None }, "020902fc0d0c0b0a0000");

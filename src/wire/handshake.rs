@@ -18,6 +18,7 @@ use super::health::MemberHealth;
 use super::hello::{MEMBER_HELLO_BYTES_MAX, MemberHello};
 use super::table_report::MemberTableReport;
 use crate::codec;
+use crate::kv::LogTime;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 use crate::raft::{Incarnation, Witnessed};
 
@@ -136,6 +137,29 @@ pub enum PeerNote {
         #[serde(deserialize_with = "codec::deserialize_at_most::<{ 2 * MEMBERS_MAX }, _, _>")]
         Vec<(Incarnation, Witnessed)>,
     ),
+    /// A question for the time by which keys expire, or its answer. Needs protocol 7.
+    Time(TimeNote),
+}
+
+/// How members compare their times, so that TTLs run on through an outage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TimeNote {
+    /// Asks for the receiver's time.
+    Question {
+        /// The sender's uptime, which the answer repeats.
+        asked_at_ms: u64,
+    },
+    /// The answer to a question.
+    Answer {
+        /// As in the question.
+        asked_at_ms: u64,
+        /// The present log time, by the sender's clocks.
+        time: LogTime,
+        /// The term in which the sender has last set that time.
+        term: Term,
+        /// Whether the sender leads in that term, and is sure of the time.
+        is_leading: bool,
+    },
 }
 
 impl Handshake {

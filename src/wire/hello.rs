@@ -337,8 +337,8 @@ mod tests {
                 .is_err_and(|why| why.contains("protocol 5 at most") && why.contains("needs protocol 6"))
         );
         assert!(
-            check(7, 9)
-                .is_err_and(|why| why.contains("needs protocol 7") && why.contains("protocol 6 at most"))
+            check(8, 9)
+                .is_err_and(|why| why.contains("needs protocol 8") && why.contains("protocol 7 at most"))
         );
     }
 }

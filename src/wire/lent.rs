@@ -13,8 +13,7 @@
 //! so it includes a [`LentClock`] from which the present log time follows. For example, a loan begins at log time 5,000
 //! ms, and has a key that expires at 8,000 ms. A read 200 ms into the loan reports a TTL of 2,800 ms.
 //!
-//! A *private map* is a single node without a network. If its process is paused, keys may expire before the node can
-//! remove them, so its loans also have a deadline.
+//! Keys may expire before the leader can remove them, for example if its process is paused. So its loans have a deadline.
 
 use std::time::Duration;
 
@@ -46,22 +45,20 @@ pub struct LentMap {
 pub struct LentClock {
     /// The log time at the start of the loan.
     pub log_time: LogTime,
-    /// The longest time by which the clock advances during the loan. The leader renews the loan within this time unless
-    /// its process is paused, and a cluster's log time stands still during such a pause too.
+    /// The time within which the leader renews the loan, unless its process is paused.
     pub runs_for: Duration,
     /// The system uptime after which the loan serves no read, because keys may have expired that the node has not
-    /// removed. Only a private map has a deadline.
+    /// removed. `None` in the clone that a reader thread gets for one job.
     pub deadline: Option<Duration>,
 }
 
 impl LentClock {
     /// Returns the log time when the loan has lasted for `age`.
     ///
-    /// Returns `None` if a private map has not renewed the loan in time. The read must then go to the replica, which
-    /// alone knows how much of that delay counts as log time.
+    /// Returns `None` if the leader has not renewed the loan in time. The read must then go to the replica, which alone
+    /// knows how much of that delay counts as log time.
     fn log_time_after(self, age: Duration) -> Option<LogTime> {
-        let is_private_map = self.deadline.is_some();
-        if is_private_map && age > self.runs_for {
+        if self.deadline.is_some() && age > self.runs_for {
             return None;
         }
 
@@ -71,7 +68,7 @@ impl LentClock {
 }
 
 impl LentMap {
-    /// Returns whether the loan has ended by itself, at its deadline or with its allowance of reads. Only a private map
+    /// Returns whether the loan has ended by itself, at its deadline or with its allowance of reads. Only a map
     /// with TTLs has a deadline, so no other read pays for calling `uptime`.
     #[inline]
     pub fn is_overdue(&self, uptime: impl FnOnce() -> Duration) -> bool {
@@ -101,7 +98,7 @@ impl LentMap {
         Ok(match query {
             Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
             Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.serve_scan(scan)? }),
-            Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
+            Query::Len => Some(ResponseBody::Len { index, pairs: map.visible_len()? as u64 }),
             Query::Select(select) => {
                 // Only a query for TTLs needs the present time.
                 let wants_ttls = matches!(select.wanted, SelectTarget::Ttls(_));

@@ -94,8 +94,6 @@ impl GuestHello {
 /// The message with which a host accepts a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostWelcome {
-    /// Whether the host's TTLs run by the wall clock.
-    pub wall_clock_ttls: bool,
     /// The restore epoch: how many times the map was restored from a backup.
     pub era: u32,
     /// The map's cluster id, if it has one.
@@ -115,8 +113,9 @@ pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
     let mut body = [ANSWER_MAGIC, &SHARING_PROTOCOL.to_le_bytes()].concat();
 
     match answer {
-        Ok(HostWelcome { wall_clock_ttls, era, cluster_id, directory, board_layout }) => {
-            body.extend([WELCOME_TAG, u8::from(*wall_clock_ttls)]);
+        Ok(HostWelcome { era, cluster_id, directory, board_layout }) => {
+            // The second byte says that TTLs follow the clock, which a host of 0.8.0 may deny.
+            body.extend([WELCOME_TAG, 1]);
             body.extend(era.to_le_bytes());
             body.push(cluster_id.is_some().into());
             body.extend(cluster_id.map_or([0; 16], ClusterUuid::to_bytes));
@@ -150,7 +149,7 @@ pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
 
 /// Decodes the fields that follow a welcome's tag. Returns `None` if they are truncated.
 fn decode_welcome(fields: &[u8]) -> Option<HostWelcome> {
-    let (wall_clock_ttls, rest) = fields.split_first()?;
+    let (_follows_clock, rest) = fields.split_first()?;
     let (era, rest) = rest.split_first_chunk::<4>()?;
     let (has_id, rest) = rest.split_first()?;
     let (id, rest) = rest.split_first_chunk::<16>()?;
@@ -162,7 +161,6 @@ fn decode_welcome(fields: &[u8]) -> Option<HostWelcome> {
     };
 
     Some(HostWelcome {
-        wall_clock_ttls: *wall_clock_ttls != 0,
         era: u32::from_le_bytes(*era),
         cluster_id: (*has_id != 0).then_some(ClusterUuid::from_bytes(*id)),
         directory,
@@ -234,8 +232,7 @@ mod tests {
     #[test]
     fn the_answers_have_their_golden_bytes() {
         let cluster_id = Some(ClusterUuid::from_bytes(*b"0123456789abcdef"));
-        let welcome =
-            HostWelcome { wall_clock_ttls: true, era: 2, cluster_id, directory: None, board_layout: None };
+        let welcome = HostWelcome { era: 2, cluster_id, directory: None, board_layout: None };
         let cases: [(HostAnswer, &[u8]); 4] = [
             (
                 Ok(HostWelcome { directory: Some([7, 9]), board_layout: Some(1), ..welcome }),

@@ -91,7 +91,7 @@ fn a_wrong_path_and_an_unshared_program_are_named_and_nothing_is_created() {
 #[test]
 fn a_call_without_the_program_keeps_its_ttls_on_the_wall_clock() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls()).unwrap();
+    let open = || Map::open_with(dir.path(), OpenOptions::new()).unwrap();
     open().put_for("token", "", Duration::from_secs(2)).unwrap();
     call(dir.path(), &["put", "other", ""]).expect_code(0);
     support::pause_blocking(Duration::from_secs(2));
@@ -178,7 +178,7 @@ fn an_export_has_the_ttls_of_now_and_needs_no_room_for_a_copy() {
     const TTL: Duration = Duration::from_secs(3_600);
     const IDLE_TIME: Duration = Duration::from_millis(1_500);
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path(), OpenOptions::new().shared().wall_clock_ttls()).unwrap();
+    let map = Map::open_with(dir.path(), OpenOptions::new().shared()).unwrap();
     map.put_for("key", "value", TTL).unwrap();
     support::pause_blocking(IDLE_TIME);
 

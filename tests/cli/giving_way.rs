@@ -175,7 +175,7 @@ fn an_import_that_awaits_its_input_gives_way_to_a_program_and_goes_on() {
         });
 
         // The program's own options count, and not those with which the command has run the map.
-        let options = OpenOptions::new().wall_clock_ttls().lock_timeout(DEADLINE);
+        let options = OpenOptions::new().lock_timeout(DEADLINE);
         let options = if is_shared { options.shared() } else { options };
         let program = Map::open_with(dir.path(), options.clone()).unwrap();
         assert_eq!(lock_holder(dir.path()), Some(std::process::id()));

@@ -29,4 +29,5 @@ mod old_copies;
 mod single_node;
 mod small_disk;
 mod sources;
+mod ttls;
 mod tutorial;

@@ -182,6 +182,28 @@ fn an_expired_key_leaves_the_board_and_a_stopped_host_soon_gives_no_hit() {
 }
 
 #[test]
+fn no_process_finds_a_key_a_second_after_its_ttl_however_many_expire_before_it() {
+    let host = Host::start(open);
+    let guest = host.join(shared().guest());
+    let ttl = Duration::from_secs(2);
+    guest.put("token", "ada").unwrap();
+    assert!(hit(&guest, "token").is_some());
+
+    // Removing these takes seconds, and the token's turn comes last.
+    let keys = |batch: u32| (0..1_000).map(move |key| format!("{batch}/{key}"));
+    for batch in 0..80 {
+        let puts = keys(batch).fold(Transaction::new(), |puts, key| puts.put_for(key, "", ttl));
+        let _done = guest.commit(puts).unwrap();
+    }
+    let _done = guest.commit(Transaction::new().touch("token", ttl)).unwrap();
+    guest.get("token").unwrap();
+
+    pause_blocking(ttl + Duration::from_secs(1));
+    assert_eq!(guest.get("token").unwrap(), None);
+    assert_eq!(guest.len().unwrap(), 0);
+}
+
+#[test]
 fn a_guest_misses_no_write_of_the_next_host() {
     let mut host = Host::start(open);
     let [heir, guest] = [shared(), shared().guest()].map(|options| host.join(options));

@@ -24,7 +24,7 @@ fn two_opens_in_one_boot_store_the_same_boot_id() {
 
     let dir = tempfile::tempdir().unwrap();
     let stored_id = || {
-        Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls()).unwrap().close().unwrap();
+        Map::open_with(dir.path(), OpenOptions::new()).unwrap().close().unwrap();
         std::fs::read(dir.path().join("CLOCK")).unwrap()[BOOT_ID].to_vec()
     };
     let first = stored_id();
@@ -93,9 +93,4 @@ fn a_stopped_private_map_returns_no_expired_key_when_it_continues() {
 #[test]
 fn a_stopped_host_returns_no_expired_key_when_it_continues() {
     check_first_reads_after_a_stop(shared(), true);
-}
-
-#[test]
-fn a_stopped_host_with_wall_clock_ttls_returns_no_expired_key_when_it_continues() {
-    check_first_reads_after_a_stop(shared().wall_clock_ttls(), true);
 }

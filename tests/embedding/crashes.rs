@@ -185,8 +185,6 @@ async fn a_crash_at_any_disk_call_of_a_reopen_after_a_crash_is_recovered() {
 
 /// Its log is so short that each run writes a snapshot while it holds the lock.
 #[tokio::test]
-async fn a_crash_at_any_disk_call_of_a_reopen_with_snapshots_and_wall_clock_ttls_is_recovered() {
-    CrashExplorer::new(OpenOptions::new().max_raft_state(2_000).wall_clock_ttls())
-        .explore_second_run(false)
-        .await;
+async fn a_crash_at_any_disk_call_of_a_reopen_with_snapshots_is_recovered() {
+    CrashExplorer::new(OpenOptions::new().max_raft_state(2_000)).explore_second_run(false).await;
 }

@@ -232,7 +232,7 @@ fn a_text_file_under_the_name_of_a_state_file_is_not_replaced() {
         create_other_map(dir.path());
         create_files(dir.path(), &[name]);
         let before = read_directory_tree(dir.path());
-        let refused = Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls()).err();
+        let refused = Map::open_with(dir.path(), OpenOptions::new()).err();
         assert!(matches!(refused, Some(StartError::ForeignFile { .. })), "{name}: {refused:?}");
         assert!(read_directory_tree(dir.path()) == before, "{name}");
     }

@@ -79,7 +79,7 @@ fn a_closed_map_and_its_linked_copy_do_not_see_each_others_later_writes() {
     let home = tempfile::tempdir().unwrap();
     let [original, copy] = original_and_copy(home.path());
     let add_and_close = |dir: &Path, amount| {
-        let map = Map::open_with(dir, OpenOptions::new().wall_clock_ttls()).unwrap();
+        let map = Map::open_with(dir, OpenOptions::new()).unwrap();
         let sum = map.add("sum", amount).unwrap();
         map.close().unwrap();
         sum

@@ -46,7 +46,7 @@ async fn a_read_only_map_serves_every_read_and_changes_no_file() {
     set_modes(0o400, 0o500);
     let before = read_directory_tree(dir.path());
 
-    let map = Node::open_with(dir.path(), read_only_options().wall_clock_ttls()).await.unwrap();
+    let map = Node::open_with(dir.path(), read_only_options()).await.unwrap();
     assert_eq!((map.len().await.unwrap(), map.get("key/3").await.unwrap().unwrap().value[0]), (5, 39));
     assert_eq!(map.get_many(["lease", "none"]).await.unwrap().1.iter().flatten().count(), 1);
     assert!(map.snapshot().await.unwrap().get("key/0").await.unwrap().is_some());

@@ -120,7 +120,7 @@ async fn a_private_reopen_drops_the_session_of_a_remote_client_and_keeps_its_loc
 #[tokio::test]
 async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
     let open = async |disk: &ModelFs| -> Member {
-        let options = OpenOptions::new().max_raft_state(64 << 10).wall_clock_ttls();
+        let options = OpenOptions::new().max_raft_state(64 << 10);
         support::within_deadline(Node::open_on(disk.clone(), "/map".into(), options)).await.unwrap().into()
     };
     let disk = ModelFs::new(1);
@@ -156,14 +156,13 @@ fn let_hours_pass(dir: &Path, hours: i64) {
 }
 
 #[tokio::test]
-async fn wall_clock_ttls_keep_running_while_the_map_is_closed() {
+async fn ttls_keep_running_while_the_map_is_closed() {
     let home = tempfile::tempdir().unwrap();
-    let (dir, on, off) = (home.path(), OpenOptions::new().wall_clock_ttls(), OpenOptions::new());
-    let first = open(dir, off.clone()).await;
+    let (dir, on) = (home.path(), OpenOptions::new());
+    let first = open(dir, on.clone()).await;
     first.put_for("short", "", 2 * HOUR).await.unwrap();
     first.put_for("long", "", DAY).await.unwrap();
     first.node.shutdown().await.unwrap();
-    assert!(!dir.join("CLOCK").exists());
     // Each run is killed. The hours left of both keys are rounded up.
     let check = async |options: &OpenOptions, hours: [Option<u64>; 2], case: &str| {
         let map = open(dir, options.clone()).await;
@@ -172,7 +171,7 @@ async fn wall_clock_ttls_keep_running_while_the_map_is_closed() {
         assert_eq!(Vec::from_iter(left), hours, "{case}");
         map.node.crash();
     };
-    check(&on, [Some(2), Some(24)], "switched on").await;
+    check(&on, [Some(2), Some(24)], "at once").await;
     let_hours_pass(dir, 1);
     check(&on, [Some(1), Some(23)], "an hour later").await;
     check(&on, [Some(1), Some(23)], "the hour counts once").await;
@@ -181,9 +180,6 @@ async fn wall_clock_ttls_keep_running_while_the_map_is_closed() {
     check(&on, [None, Some(21)], "expired while it was closed").await;
     let_hours_pass(dir, -100);
     check(&on, [None, Some(21)], "the clock was set back").await;
-    let_hours_pass(dir, 5);
-    check(&off, [None, Some(21)], "switched off").await;
-    check(&on, [None, Some(21)], "switched on again").await;
     for damaged in [&b""[..], &[7; 84], &[7; 1_000]] {
         std::fs::write(dir.join("CLOCK"), damaged).unwrap();
         check(&on, [None, Some(21)], "a damaged record").await;

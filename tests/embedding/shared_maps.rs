@@ -238,15 +238,6 @@ fn an_unshared_map_has_no_socket_and_keeps_a_shared_open_out() {
 }
 
 #[test]
-fn a_process_that_may_host_needs_the_hosts_kind_of_clock() {
-    let dir = tempfile::tempdir().unwrap();
-    let _host = open(dir.path());
-    let refused = Map::open_with(dir.path(), shared().wall_clock_ttls()).unwrap_err();
-    assert!(refused.to_string().contains("without `OpenOptions::wall_clock_ttls`"), "{refused}");
-    Map::open_with(dir.path(), shared().guest().wall_clock_ttls()).unwrap();
-}
-
-#[test]
 fn a_takeover_stays_in_a_directory_with_a_long_path_that_was_renamed_and_replaced() {
     let home = tempfile::tempdir().unwrap();
     let parent = home.path().join("a".repeat(150)).join("b".repeat(150));

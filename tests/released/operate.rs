@@ -17,8 +17,8 @@ use super::fixtures::contents::{Contents, Value, escape_bytes};
 /// Log time that a test may use up, in milliseconds.
 pub(crate) const TTL_SLACK_MS: u64 = 600_000;
 /// The cluster version at which this build runs.
-pub(crate) const NEWEST_VERSION: u64 = 6;
-const VERSION_COUNTER: &str = "raft_cluster_version";
+pub(crate) const NEWEST_VERSION: u64 = 7;
+pub(crate) const VERSION_COUNTER: &str = "raft_cluster_version";
 
 /// Starts all nodes with `program` on empty directories, and founds their cluster.
 pub(crate) fn found(cluster: &mut Cluster, program: &Program, more: &[&str]) {

@@ -56,6 +56,17 @@ impl RunningWorker {
         Self::start(build, &[role, dir.to_str().unwrap()])
     }
 
+    /// Lets the worker that `start` gives take the map over from the release, so that the map stays open to the release.
+    pub(crate) fn after_release(dir: &Path, start: impl FnOnce() -> Self) -> Self {
+        let mut first = Self::open(Build::Released, "shared", dir);
+        let heir = start();
+        assert_eq!(first.ask("close"), "closed");
+        support::eventually_blocking("the takeover", || {
+            raftmap::storage::os::lock_holder(dir) == Some(heir.pid())
+        });
+        heir
+    }
+
     /// Starts a worker with the arguments of its program, and waits until it has opened what they name.
     #[track_caller]
     pub(crate) fn start(build: Build, args: &[&str]) -> Self {

@@ -57,6 +57,7 @@ const FILES_WITH_WALL_CLOCK: &[&str] = &[
     "src/cli/commands/import/batches.rs",
     "src/cli/commands/import/formats/round_trips.rs",
     "src/lines/pairs.rs",
+    "src/mapreduce/input.rs",
     "src/redis/handlers/expiry.rs",
     "src/server/io/private_files.rs",
     "storage/src/os/birth.rs",

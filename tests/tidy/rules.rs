@@ -149,6 +149,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::raft::membership::configuration",
             "crate::raft::Version",
             "crate::progress",
+            "crate::replica::wall_clock",
             "crate::source",
             "crate::wire",
             "raftmap_net",

@@ -270,7 +270,7 @@ impl LentMapReader {
         if shelf.may_be_superseded() || bound.is_some_and(|bound| bound != changes) {
             return None;
         }
-        // A private map with TTLs gives its loan a deadline, after which keys may have expired. The node sets that
+        // A leader with TTLs gives its loan a deadline, after which keys may have expired. The node sets that
         // deadline, so it is in system uptime and not on the client's clock.
         if loan.lent.is_overdue(time_since_boot) {
             return None;

@@ -30,6 +30,15 @@ impl RequestLog {
 /// An in-process node that responds at once, so that no request is sent twice. It refuses to show a wait queue.
 struct LockNode(ConnectionEventForwarder, Arc<RequestLog>);
 
+fn without_lease_mark(transaction: &Transaction) -> (&[Condition], &[crate::kv::TransactionWriteStep]) {
+    let (conditions, steps) = transaction.parts();
+    (
+        &conditions
+            [..conditions.len() - usize::from(conditions.last().and_then(Condition::lease_kind).is_some())],
+        steps,
+    )
+}
+
 impl LocalServer for LockNode {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {
         if self.1.is_stopped.load(Ordering::Relaxed) {
@@ -41,7 +50,7 @@ impl LocalServer for LockNode {
         let done = transacted(Transacted::Done { version: id, number: 0 });
         let (name, answer) = match body {
             RequestBody::Open => ("open", ResponseBody::Opened { session: SessionId(7) }),
-            RequestBody::Transact(transact) => match transact.transaction.parts() {
+            RequestBody::Transact(transact) => match without_lease_mark(&transact.transaction) {
                 ([], []) => ("empty", done),
                 ([], _) => ("store", done),
                 ([Condition::Count { .. }], _) if self.1.is_taken.load(Ordering::Relaxed) => {

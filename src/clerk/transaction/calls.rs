@@ -21,9 +21,9 @@ use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
-    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
-    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned,
-    pushed_key,
+    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, LeaseKind, Limits, PrefixableKeys,
+    SELECT_RESPONSE_BYTES_MAX, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction,
+    TransactionLimitError, Versioned, pushed_key,
 };
 use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 
@@ -110,10 +110,17 @@ impl Clerk {
             .await
     }
 
-    /// Marks a transaction that sets the TTLs of a lease or a registration, if the map is private (a single node
-    /// without a network). When such a map is next opened, it removes the marked keys, whose holders are gone.
+    /// Marks a transaction that sets the TTLs of a lease or a registration. A private map removes the marked keys when it
+    /// is next opened, because their holders are gone. A cluster postpones their ends over an outage.
     pub(in crate::clerk) fn mark_as_lease(&self, transaction: Transaction) -> Transaction {
-        if self.is_private() { transaction.with_lease_mark() } else { transaction }
+        if self.is_private() {
+            transaction.with_lease_mark(LeaseKind::Private)
+        } else if self.has_seen_internal_space() {
+            // Before that version, a member may refuse the mark of a restricted client.
+            transaction.with_lease_mark(LeaseKind::Remote)
+        } else {
+            transaction
+        }
     }
 
     /// Checks `transaction` and commits it under this handle's prefix. `begin` enters it into the client's state

@@ -165,9 +165,8 @@ async fn open_beside_program(
 /// Makes one attempt to open the map in `dir` in the way that `map_use` needs.
 async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<OpenedNode, StartError> {
     // - `lock_timeout`: the caller retries, so only the shared open for writing waits for the directory's lock.
-    // - `keep_clock`: TTLs run by the same clock as in the program, whose options the command does not know.
     // - `for_command`: if this process becomes the host, it gives way to any program.
-    let options = OpenOptions::new().lock_timeout(Duration::ZERO).keep_clock().for_command(timeout);
+    let options = OpenOptions::new().lock_timeout(Duration::ZERO).for_command(timeout);
     let open_shared =
         async |options| Ok(OpenedNode { node: Node::open_with(dir, options).await?, is_shared: true });
     let open_unshared =

@@ -107,11 +107,7 @@ enum ExportSource {
     /// A running map, which is scanned page by page through the library's client.
     Cluster(Clerk),
     /// A backup file, or the temporary copy of a private map.
-    Backup {
-        file: Box<VerifiedBackup>,
-        /// The time to subtract from each TTL in the file, because it has already passed.
-        elapsed: Duration,
-    },
+    Backup(Box<VerifiedBackup>),
     /// The data directory of a stopped node. `Found` is the map that the library has recovered from the directory.
     Directory(Box<Found>),
     /// A data directory that is read with `--skip-damaged`. `Remains` yields the certain pairs, and names the keys that
@@ -196,7 +192,7 @@ impl ExportSource {
             OsFs.path_kind(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory()));
         if !is_directory {
             return VerifiedBackup::open(&path, progress)
-                .map(|file| Self::Backup { file: file.into(), elapsed: Duration::ZERO })
+                .map(|file| Self::Backup(file.into()))
                 .map_err(backup::to_failure);
         }
 
@@ -235,10 +231,7 @@ impl ExportSource {
         let copy = clerk.backup_unnamed(&dir, latest_progress.progress_callback());
         match progress::show_progress_during(copy, async || latest_progress.to_text("copying the map")).await
         {
-            Ok(copy) => {
-                let elapsed = time_since_last_entry(&copy, &clerk).await?;
-                Ok(Self::Backup { file: copy.into(), elapsed })
-            }
+            Ok(copy) => Ok(Self::Backup(copy.into())),
             // A map that does not answer would not answer a scan either.
             Err(BackupError::Cluster(silence @ raftmap::Error::NoAnswer { .. })) => Err(silence.into()),
             Err(error) => {
@@ -256,7 +249,7 @@ impl ExportSource {
     /// Returns a description of a data directory's damage outside its tables, if there is any.
     fn damage_outside_tables(&self) -> Option<&str> {
         match self {
-            Self::Cluster(_) | Self::Backup { .. } => None,
+            Self::Cluster(_) | Self::Backup(_) => None,
             Self::Directory(found) => found.sources().iter().find_map(|source| source.damage.as_deref()),
             Self::DamagedDirectory(remains) => remains.other_damage(),
         }
@@ -267,7 +260,7 @@ impl ExportSource {
     async fn read_log_index(&self) -> raftmap::Result<u64> {
         match self {
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
-            Self::Backup { file, .. } => Ok(file.summary().index),
+            Self::Backup(file) => Ok(file.summary().index),
             Self::Directory(found) => Ok(found.index()),
             Self::DamagedDirectory(remains) => Ok(remains.index()),
         }
@@ -285,13 +278,14 @@ impl ExportSource {
         // In each `??`, the first `?` returns an error of the source, and the second an error of `take`.
         match self {
             Self::Cluster(clerk) => export_by_scan(clerk, prefix, take).await?,
-            Self::Backup { file, elapsed } => {
-                let read = file.for_each(|pair, ttl| {
+            Self::Backup(file) => {
+                let now_ms =
+                    read_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+                let read = file.for_each(now_ms, |pair, ttl| {
                     if !pair.key.starts_with(prefix) || is_internal(pair.key) != is_internal(prefix) {
                         return take(ExportItem::Skipped);
                     }
-                    let left = ttl.map(|ttl| ttl.saturating_sub(*elapsed));
-                    take(ExportItem::of_pair(pair.key, pair.value, pair.version, left, read_at))
+                    take(ExportItem::of_pair(pair.key, pair.value, pair.version, ttl, read_at))
                 });
                 read.map_err(backup::to_failure)??
             }
@@ -326,34 +320,6 @@ async fn export_by_scan(
         rest = scan.next(&page);
     }
     Ok(())
-}
-
-/// Returns the time by which the TTLs in `copy`, a fresh backup of the map behind `clerk`, are too long.
-///
-/// The TTLs in a backup count from the map's last log entry, which is old if the map is idle. For example, a key that
-/// was put with a TTL of 60 s by the last entry, 45 s ago, has 60 s in the backup and 15 s in the map. The result is
-/// then 45 s.
-///
-/// Returns zero if the map has changed since the copy.
-async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<Duration, CliFailure> {
-    if !copy.has_ttls() {
-        return Ok(Duration::ZERO);
-    }
-
-    // Find the first key with a TTL. The closure stops the iteration by returning the key and its TTL as an error, so
-    // an inner `Ok` means that no key has a TTL.
-    let first_with_ttl = copy.for_each(|pair, ttl| ttl.map_or(Ok(()), |ttl| Err((pair.key.to_vec(), ttl))));
-    let Err((key, ttl_in_copy)) = first_with_ttl.map_err(backup::to_failure)? else {
-        return Ok(Duration::ZERO);
-    };
-
-    // The key's TTL in the live map shows how far the clock has run on, unless a later entry may have changed that TTL.
-    let left = clerk.get_with_ttl([key]).await?.pop().flatten().and_then(|found| found.left);
-    let is_unchanged = clerk.read_index().await? == copy.summary().index;
-    match left {
-        Some(left) if is_unchanged => Ok(ttl_in_copy.saturating_sub(left)),
-        _ => Ok(Duration::ZERO),
-    }
 }
 
 /// Returns the JSON lines for the pairs of `page`. A scan returns no TTLs, so this reads the keys a second time, and

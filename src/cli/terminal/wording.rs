@@ -66,7 +66,6 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
 const OPTION_NAMES_IN_PYTHON: &[(&str, &str)] = &[
     ("`OpenOptions::shared`", "`raftmap.open`"),
     ("`NodeOptions::shared`", "`raftmap.start`"),
-    ("`OpenOptions::wall_clock_ttls`", "TTLs by the wall clock"),
     (", or use `OpenOptions::guest`", ""),
 ];
 

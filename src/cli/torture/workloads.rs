@@ -13,7 +13,7 @@
 //! | a *hot key* that several transactions increment at once | no two transactions reach the same value |
 //! | a semaphore with two permits and three contenders | no third permit is granted |
 //! | a *registration*, a key that its client keeps alive | the key returns after it is deleted |
-//! | a key with a TTL | the key expires, but not early |
+//! | a key with a TTL | the key expires, neither early nor a second late |
 //!
 //! The first three workloads record what they see in [`WorkloadObservations`], which are checked after the cycle. The
 //! others check their own results at once. A failed call is normal under faults, and is usually followed by another
@@ -47,6 +47,10 @@ use crate::cli::random::random_stream;
 const BANK_ACCOUNT_KEYS: [&str; BANK_ACCOUNT_COUNT] = ["account/0", "account/1", "account/2", "account/3"];
 /// The usual pause between two steps of a workload. The other pauses are multiples of this one.
 const WORKLOAD_STEP_PAUSE: Duration = Duration::from_millis(25);
+/// How long after its TTL a read may find a key.
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How early a key may expire, because the members' clocks count whole milliseconds.
+const CLOCK_ROUNDING: Duration = Duration::from_millis(10);
 /// The deadline of a call, and the TTL of a lease or a key.
 const WORKLOAD_DEADLINE_AND_TTL: Duration = Duration::from_secs(1);
 
@@ -339,7 +343,7 @@ impl CoordinationWorkloads {
         Ok(())
     }
 
-    /// Repeatedly stores a key with a TTL and waits until it is gone. Fails if the key expires early.
+    /// Repeatedly stores a key with a TTL and waits until it is gone. Fails if the key expires early or late.
     async fn check_key_expiry(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             let called = Instant::now();
@@ -349,12 +353,21 @@ impl CoordinationWorkloads {
                 continue;
             }
 
-            while !matches!(clerk.get("brief").await, Ok(None)) {
-                sleep(WORKLOAD_STEP_PAUSE * 2).await;
+            let stored = Instant::now();
+            loop {
+                let age = stored.elapsed();
+                match clerk.get("brief").await {
+                    Ok(None) => break,
+                    Ok(Some(_)) if age > WORKLOAD_DEADLINE_AND_TTL + EXPIRY_DELAY_MAX => {
+                        return Err(format!(
+                            "a key with a TTL of {WORKLOAD_DEADLINE_AND_TTL:?} was read after {age:?}"
+                        ));
+                    }
+                    Ok(Some(_)) | Err(_) => sleep(WORKLOAD_STEP_PAUSE * 2).await,
+                }
             }
 
-            // The cluster's clock counts whole milliseconds, so a key may expire up to 1 ms early.
-            if called.elapsed() + Duration::from_millis(1) < WORKLOAD_DEADLINE_AND_TTL {
+            if called.elapsed() + CLOCK_ROUNDING < WORKLOAD_DEADLINE_AND_TTL {
                 return Err(format!(
                     "a key with a TTL of {WORKLOAD_DEADLINE_AND_TTL:?} expired after {:?}",
                     called.elapsed()

@@ -137,11 +137,6 @@ impl HostConnection {
         Ok(Self { link: Arc::new(link) })
     }
 
-    /// Returns the host's answer to the hello.
-    pub(super) fn welcome(&self) -> HostWelcome {
-        self.link.welcome
-    }
-
     /// Returns the sending half of the connection, for the guest's client.
     pub(super) fn link(&self) -> Arc<dyn LocalServer> {
         self.link.clone()

@@ -67,6 +67,9 @@ const UNREAD_BYTES_MAX: usize = 4 << 20;
 /// then sent together.
 const ANSWER_BYTES_PER_SEND: usize = 64 << 10;
 
+/// How long the processes that had the map open get to connect to a new host, before it judges their releases.
+const OLD_GUESTS_WAIT: Duration = Duration::from_secs(30);
+
 /// A client id that no connection has, so the replica's responses to it are dropped.
 const NOBODY: ClientId = ClientId(u64::MAX);
 
@@ -78,8 +81,6 @@ pub(super) struct Host {
     lock: Weak<HostLock>,
     /// The state of the host's node, with the replica's inbox.
     node: Arc<SharedNodeState>,
-    /// Whether the host's TTLs follow the wall clock. A guest that may take over must have the same option.
-    wall_clock_ttls: bool,
     /// One permit for each guest that may write.
     writer_places: Semaphore,
     /// One permit for each guest that may only read.
@@ -89,16 +90,13 @@ pub(super) struct Host {
     connections_max: usize,
     /// The guests' backups and counts that are under way.
     long_reads: Arc<LongReads>,
+    /// Each guest of an earlier release holds a clone.
+    old_guests: Arc<()>,
 }
 
 impl Host {
     /// Creates the state of a host, and derives the number of places for guests from the limit on open files.
-    pub(super) fn new(
-        dir: SharedDir,
-        lock: &Arc<HostLock>,
-        node: Arc<SharedNodeState>,
-        wall_clock_ttls: bool,
-    ) -> Arc<Self> {
+    pub(super) fn new(dir: SharedDir, lock: &Arc<HostLock>, node: Arc<SharedNodeState>) -> Arc<Self> {
         // Connections take at most half of the file descriptors, and the other half stays with the log and the
         // application. Writers get three eighths. Readers get one sixteenth, and so do connections without a hello.
         // With a limit of 1,024, that makes 384 writers, 64 readers, and 512 connections in all.
@@ -110,11 +108,11 @@ impl Host {
             dir,
             lock: Arc::downgrade(lock),
             node,
-            wall_clock_ttls,
             writer_places: Semaphore::new(writers),
             reader_places: Semaphore::new(readers),
             connections_max: writers + 2 * readers,
             long_reads: Arc::default(),
+            old_guests: Arc::default(),
         })
     }
 
@@ -139,6 +137,22 @@ impl Host {
         }
     }
 
+    /// Lets the map rise to the newest cluster version once no process of an earlier release is a guest. Never returns.
+    pub(super) async fn allow_newest_version(&self) {
+        while self.cluster_version() < Version::NEWEST {
+            tokio::time::sleep(OLD_GUESTS_WAIT).await;
+            if Arc::strong_count(&self.old_guests) == 1 {
+                let _stopping = self.node.inbox.push(InboxLane::Internal, ReplicaInput::AllowNewestVersion);
+                break;
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn cluster_version(&self) -> Version {
+        self.node.admission().map_or(Version::NEWEST, |admission| admission.cluster_version())
+    }
+
     /// Gives the guests' backups and counts a moment to finish before this host closes. See [`long_reads`].
     pub(super) async fn wait_for_long_reads(&self) {
         self.long_reads.wait_for_end().await;
@@ -155,6 +169,7 @@ impl Host {
             Err(why) => return stream.send(&encode_answer(&Err(why))),
         };
 
+        let _holds_version_back = (hello.max_version < Version::NEWEST).then(|| self.old_guests.clone());
         if self.welcome(&stream, hello, access).is_err() {
             return;
         }
@@ -175,7 +190,6 @@ impl Host {
         // The era counts how often the map was restored from a backup. The directory's inode lets the guest check that
         // it has reached the right map.
         let welcome = HostWelcome {
-            wall_clock_ttls: self.wall_clock_ttls,
             era: self.node.restore_epoch().unwrap_or(0),
             cluster_id: self.node.cluster_id(),
             directory: self.dir.device_and_inode(),
@@ -214,7 +228,7 @@ impl Host {
             self.dir.check_proof(proof.as_fd()).ok_or("the two processes see different files `NODE`")?;
 
         // A guest that may take over must understand everything that this host may write.
-        if hello.may_host && hello.max_version < Version::NEWEST {
+        if hello.may_host && hello.max_version < self.cluster_version() {
             return Err(
                 "this process is too old to take over: upgrade it, or use `OpenOptions::guest`".into()
             );

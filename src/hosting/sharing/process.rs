@@ -417,8 +417,7 @@ impl SharingProcess {
         // Connect to the stand-in as its guest, so that giving way looks like any other takeover to the client.
         let (socket, host_end) = stand_in::socket_pair()
             .map_err(|source| StartError::Io { path: self.path.to_path_buf(), source })?;
-        let host =
-            Host::new(self.dir.clone(), &seat.lock, node.link.shared.clone(), self.options.wall_clock_ttls);
+        let host = Host::new(self.dir.clone(), &seat.lock, node.link.shared.clone());
         let gate = RequestGate::new(self.clerk.clone());
         let serve = stand_in::serve(*node, seat, doorkeeper, gate.clone(), host.serve(host_end));
 
@@ -584,9 +583,8 @@ impl SharingProcess {
         presence: Option<Presence>,
         gate: Option<RequestGate>,
     ) -> Result<(), StartError> {
-        // The first connection settles whether the options are compatible, and whether this process may write.
+        // The first connection settles whether this process may write.
         if !self.succession.has_joined() {
-            self.check_options(&connection)?;
             if presence.is_none() {
                 self.clerk.refuse_writes();
             }
@@ -618,34 +616,11 @@ impl SharingProcess {
         Ok(())
     }
 
-    /// Checks that this process agrees with the host on `wall_clock_ttls`. If it did not, keys would expire at
-    /// different times after it took over. A process that cannot take over may disagree.
-    fn check_options(&self, connection: &HostConnection) -> Result<(), StartError> {
-        let host_uses_wall_clock = connection.welcome().wall_clock_ttls;
-        if self.options.wall_clock_ttls == host_uses_wall_clock {
-            return Ok(());
-        }
-
-        let can_take_over = self.options.role() == Role::Heir && self.files_allow_hosting();
-        if !can_take_over {
-            return Ok(());
-        }
-
-        let with = if host_uses_wall_clock { "with" } else { "without" };
-        Err(StartError::NotShared {
-            dir: self.path.to_path_buf(),
-            why: format!(
-                "its host runs {with} `OpenOptions::wall_clock_ttls`: do the same, or use `OpenOptions::guest`"
-            ),
-        })
-    }
-
     /// Serves this process and its guests until the map is closed or the node stops. If the node stopped by itself,
     /// returns the reason.
     async fn run_as_host(&mut self, Hosting { node, seat }: Hosting) -> Option<StopReason> {
         self.send_calls_to(&node);
-        let host =
-            Host::new(self.dir.clone(), &seat.lock, node.link.shared.clone(), self.options.wall_clock_ttls);
+        let host = Host::new(self.dir.clone(), &seat.lock, node.link.shared.clone());
         let mut guests = JoinSet::new();
 
         // Phase 1: open. Hosts that were killed may have left a directory that is much larger than the map. The open is
@@ -663,6 +638,7 @@ impl SharingProcess {
         // outlast this `select!`.
         let ending = tokio::select! {
             () = host.accept_guests(&seat.listener, &mut guests) => None,
+            () = host.allow_newest_version() => None,
             _ = node.stop_reason() => None,
             ending = open_and_wait => Some(ending),
         };

@@ -354,16 +354,19 @@ impl ReadSnapshots {
     fn open(&mut self, now: Duration, map: &mut StateMachine, token: u64) -> ReadSnapshotId {
         let id = ReadSnapshotId { index: map.applied_index(), token };
 
-        // No read of a read snapshot needs the TTLs, so they are left out.
-        let pairs = PairStore {
-            tree: map.pairs.first_tree().clone(),
-            layers: map.pairs.layers_to_read().cloned(),
-            internal_length: map.pairs.internal_length,
-            ..PairStore::default()
+        // A read snapshot needs the TTLs only to hide expired keys.
+        let pairs = match map.pairs.hidden {
+            Some(_) => map.pairs.clone(),
+            None => PairStore {
+                tree: map.pairs.first_tree().clone(),
+                layers: map.pairs.layers_to_read().cloned(),
+                internal_length: map.pairs.internal_length,
+                ..PairStore::default()
+            },
         };
 
         // From now on, the map counts the pages that its writes leave to this read snapshot.
-        map.pairs.first_tree_mut().retained.set_newest_snapshot_tree(Some(&pairs.tree));
+        map.pairs.first_tree_mut().retained.set_newest_snapshot_tree(Some(pairs.first_tree()));
 
         let expires_at = now.saturating_add(self.limits.lifetime);
         self.held.0.insert(id, HeldState { pairs: Arc::new(pairs), expires_at });
@@ -397,7 +400,7 @@ impl ReadSnapshots {
 
         // The map counts overwritten pages by comparing with the newest read snapshot, which may have been released
         // here or since the last call.
-        let newest = self.held.0.get_max().map(|(_, state)| &state.pairs.tree);
+        let newest = self.held.0.get_max().map(|(_, state)| state.pairs.first_tree());
         map.pairs.first_tree_mut().retained.set_newest_snapshot_tree(newest);
     }
 

@@ -57,7 +57,7 @@ impl Scan {
 
     /// Returns the inclusive start and the exclusive end of the part of the range that earlier pages have not covered.
     /// An end of `None` is unbounded.
-    pub(super) fn remaining_bounds(&self, direction: Direction) -> (Cow<'_, [u8]>, Option<Bytes>) {
+    pub(in crate::kv) fn remaining_bounds(&self, direction: Direction) -> (Cow<'_, [u8]>, Option<Bytes>) {
         match direction {
             Direction::Ascending => self.keys.bounds_after(self.after.as_deref()),
             // Going down, `after` is a second upper bound, and the lower of the two applies.
@@ -66,6 +66,11 @@ impl Scan {
                 self.keys.end_key().into_iter().chain(self.after.clone()).min(),
             ),
         }
+    }
+
+    /// Returns whether a page of this scan may have this many pairs and bytes.
+    pub(in crate::kv) fn page_fits(&self, pairs: usize, bytes: u64) -> bool {
+        pairs <= self.limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize && bytes <= SCAN_PAGE_BYTES_MAX
     }
 
     /// Returns the scan for the page after `page`, which this scan returned, or `None` if that was the last page.
@@ -265,6 +270,23 @@ impl PairStore {
         after: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], u64) -> bool,
     ) -> ReadResult<()> {
+        let mut failure = Ok(());
+        self.for_each_key_with_hidden(keys, after, |key, version| match self.is_hidden(key) {
+            Ok(is_hidden) => is_hidden || visit(key, version),
+            Err(error) => {
+                failure = Err(error);
+                false
+            }
+        })?;
+        failure
+    }
+
+    fn for_each_key_with_hidden(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], u64) -> bool,
+    ) -> ReadResult<()> {
         let parts = self.parts_around_internal(keys, Direction::Ascending);
         let mut wants_more = true;
         for part in parts.as_ref().map_or(std::slice::from_ref(keys), |parts| parts) {
@@ -305,7 +327,9 @@ impl PairStore {
 
     /// Returns the next page of `scan`, in ascending key order.
     pub(in crate::kv) fn scan(&self, scan: &Scan) -> ReadResult<Page> {
-        self.page_around_internal(scan, Direction::Ascending, Self::scan_stored)
+        self.visible_page(scan, |scan| {
+            self.page_around_internal(scan, Direction::Ascending, Self::scan_stored)
+        })
     }
 
     /// As [`Self::scan`], but does not jump over internal keys.
@@ -356,7 +380,9 @@ impl PairStore {
 
     /// Returns the next page of `scan` in descending key order, which holds keys below `scan.after`.
     pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
-        self.page_around_internal(scan, Direction::Descending, Self::scan_stored_back)
+        self.visible_page(scan, |scan| {
+            self.page_around_internal(scan, Direction::Descending, Self::scan_stored_back)
+        })
     }
 
     /// As [`Self::scan_back`], but does not jump over internal keys.

@@ -81,6 +81,26 @@ impl PageBudget {
 }
 
 impl Visit {
+    /// Like [`Self::run`], for a state that hides expired keys. That is rare, so the pairs are copied.
+    fn visit_visible_page<B>(
+        &mut self,
+        store: &PairStore,
+        mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> ReadResult<VisitEnd<B>> {
+        let page = match self.direction {
+            Direction::Ascending => store.scan(&self.scan)?,
+            Direction::Descending => store.scan_back(&self.scan)?,
+        };
+        for pair in &page.pairs {
+            self.scan.after = Some(pair.key.clone());
+            let value = if self.omits_values { &[][..] } else { &pair.value };
+            if let ControlFlow::Break(result) = visit(PairRef { value, ..pair.into() }) {
+                return Ok(VisitEnd::Broken(result));
+            }
+        }
+        Ok(if page.more { VisitEnd::PageFull } else { VisitEnd::Exhausted })
+    }
+
     /// Passes the next pairs of the range to `visit`, up to one page's worth.
     ///
     /// # Errors
@@ -112,6 +132,9 @@ impl Visit {
         // The bounds borrow from the scan, so take a copy that stays unchanged while `self.scan.after` moves on.
         let scan = Scan { keys, after: self.scan.after.clone(), limit: self.scan.limit };
         let budget = PageBudget { pairs: scan.limit, bytes: SCAN_PAGE_BYTES_MAX };
+        if store.hidden.is_some() {
+            return self.visit_visible_page(store, visit);
+        }
         let (start, end) = scan.remaining_bounds(self.direction);
 
         // A map that fits in memory is a single tree. Only a larger map has LSM layers.

@@ -120,8 +120,11 @@ impl SnapshotImage {
 
     /// Returns the keys that clients' leases hold, such as locks. The snapshot's content does not distinguish them from
     /// other keys with a TTL.
-    pub(crate) fn keys_held_by_leases(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
-        self.machine.leased_keys()
+    pub(crate) fn keys_held_by_leases(
+        &self,
+        kind: crate::kv::LeaseKind,
+    ) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
+        self.machine.leased_keys(kind)
     }
 
     /// Returns the snapshot's content for [`SnapshotDecoder`](crate::kv::SnapshotDecoder), in lazily built chunks of at

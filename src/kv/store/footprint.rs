@@ -242,7 +242,8 @@ impl StateMachine {
             | Request::Transact { .. }
             | Request::Open { .. }
             | Request::Close { .. }
-            | Request::Tick => {}
+            | Request::Tick
+            | Request::Resume { .. } => {}
         }
 
         Ok(Trial { pairs: trial, changed, conditions })

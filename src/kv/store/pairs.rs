@@ -25,6 +25,7 @@ use crate::kv::command_ref::{CommandRef, MapCommandKind};
 use crate::kv::internal::is_internal;
 use crate::kv::layers::{FoundPair, ReadResult, StorageLayers};
 use crate::kv::limits::Limits;
+use crate::kv::overdue::HiddenKeys;
 use crate::kv::query::history::{KeyChangeObserver, KeyEffect};
 use crate::kv::snapshot::format::StoredPair;
 
@@ -55,12 +56,18 @@ pub(in crate::kv) struct PairStore {
     pub(in crate::kv) bytes: u64,
     /// The TTLs. Only a key that exists has a TTL.
     pub(in crate::kv) ttls: Arc<Ttls>,
+    /// The expired keys that reads treat as absent. This is not replicated state.
+    pub(in crate::kv) hidden: Option<HiddenKeys>,
 }
 
 impl PairStore {
     /// Locates the pair of `key` without reading its value. Returns `None` if the key is absent.
     #[inline]
     pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
+        if self.is_hidden(key)? {
+            return Ok(None);
+        }
+
         match (self.first_tree().get(key), self.layers_to_read()) {
             (Some((page, pair)), _) => Ok(Some(FoundPair::InTree(page, pair))),
             (None, Some(layers)) => layers.find_below_newest_layer(key),
@@ -80,6 +87,10 @@ impl PairStore {
 
     /// Returns the value and the version of `key`, in a form that outlives the store.
     pub(in crate::kv) fn get(&self, key: &[u8]) -> ReadResult<Option<Versioned>> {
+        if self.is_hidden(key)? {
+            return Ok(None);
+        }
+
         if let Some(page) = self.first_tree().page_for(key) {
             // Load the whole page at once. Otherwise the search and the copy would wait for each cache miss in turn.
             std::hint::black_box(page.prefetch());

@@ -1,9 +1,9 @@
 //! Keys that expire.
 //!
 //! A key with a TTL has an expiry time in *log time*, the leader's clock as carried by the log entries. The key is
-//! removed when an entry at or after that time is applied. All members therefore agree on expiry, reads need no clock,
-//! and nothing expires while there is no leader. Each entry removes only a bounded number of keys. To remove more, or
-//! if there are no writes, the leader appends *ticks*, entries that only advance the time.
+//! removed when an entry at or after that time is applied. All members therefore agree on expiry. Each entry removes
+//! only a bounded number of keys, and reads [hide](crate::kv::overdue) the others. To remove more, or if there are no
+//! writes, the leader appends *ticks*, entries that only advance the time.
 //!
 //! TTLs are stored apart from the pairs, so that setting a TTL does not copy the pair's value. Each TTL has a record in
 //! two sorted [key spaces](KeySpace). The *expiries* give the TTL of a key, and the *expiry queue* gives the keys in
@@ -51,6 +51,7 @@ use super::pairs::PairStore;
 use super::tree::PairTree;
 use crate::kv::command::{LogTime, Request};
 use crate::kv::layers::{LayeredSpace, MergedScan, ReadResult, StorageLayers};
+use crate::kv::leftovers::LeaseKind;
 use crate::kv::query::history::{KeyChangeObserver, KeyEffect};
 use crate::kv::snapshot::format::StoredPair;
 
@@ -73,6 +74,7 @@ pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
         Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
+        Request::Resume { .. } => 0,
         Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
         Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => KEYS_EXPIRED_PER_WRITE_MAX,
     }
@@ -112,7 +114,7 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) in_tables_since: Option<u64>,
     /// The keys that a client keeps alive by renewing their TTLs, such as locks, with their expiry times. See
     /// [`leftovers`](crate::kv::leftovers). This is not replicated state.
-    pub(in crate::kv) leased: OrdMap<CompactKey, LogTime>,
+    pub(in crate::kv) leased: OrdMap<CompactKey, (LeaseKind, LogTime)>,
 }
 
 /// A TTL that a lookup has found.
@@ -343,8 +345,8 @@ impl PairStore {
 
     /// Records that the TTL of `key`, which ends at `expires_at`, belongs to a client's lease. Setting the TTL again
     /// undoes this.
-    pub(in crate::kv) fn mark_leased(&mut self, key: &[u8], expires_at: LogTime) {
-        Arc::make_mut(&mut self.ttls).leased.insert(CompactKey::copy(key), expires_at);
+    pub(in crate::kv) fn mark_leased(&mut self, kind: LeaseKind, key: &[u8], expires_at: LogTime) {
+        Arc::make_mut(&mut self.ttls).leased.insert(CompactKey::copy(key), (kind, expires_at));
     }
 
     /// Returns the earliest expiry time, or `None` if no key has a TTL. This reads no table, so with layers the result
@@ -365,7 +367,7 @@ impl PairStore {
 
     /// Returns whether the floor allows that a key has expired by `now`. This is the cheap test that every entry makes.
     #[inline]
-    fn may_have_expired_keys(&self, now: LogTime) -> bool {
+    pub(in crate::kv) fn may_have_expired_keys(&self, now: LogTime) -> bool {
         self.ttls.count > 0 && split_queue_key(&self.ttls.floor).0 <= now
     }
 
@@ -383,16 +385,33 @@ impl PairStore {
     fn find_expired(&self, now: LogTime, keys_max: usize) -> ReadResult<ExpiredKeys> {
         let mut expired = ExpiredKeys { queue_keys: Vec::new(), floor: FLOOR_OF_EMPTY_QUEUE };
 
+        self.walk_queue(now, |queue_key| expired.offer(queue_key, now, keys_max))?;
+        Ok(expired)
+    }
+
+    /// Calls `visit` with each key that has expired by `now`, and with its expiry time.
+    pub(in crate::kv) fn for_each_expired(
+        &self,
+        now: LogTime,
+        mut visit: impl FnMut(&[u8], LogTime),
+    ) -> ReadResult<()> {
+        self.walk_queue(now, |queue_key| {
+            let (end, key) = split_queue_key(queue_key);
+            if end <= now {
+                visit(key, end);
+            }
+            end <= now
+        })
+    }
+
+    /// Passes the keys of the queue to `take` in order, until it returns `false`. A key after `now` may be a removed one.
+    fn walk_queue(&self, now: LogTime, mut take: impl FnMut(&[u8]) -> bool) -> ReadResult<()> {
         // Without layers, or with a resident copy of them, the whole queue is one tree.
         let Some(layers) = self.ttl_layers().and(self.layers_to_read()) else {
             let resident = self.resident().map(|resident| resident.tree(KeySpace::ExpiryQueue));
-            for (_, record) in resident.unwrap_or(&self.ttls.queue.records).ascending(&self.ttls.floor) {
-                let is_taken = expired.offer(record.key, now, keys_max);
-                if !is_taken {
-                    break;
-                }
-            }
-            return Ok(expired);
+            let queue = resident.unwrap_or(&self.ttls.queue.records);
+            queue.ascending(&self.ttls.floor).all(|(_, record)| take(record.key));
+            return Ok(());
         };
 
         // A scan normally skips removed keys, and a long run of them would make it slow. Past `now` nothing has
@@ -402,15 +421,12 @@ impl PairStore {
         let impatient_from = after_now.as_ref().map(|time| &time[..]);
         let queue = self.ttls.queue.above(layers, KeySpace::ExpiryQueue);
         let mut scan = MergedScan::impatient_from(queue, &self.ttls.floor, impatient_from)?;
-        while let Some((key, _)) = scan.current_key()? {
-            let is_taken = expired.offer(key, now, keys_max);
-            if !is_taken {
-                break;
-            }
+        while let Some((key, _)) = scan.current_key()?
+            && take(key)
+        {
             scan.advance()?;
         }
-
-        Ok(expired)
+        Ok(())
     }
 
     /// Removes up to `keys_max` of the pairs that have expired by `now`, earliest first, and tells `observer` of each.

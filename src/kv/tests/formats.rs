@@ -36,6 +36,8 @@ fn proposals_match_their_golden_bytes() {
     assert_golden_bytes(proposal(Request::Open { owner }), &format!("fbe803 00 {OWNER}"));
     assert_golden_bytes(proposal(Request::Close { owner, session }), &format!("fbe803 01 {OWNER} fb2c01"));
     assert_golden_bytes(proposal(Request::Tick), "fbe803 03");
+    let leased = vec![crate::kv::SelectedKey("lock".into())];
+    assert_golden_bytes(proposal(Request::Resume { leased }), "fbe803 05 01 04 6c6f636b");
     // Owner, session 300, sequence 7, acknowledged below 5, the command's number, its fields.
     let execute = format!("fbe803 02 {OWNER} fb2c01 07 05");
     assert_golden_bytes(write_proposal(put("key", "v1")), &format!("{execute} 00 03 6b6579 02 7631"));

@@ -47,11 +47,21 @@ type Expiries = BTreeMap<Vec<u8>, u64>;
 impl Model {
     pub(super) fn apply(&mut self, limits: &Limits, proposal: &Proposal) -> ApplyOutcome {
         self.index += 1;
+        if let Request::Resume { leased } = &proposal.request {
+            let outage = proposal.at.0.saturating_sub(self.time);
+            self.sessions.values_mut().for_each(|session| session.last_used += outage);
+            for key in leased {
+                if let Some(end) = self.expiries.get_mut(&key.0[..]).filter(|end| **end > self.time) {
+                    *end = end.saturating_add(outage);
+                }
+            }
+        }
         self.time = self.time.max(proposal.at.0);
         let (now, ttl) = (self.time, limits.session_ttl_ms);
         self.sessions.retain(|_, session| now < session.last_used.saturating_add(ttl));
         let most = match &proposal.request {
             Request::Tick => 1_024,
+            Request::Resume { .. } => 0,
             Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
             Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => 1,
         };
@@ -63,7 +73,7 @@ impl Model {
             self.expiries.remove(&key);
         }
         match &proposal.request {
-            Request::Tick => ApplyOutcome::Ticked,
+            Request::Tick | Request::Resume { .. } => ApplyOutcome::Ticked,
             Request::Open { .. } if self.sessions.len() as u32 == limits.sessions => ApplyOutcome::TableFull,
             Request::Open { owner } => {
                 let session =

@@ -56,7 +56,7 @@ fn random_mixed_transaction(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
             _ => all.when(Condition::present(key)),
         }
     });
-    if below(3) == 0 { all.with_lease_mark() } else { all }
+    if below(3) == 0 { all.with_lease_mark(crate::kv::LeaseKind::Private) } else { all }
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn compare_in_place_with_overlay(
             "step {step}"
         );
         assert_eq!((ours, in_place.map.footprint()), (theirs, decoded.map.footprint()), "step {step}");
-        assert!(in_place.map.leased_keys().eq(decoded.map.leased_keys()), "step {step}");
+        assert!(in_place.map.pairs.ttls.leased == decoded.map.pairs.ttls.leased, "step {step}");
         if step % 200 == 0 {
             images.push((in_place.map.snapshot_image(), decoded.map.digest().unwrap()));
         }

@@ -270,7 +270,7 @@ fn a_later_version_waits_for_a_member_that_announced_it_but_never_responded_to_t
     cluster.crash(NodeId(3), usize::MAX);
     elect(&mut cluster);
     run_ticks(&mut cluster, 100);
-    assert_eq!(version(&mut cluster), Version::NEWEST);
+    assert_eq!(version(&mut cluster), Version::OLDEST_RUNNING);
 
     restart_upgraded(&mut cluster, NodeId(3));
     run_ticks(&mut cluster, 10);
@@ -286,7 +286,7 @@ fn a_later_version_waits_for_free_space_and_for_a_member_that_has_fallen_silent(
     run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     node(&mut cluster, 1).set_preallocated_bytes(None, false);
     run_ticks(&mut cluster, 10);
-    assert_eq!(version(&mut cluster), Version::NEWEST);
+    assert_eq!(version(&mut cluster), Version::OLDEST_RUNNING);
 }
 
 #[test]

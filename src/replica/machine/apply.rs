@@ -388,9 +388,10 @@ impl Replica {
         let position = entry.position;
         match entry::entry_kind(&entry.payload).map_err(|error| undecodable_entry_error(entry, &error))? {
             EntryKind::NoOp => {
+                let begins_term = self.map.applied().term < position.term;
                 self.map.skip_entry(position);
                 // A leader begins its term with an entry without a command.
-                if self.is_leader() && position.term == self.soft_state.term {
+                if begins_term && self.is_leader() && position.term == self.soft_state.term {
                     // All entries of earlier terms are applied. Log time, the clock for TTLs, continues from the last
                     // of them.
                     self.expiry.restart_at(now, self.map.log_time());

@@ -31,8 +31,8 @@ use raftmap_storage::types::Position;
 use super::private_time::PrivateMapClocks;
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{
-    Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Transact,
-    Transaction, Write,
+    Command, LeaseKind, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine,
+    Transact, Transaction, Write,
 };
 use crate::replica::wall_clock::WallClockMapping;
 use crate::wire::client::Refusal;
@@ -70,9 +70,7 @@ impl StartupCleanup {
 
 impl Replica {
     /// Makes this the replica of a private map. Must be called before the first input.
-    ///
-    /// With `wall_clock`, TTLs follow true time, and so also run while the map is closed.
-    pub fn start_as_private_map(&mut self, wall_clock: Option<WallClockMapping>) {
+    pub fn start_as_private_map(&mut self, wall_clock: WallClockMapping) {
         self.private_time = Some(PrivateMapClocks::new(wall_clock, &mut self.expiry));
         self.cleanup = Some(StartupCleanup::default());
         // A program that only reads should begin no snapshot and no merge.
@@ -103,7 +101,8 @@ impl Replica {
         }
 
         // A node with a network has no cleanup. The leases stay until their TTLs end, or a later private map spares them.
-        self.map.applied_index() < self.raft.last_index() || self.map.leased_keys().next().is_some()
+        self.map.applied_index() < self.raft.last_index()
+            || self.map.leased_keys(LeaseKind::Private).next().is_some()
     }
 
     /// Returns whether no client can outlive this node: the map is private, and not shared. Only such a map's sessions
@@ -124,6 +123,12 @@ impl Replica {
     /// Returns whether reads must wait for the cleanup. They do not wait if the cleanup is stalled or the disk is full.
     pub fn awaits_cleanup(&self) -> bool {
         self.cleanup.as_ref().is_some_and(|cleanup| !cleanup.is_stalled) && !self.is_disk_full()
+    }
+
+    /// Returns whether reads must wait, for the cleanup or because the leader does not know which keys have expired.
+    #[inline]
+    pub(super) fn holds_back_reads(&self) -> bool {
+        self.awaits_cleanup() || self.awaits_time()
     }
 
     /// Refuses a write while a cleanup is under way, because the cleanup would take the write's session or leased key
@@ -154,7 +159,7 @@ impl Replica {
         }
 
         // Updating the time may restart the cleanup, so read its state afterwards.
-        self.update_private_time(now, effects);
+        self.update_time(now, effects);
         let Some(cleanup) = self.cleanup else { return false };
         let (began_at, log_time) = match cleanup.started_at {
             Some(started_at) => started_at,
@@ -194,7 +199,7 @@ impl Replica {
 
         // Iterate over a clone, because proposing borrows the whole replica.
         let map = self.map.clone();
-        let has_leased_keys = map.leased_keys().next().is_some();
+        let has_leased_keys = map.leased_keys(LeaseKind::Private).next().is_some();
         let writes_leased_keys = has_leased_keys && (cleanup.spares_leases || !cleanup.keeps_clients);
 
         // The writes to leased keys need a session, which must fit within the limit on sessions.
@@ -233,7 +238,9 @@ impl Replica {
         let opened = self.propose_cleanup_entry(at, Request::Open { owner })?;
         let session = SessionId(opened.index.0);
 
-        for (sequence, (key, end)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {
+        for (sequence, (key, end)) in
+            (1..).zip(map.leased_keys(LeaseKind::Private).take(STARTUP_REMOVALS_PER_ROUND_MAX))
+        {
             let id = RequestId { session, sequence, acked_below: sequence };
             let request = if cleanup.spares_leases {
                 let left = Duration::from_millis(end.0.saturating_sub(at.0));

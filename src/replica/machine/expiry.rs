@@ -4,12 +4,9 @@
 //! leader writes a time into each entry, and a key expires when an entry with a late enough time is applied.
 //!
 //! The leader's log time is the last time in the log at its election, plus its monotonic time since then. So log time
-//! never goes back, and ignores wall clocks. It stands still during an outage: while there is no leader, or while the
-//! leader's process is paused. A [private map](super::private_time), which has no network, does count a pause, and may
-//! follow the wall clock.
-//!
-//! For example, a key gets a TTL of 10 s at log time 100 s. The leader crashes after an entry at 104 s, and the
-//! election takes 3 s. The next leader continues from 104 s, so the key expires 6 s later, at log time 110 s.
+//! never goes back, and ignores wall clocks. The time that it misses, such as an election or a pause of the process, is
+//! added when the members have [agreed on it](super::cluster_time). A [private map](super::private_time), which has no
+//! network, follows its machine's clocks.
 //!
 //! Without writes, no entry would carry the time forward. The leader then proposes a *time entry*, whose only effect is
 //! to advance log time. [`LogClock`] decides when one is due: when a key or a session expires, and regularly as a
@@ -27,8 +24,8 @@
 //! 2. For each write, it calls `log_time_at`, which also advances the clock.
 //! 3. At each tick, it calls `tick`, and then `poll_time_entry`, unless the [removal](super::removals) of expired keys
 //!    is pausing.
-//! 4. A private map sleeps through idle ticks. On waking, it calls `deduct_slept_ticks` before `count_idle_sleep`,
-//!    because the latter overwrites the reading from which both measure the sleep.
+//! 4. A private map sleeps through idle ticks. On waking, it calls `deduct_slept_ticks` before `restart_at`, because the
+//!    latter overwrites the reading from which the sleep is measured.
 
 use std::time::Duration;
 
@@ -43,8 +40,8 @@ pub(super) const LOG_CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
 const TIME_ENTRY_INTERVAL_TICKS: u32 = 100;
 /// The minimum ticks between two time entries, while some key has a TTL.
 const TTL_TIME_ENTRY_INTERVAL_TICKS: u32 = 10;
-/// The most log time, in milliseconds, that may pass without an entry while some key has a TTL. The next leader
-/// continues from the last entry, so a change of leader extends a TTL by at most this much.
+/// The most log time, in milliseconds, that may pass without an entry while some key has a TTL. A change of leader extends
+/// a lease by at most this much, and so it does any TTL if the members cannot measure the outage.
 const UNLOGGED_TIME_MS_MAX: u64 = 5_000;
 /// The log time, in milliseconds, that may pass without an entry at the start of a term. The allowance doubles up to
 /// [`UNLOGGED_TIME_MS_MAX`], so that at least half of a short term counts towards TTLs.
@@ -123,35 +120,11 @@ impl LogClock {
         self.ticks_until_entry = self.ticks_until_entry.saturating_sub(slept_ticks);
     }
 
-    /// Advances the clock of a private map. The task that runs such a map, its *driver*, sleeps while nothing is due.
-    ///
-    /// The gap since the last reading counts in full if the driver has woken on time for the next time entry. For
-    /// example, a key expires in 60 s and the driver sleeps for 60 s, so log time advances by 60 s. If the driver wakes
-    /// an hour later, its process was paused, and at most `counted_pause_max` counts.
-    pub(super) fn count_idle_sleep(&mut self, now: Duration, map: &StateMachine) {
-        let slept = now.saturating_sub(self.last_reading);
-        if slept > LOG_CLOCK_STEP_MAX {
-            let is_on_time =
-                self.time_until_entry(map).is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX));
-            self.elapsed += if is_on_time { slept } else { slept.min(self.counted_pause_max(map)) };
-            self.last_reading = now;
-        }
-        self.log_time_at(now);
-    }
-
-    /// Returns the most time that is counted for a pause of a private map's process.
-    ///
-    /// TTLs run on through a pause. But no client could renew a *lease* meanwhile, a key such as a lock that lives only
-    /// while it is renewed. So each lease keeps at least half of its remaining time. Without TTLs, counting the pause
-    /// would only age the sessions.
-    fn counted_pause_max(&self, map: &StateMachine) -> Duration {
-        if map.keys_with_ttl_count() == 0 {
-            return LOG_CLOCK_STEP_MAX;
-        }
-
-        let Some(first_lease_end) = map.leased_keys().map(|(_, end)| end).min() else { return Duration::MAX };
-        let remaining_ms = first_lease_end.0.saturating_sub(self.latest.0);
-        Duration::from_millis(remaining_ms / 2).max(LOG_CLOCK_STEP_MAX)
+    /// Lets the clock stand still until `now`, and returns the time that it has not counted.
+    pub(super) fn pause_until(&mut self, now: Duration) -> Duration {
+        let paused = now.saturating_sub(self.last_reading).min(LOG_CLOCK_STEP_MAX);
+        self.last_reading = self.last_reading.max(now);
+        paused
     }
 
     /// Returns the log time at which the next time entry is due, or `None` if nothing depends on the time.

@@ -47,10 +47,12 @@ impl Replica {
             || self.shutdown.is_some()
             || self.tables.is_handing_over()
             || self.cleanup.is_some()
+            || self.is_unsure_of_time()
             || self.membership.needs_next_tick()
             || !self.member_requests.is_empty()
             || self.soft_state.leader.is_none()
             || self.map.has_expired_keys()
+            || self.removals.is_hurried()
             || self.table_move_needs_entry()
     }
 

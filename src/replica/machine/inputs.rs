@@ -23,7 +23,7 @@ use raftmap_storage::types::Entry;
 
 use super::Replica;
 use super::leaving::ShutdownTimers;
-use crate::raft::EvictedReadError;
+use crate::raft::{EvictedReadError, Version};
 use crate::replica::effects::{BackgroundJob, LatencyKind, LogSyncReport, ReplicaEnvironment, ReplicaInput};
 use crate::replica::log::evicted::UnreadableEntry;
 use crate::replica::membership::PeerEvent;
@@ -41,6 +41,11 @@ impl Replica {
             ReplicaInput::Peer { from, message } => {
                 if let Some(message) = self.membership.filter_message(from, message, effects) {
                     self.raft.step(from, message);
+                }
+            }
+            ReplicaInput::Connection(PeerEvent::Note(peer, PeerNote::Time(note))) => {
+                if self.membership.is_connected_peer(peer) {
+                    self.on_time_note(now, peer, note, effects);
                 }
             }
             ReplicaInput::Connection(event) => self.on_peer_event(event, effects),
@@ -95,6 +100,7 @@ impl Replica {
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
             ReplicaInput::BeginShutdown => self.begin_shutdown(now, effects),
             ReplicaInput::HandOver => self.tables.begin_hand_over(self.raft.last_index()),
+            ReplicaInput::AllowNewestVersion => self.raft.allow_version(Version::NEWEST),
             ReplicaInput::Stop => self.stop(effects),
         }
     }
@@ -303,8 +309,9 @@ impl Replica {
         self.expiry.tick();
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
 
-        // Propose the entry that makes keys and sessions expire. A private map's clock must be up to date first.
-        self.update_private_time(now, effects);
+        // Propose the entry that makes keys and sessions expire. The clock must be up to date first.
+        self.follow_leaders_time(now, effects);
+        self.update_time(now, effects);
         self.maybe_propose_time_entry(now);
 
         // An idle map may need an entry without effect before it can move to tables.

@@ -3,8 +3,8 @@
 //! Keys and sessions expire by [log time](super::expiry), the time that the leader writes into each entry. A private
 //! map differs from a cluster in three ways:
 //!
-//! - **It sleeps while nothing is due.** The sleep must be added to log time on waking up. Optionally, log time follows
-//!   the [wall clock](crate::replica::wall_clock) instead.
+//! - **It sleeps while nothing is due.** On waking up, it sets log time by its machine's
+//!   [clocks](crate::replica::wall_clock).
 //! - **It may wake up late**, if its process was stopped or suspended. Only an entry removes a key, so the map then
 //!   holds keys that have long expired, and no request may see them. The clone of the map that is *lent* to in-process
 //!   readers therefore has a deadline. After it, readers ask the replica, which first [cleans up](super::earlier_runs).
@@ -36,7 +36,7 @@ use crate::raft::RoleKind;
 use crate::replica::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use crate::wire::client::Refusal;
 
-/// The longest sleep while a TTL runs by the wall clock. A timer does not notice that the clock is set, or that the
+/// The longest sleep while a TTL runs. A timer does not notice that the clock is set, or that the
 /// machine is suspended.
 const WALL_CLOCK_TTL_SLEEP_MAX: Duration = Duration::from_secs(60);
 
@@ -54,8 +54,8 @@ const RENEWALS_IN_A_ROW_MAX: u64 = 32_768;
 /// The clocks of a private map.
 #[derive(Debug)]
 pub(super) struct PrivateMapClocks {
-    /// Derives log time from the machine's clocks. `None` if TTLs run only while the map is open.
-    wall_clock: Option<WallClockMapping>,
+    /// Derives log time from the machine's clocks.
+    wall_clock: WallClockMapping,
     /// The machine's uptime when log time was last brought up to date, if it is known.
     uptime: Option<Duration>,
     /// Every session was last used at this log time or later. `None` until this run's first entry.
@@ -64,8 +64,8 @@ pub(super) struct PrivateMapClocks {
 
 impl PrivateMapClocks {
     /// Creates the clocks, and tells `expiry` not to propose the entries that a private map does not need.
-    pub(super) fn new(wall_clock: Option<WallClockMapping>, expiry: &mut LogClock) -> Self {
-        expiry.policy = TimeEntryPolicy { expires_sessions: false, writes_log_time: wall_clock.is_none() };
+    pub(super) fn new(wall_clock: WallClockMapping, expiry: &mut LogClock) -> Self {
+        expiry.policy = TimeEntryPolicy { expires_sessions: false, writes_log_time: false };
         Self { wall_clock, uptime: None, sessions_renewed_at: None }
     }
 }
@@ -75,18 +75,35 @@ impl Replica {
     pub(crate) fn time_until_expiry_check(&self) -> Option<Duration> {
         let sleep = self.expiry.time_until_entry(&self.map)?;
         Some(match &self.private_time {
-            Some(PrivateMapClocks { wall_clock: None, .. }) => sleep,
-            Some(PrivateMapClocks { wall_clock: Some(_), .. }) => sleep.min(WALL_CLOCK_TTL_SLEEP_MAX),
+            Some(_) => sleep.min(WALL_CLOCK_TTL_SLEEP_MAX),
             // The leader of a cluster would take a gap beyond this limit for a pause of its process. Stay below it.
             None => sleep.min(LOG_CLOCK_STEP_MAX * CLUSTER_SLEEP_TENTHS / 10),
         })
     }
 
-    /// Brings the log time of a private map up to date. Must be called before log time is read.
+    /// Brings log time up to date, on any kind of node. Must be called before log time is read.
+    #[inline]
+    pub(super) fn update_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
+        self.update_private_time(now, effects);
+        self.update_cluster_time(now, effects);
+    }
+
+    /// Returns what the rules for the machine's clocks need to know of a log whose time has reached `latest`.
+    pub(super) fn log_progress(&self, latest: LogTime) -> LogProgress {
+        LogProgress {
+            term: self.soft_state.term,
+            latest,
+            last_index: self.raft.last_index(),
+            applied: self.map.applied_index(),
+            last_ttl_write: self.map.last_ttl_write(),
+        }
+    }
+
+    /// Brings the log time of a private map up to date.
     ///
     /// If the replica has missed the end of a TTL, a cleanup begins, and requests wait until the expired keys are
     /// removed.
-    pub(super) fn update_private_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
+    fn update_private_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         let Some(clocks) = &mut self.private_time else { return };
 
         // Log time is known only once the entries of earlier terms are applied.
@@ -95,18 +112,13 @@ impl Replica {
         }
 
         let before = self.expiry.latest();
-        let wall_ms = if clocks.wall_clock.is_some() { effects.wall_clock_ms() } else { None };
         clocks.uptime = effects.uptime();
 
         // No ticks arrive during a sleep. Subtract the missed ticks from the wait for the next time entry.
         self.expiry.deduct_slept_ticks(now);
 
-        // Set log time from the machine's clocks if the map is opened that way. Otherwise add the sleep's length to it.
-        match (wall_ms, clocks.uptime) {
-            (Some(wall_ms), Some(uptime)) => {
-                self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), effects)
-            }
-            _ => self.expiry.count_idle_sleep(now, &self.map),
+        if let Some((wall_ms, uptime)) = effects.wall_clock_ms().zip(clocks.uptime) {
+            self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), effects);
         }
 
         if self.has_missed_expiry_since(before) {
@@ -122,14 +134,8 @@ impl Replica {
         reading: ClockReading,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        let Some(PrivateMapClocks { wall_clock: Some(mapping), .. }) = &mut self.private_time else { return };
-        let log = LogProgress {
-            term: self.soft_state.term,
-            latest: self.expiry.latest(),
-            last_index: self.raft.last_index(),
-            applied: self.map.applied_index(),
-            last_ttl_write: self.map.last_ttl_write(),
-        };
+        let log = self.log_progress(self.expiry.latest());
+        let Some(PrivateMapClocks { wall_clock: mapping, .. }) = &mut self.private_time else { return };
         // Set the clock of log time, so that it shows the computed time at `now`.
         self.expiry.restart_at(now, mapping.read_log_time(reading, log));
 
@@ -165,14 +171,18 @@ impl Replica {
     /// Returns the machine's uptime until which a lent map may be read. By then the replica has removed the next key
     /// that expires, unless it was kept from running.
     ///
-    /// Returns `None` if no key has a TTL, or this is not a private map.
+    /// Returns `None` if no key has a TTL.
     pub(super) fn loan_deadline(&self) -> Option<Duration> {
-        let uptime = self.private_time.as_ref()?.uptime?;
-        let left_ms = self.map.next_key_expiry()?.0.saturating_sub(self.expiry.latest().0);
+        let uptime = match &self.cluster_time {
+            Some(time) => time.uptime(),
+            None => self.private_time.as_ref()?.uptime?,
+        };
+        let end_ms = self.map.next_key_expiry()?.0.saturating_add(EXPIRY_DELAY_MAX.as_millis() as u64);
 
         // Round to milliseconds, as log time does. The map is lent anew whenever the deadline changes.
         let uptime_ms = u64::try_from(uptime.as_millis()).ok()?;
-        Some(Duration::from_millis(uptime_ms.saturating_add(left_ms)) + EXPIRY_DELAY_MAX)
+        let deadline_ms = uptime_ms.saturating_add(end_ms).saturating_sub(self.present_log_time().0);
+        Some(Duration::from_millis(deadline_ms))
     }
 
     /// Renews the sessions of a private map, so that an entry with the log time of `now` does not expire them.

@@ -242,7 +242,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> Vec<(ClientId, Response)> {
         // A read that needs no confirmation is ready at once, but must not see keys that a cleanup is about to remove.
-        let budget = if self.awaits_cleanup() { 0 } else { READ_BATCH_COST_MAX };
+        let budget = if self.holds_back_reads() { 0 } else { READ_BATCH_COST_MAX };
 
         let mut cost = 0;
         let mut responses = Vec::new();
@@ -280,7 +280,7 @@ impl Replica {
     /// Returns the log time from which a read measures the remaining TTL of a key. Only a leader's clock runs between
     /// entries.
     pub(super) fn log_time_for_ttls(&self) -> LogTime {
-        if self.is_leader() { self.expiry.latest() } else { self.map.log_time() }
+        if self.is_leader() { self.present_log_time() } else { self.map.log_time() }
     }
 
     /// Answers one read, and returns its cost.
@@ -295,6 +295,13 @@ impl Replica {
         responses: &mut Vec<(ClientId, Response)>,
     ) -> usize {
         let ReadWaiter { client, id, arrived_at, .. } = read;
+        if self.may_have_overdue_keys()
+            && let Err(refusal) = self.check_read_of_overdue_keys(&read.query)
+        {
+            responses.push((client, Response { id, body: Err(refusal) }));
+            return SCAN_PAGE_READ_COST;
+        }
+
         let query = match read.query {
             Query::WatchRequest(watch) => {
                 let context = WatchContext {
@@ -308,7 +315,7 @@ impl Replica {
                     Err(watch) => Query::WatchRequest(watch),
                 }
             }
-            query => match self.execute_query(now, &query) {
+            query => match self.without_overdue_keys(|this| this.execute_query(now, &query)) {
                 Ok((cost, response)) => {
                     // Readiness probes ask for the length, and would look like load in the metrics.
                     if !matches!(query, Query::Len) {
@@ -337,7 +344,7 @@ impl Replica {
             Query::Scan(scan) => {
                 (SCAN_PAGE_READ_COST, ResponseBody::Page { index, page: self.map.serve_scan(scan)? })
             }
-            Query::Len => (1, ResponseBody::Len { index, pairs: self.map.len() as u64 }),
+            Query::Len => (1, ResponseBody::Len { index, pairs: self.map.visible_len()? as u64 }),
             Query::Select(select) => {
                 let selected = self.map.select(select, self.log_time_for_ttls())?;
                 let bytes_cost =

@@ -79,8 +79,8 @@ impl Replica {
         now: Duration,
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
-        // Add the time that a private map (one without a network) has slept to its clock.
-        self.update_private_time(now, effects);
+        // Add the time for which the node has slept or was paused to its clock.
+        self.update_time(now, effects);
 
         // Tell the other maps of the process how much memory this map uses, and adopt what they leave. That fails if a
         // map that is being recovered does not fit.
@@ -161,12 +161,14 @@ impl Replica {
             || (self.pending.first_cold_query().is_some() && self.has_idle_disk_reader());
 
         // In this order: entries can be applied; a compaction can leave its merging stage; reads can be answered; a
-        // watch has changes to report; a compaction's snapshot can be recorded in the log.
+        // watch has changes to report; a compaction's snapshot can be recorded in the log; a new leader can ask for
+        // the time.
         self.raft.has_entries_to_apply()
             || self.has_merged_for_compaction()
-            || (has_reads && !self.awaits_cleanup())
+            || (has_reads && !self.holds_back_reads())
             || self.watches.has_woken()
             || self.is_compaction_snapshot_unrecorded()
+            || self.may_ask_for_time()
     }
 
     /// Carries out one `Ready`, in an order that safety depends on:
@@ -345,6 +347,10 @@ impl Replica {
         // they had reserved of the quota and the other bounds.
         self.write_latencies.forget_in_flight();
         self.bounds.release_through(Index(u64::MAX));
+
+        if let Some(time) = &mut self.cluster_time {
+            time.on_role_changed();
+        }
 
         self.refresh_leader_address();
         if state.role == RoleKind::Leader {

@@ -8,6 +8,8 @@
 //! - While clients write, the leader removes keys at a quarter of that rate, in *short ticks*, which remove a chosen
 //!   number of keys. They join the rounds of writes, whose messages and syncs they share. With a round each
 //!   millisecond, for example, each round removes 25 keys. If writes are rare, each tick removes 250.
+//! - Once a request has had to wait for an [overdue](super::overdue) key, the leader *hurries*: it proposes 16 ticks at a
+//!   time, without a pause, until it has caught up.
 
 use std::time::Duration;
 
@@ -30,6 +32,8 @@ const SHORT_TICK_KEYS_MAX: usize = 256;
 const KEYS_WITH_WRITES_MIN: usize = 16;
 /// The fewest keys that are worth a round of their own, while clients write.
 const KEYS_WITHOUT_WRITES_MIN: usize = 128;
+/// The most ticks that a leader in a hurry proposes at a time.
+const HURRIED_TICKS_MAX: usize = 16;
 
 /// When the next removal may be proposed, and how many keys it takes. All times are those of the monotonic clock.
 #[derive(Debug, Default)]
@@ -42,9 +46,20 @@ pub(super) struct RemovalPace {
     paused_until: Duration,
     /// The time from which the leader counts as idle.
     idle_from: Duration,
+    /// Whether a request waits for the removal.
+    is_hurried: bool,
 }
 
 impl RemovalPace {
+    /// Records that a request waits for the removal.
+    pub(super) fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
+    pub(super) fn is_hurried(&self) -> bool {
+        self.is_hurried
+    }
+
     /// Records that a client's write has entered the log.
     #[inline]
     pub(super) fn on_write(&mut self, now: Duration) {
@@ -81,6 +96,9 @@ impl RemovalPace {
 impl Replica {
     /// Proposes an entry that only advances log time and removes expired keys, if one is due. Called at each tick.
     pub(super) fn maybe_propose_time_entry(&mut self, now: Duration) {
+        if self.removals.is_hurried {
+            return self.hurry_removal(now);
+        }
         if !self.may_expire_keys() {
             return;
         }
@@ -107,6 +125,27 @@ impl Replica {
         }
     }
 
+    /// Proposes the next few ticks as soon as the last ones are applied.
+    fn hurry_removal(&mut self, now: Duration) {
+        self.removals.note_applied(now, self.map.applied_index());
+        if self.is_leader() && self.removals.unapplied.is_some() {
+            return;
+        }
+
+        // The first expiry may be only a lower bound, which an entry raises.
+        let at = self.expiry.log_time_at(now);
+        let ticks = self.map.expiry_ticks_needed(at, HURRIED_TICKS_MAX).max(self.is_key_expiry_due().into());
+        self.removals.is_hurried = false;
+        if self.raft.is_disk_full() {
+            return;
+        }
+        for _ in 0..ticks {
+            let Ok(position) = self.append_at_current_time(now, Request::Tick) else { return };
+            self.removals.on_proposed(now, position.index);
+        }
+        self.removals.is_hurried = ticks == HURRIED_TICKS_MAX;
+    }
+
     /// Adds a short tick to the round of writes that has just been proposed, if enough keys are due.
     pub(super) fn add_removal_to_round(&mut self, now: Duration) {
         let Some(keys @ KEYS_WITH_WRITES_MIN..) = self.short_tick_keys(now) else { return };
@@ -127,8 +166,8 @@ impl Replica {
     }
 
     /// Returns whether this node may propose time entries. While a full disk refuses all writes, no client can use a
-    /// session or renew a TTL, so nothing may expire.
-    fn may_expire_keys(&self) -> bool {
+    /// session or renew a lease, so nothing is removed.
+    pub(super) fn may_expire_keys(&self) -> bool {
         if !self.is_leader() || self.tables.awaits_repair() || self.raft.is_disk_full() {
             return false;
         }

@@ -22,6 +22,7 @@ use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest};
+use crate::replica::wall_clock::add_clock_mark;
 use crate::wire::client::{
     Leadership, REPORTED_LEADERSHIPS_MAX, Refusal, Request, RequestBody, Response, ResponseBody,
 };
@@ -121,7 +122,7 @@ impl Replica {
             Stale(query) => self.handle_stale_read(read(query), effects),
 
             // Slow work, which is answered when it is done.
-            Image { at_least } => self.hold_image_for_backup(requester, at_least, effects),
+            Image { at_least } => self.hold_image_for_backup(now, requester, at_least, effects),
             Part { image, offset } => {
                 effects.start_job(BackgroundJob::SendImagePart { requester, image, offset })
             }
@@ -222,16 +223,25 @@ impl Replica {
     /// Has a job hold a point-in-time image of the map, which the client then fetches in parts. Refuses the request
     /// until the index `at_least` is applied.
     fn hold_image_for_backup(
-        &self,
+        &mut self,
+        now: Duration,
         requester: Requester,
         at_least: Index,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        if self.map.applied_index() < at_least {
+        self.update_time(now, effects);
+        if self.map.applied_index() < at_least || self.awaits_time() {
             return requester.reply(Err(Refusal::Busy), effects);
         }
+        let own = if self.is_leader() { None } else { self.read_own_time(effects) };
+        let present = own.unwrap_or(self.log_time_for_ttls());
 
-        let (image, configuration) = self.image_with_configuration();
+        let (image, mut configuration) = self.image_with_configuration();
+        if self.map.keys_with_ttl_count() > 0
+            && let Some(wall_ms) = effects.wall_clock_ms()
+        {
+            add_clock_mark(Arc::make_mut(&mut configuration), wall_ms, present);
+        }
         effects.start_job(BackgroundJob::HoldImage { requester, image, configuration });
     }
 

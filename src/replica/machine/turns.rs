@@ -244,7 +244,10 @@ impl Replica {
             match request {
                 kv::Request::Write { write, .. } => keys.add_key(Bytes::copy_from_slice(write.command.key())),
                 kv::Request::Transact { transact, .. } => add_changed_keys(&mut keys, &transact.transaction),
-                kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => {}
+                kv::Request::Open { .. }
+                | kv::Request::Close { .. }
+                | kv::Request::Tick
+                | kv::Request::Resume { .. } => {}
             }
         }
         keys
@@ -253,11 +256,11 @@ impl Replica {
     /// Begins the turns whose earlier writes are applied, and sends each client the values of its keys.
     pub(super) fn grant_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         let index = self.map.applied().index;
-        let log_time = self.expiry.latest();
+        let log_time = self.present_log_time();
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
             // Read the keys' values together with their TTLs.
             let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Ttls(keys) };
-            match self.map.select(&select, log_time) {
+            match self.without_overdue_keys(|this| this.map.select(&select, log_time)) {
                 Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), effects),
                 Err(_) => {
                     // The values are not in the block cache, so a reader thread responds.

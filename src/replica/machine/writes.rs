@@ -53,7 +53,7 @@ impl Replica {
 
         // A private map (one without a network) sleeps while idle. Add that sleep to log time, and renew the sessions
         // so that they survive it. If the renewal is refused, a session may expire, and its client opens a new one.
-        self.update_private_time(now, effects);
+        self.update_time(now, effects);
         let _ignored_refusal = self.renew_private_map_sessions(now);
 
         // All writes of the round get the same log time.
@@ -98,7 +98,7 @@ impl Replica {
         }
 
         for (origin, write) in queued.writes() {
-            if let Err(refusal) = self.propose_write(now, at, write, origin, None, effects) {
+            if let Err(refusal) = self.propose_write(now, write, origin, None, effects) {
                 let refusal = self.explain_refusal(now, refusal, write.operation.stores_values(), effects);
                 self.refuse_write(origin, refusal, effects);
             }
@@ -128,7 +128,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         // Bring log time up to date, as `begin_write_round` does.
-        self.update_private_time(now, effects);
+        self.update_time(now, effects);
         let _ignored_refusal = self.renew_private_map_sessions(now);
 
         let writes = match request {
@@ -136,14 +136,16 @@ impl Replica {
             kv::Request::Transact { owner, transact } => {
                 QueuedWrites::Batch(owner, WriteBatch::from_one_transaction(&transact))
             }
-            kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => return,
+            kv::Request::Open { .. }
+            | kv::Request::Close { .. }
+            | kv::Request::Tick
+            | kv::Request::Resume { .. } => return,
         };
         let queued = QueuedWriteRequest { origin, writes };
 
         let log_time = self.check_leadership().map(|()| self.expiry.log_time_at(now));
         if let Some((origin, write)) = queued.writes().next() {
-            let result =
-                log_time.and_then(|at| self.propose_write(now, at, write, origin, Some(growth), effects));
+            let result = log_time.and_then(|_| self.propose_write(now, write, origin, Some(growth), effects));
             if let Err(refusal) = result {
                 let refusal = self.explain_refusal(now, refusal, write.operation.stores_values(), effects);
                 self.refuse_write(origin, refusal, effects);
@@ -216,14 +218,13 @@ impl Replica {
     /// 3. On a full disk, it is answered from its session's cache, or it cancels an earlier attempt.
     /// 4. It is refused for lack of resources or by a bound, or waits for a job to measure its growth. A retry that a
     ///    bound would refuse is answered from its session's cache, if that has a reply.
-    /// 5. It is appended to the log.
+    /// 5. It gets `Busy`, because the leader is unsure of the time, or the write may meet an [overdue](super::overdue) key.
+    /// 6. It is appended to the log.
     ///
-    /// `Ok` means that the write has been or will be answered. `at` is its log time. `measured` is the write's growth,
-    /// if a job has measured it.
+    /// `Ok` means that the write has been or will be answered. `measured` is the write's growth, if a job has measured it.
     fn propose_write(
         &mut self,
         now: Duration,
-        at: LogTime,
         write: WriteRef<'_>,
         origin: WriteOrigin,
         measured: Option<FootprintGrowth>,
@@ -292,6 +293,8 @@ impl Replica {
             Err(refusal) => return Err(refusal),
         };
 
+        let at = self.log_time_for_write(now, effects)?;
+        self.check_no_overdue_key(operation, at)?;
         let position = self.append_write(at, write, effects)?;
         if let Some(reservation) = reservation {
             self.bounds.reserve(position.index, reservation);

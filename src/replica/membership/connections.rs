@@ -296,7 +296,7 @@ impl Membership {
                 }
             }
             // The replica keeps these.
-            PeerNote::Health(_) => {}
+            PeerNote::Health(_) | PeerNote::Time(_) => {}
         }
     }
 }

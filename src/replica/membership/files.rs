@@ -30,6 +30,7 @@ use crate::codec;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{Incarnation, Leadership, Leaderships, NodeRunId, Witnessed};
 use crate::replica::tables::damage::{ScrubResumeMark, TableFileOffset};
+use crate::replica::wall_clock::WallClockAnchor;
 use crate::wire::cluster::{ClusterInitRequest, CommittedEntryFingerprint};
 
 /// The maximum size of a state file in bytes.
@@ -92,6 +93,8 @@ pub enum StateFileWrite {
     Peers(PeerStartRecords),
     /// `SCRUB`: written in the background, and synced if it names a block that may be damaged.
     Scrub(ScrubResumeMark),
+    /// `CLOCK` of a node with a network: written and synced in the background.
+    Clock(WallClockAnchor),
 }
 
 /// Why a file was not written.

@@ -1,4 +1,4 @@
-//! A private map: the cleanup after earlier runs, sessions that never expire, and its two kinds of log time.
+//! A private map: the cleanup after earlier runs, sessions that never expire, and its log time.
 
 use super::*;
 use crate::kv::{Transact, Transaction};
@@ -20,26 +20,31 @@ pub(super) fn sole_voter(limits: Limits) -> TestCluster {
     TestCluster::from_replicas(vec![replica_from_setup(&NodeSetup::empty(1), raft, limits, config)])
 }
 
-fn private_map(wall_ms: Option<u64>) -> TestCluster {
+fn private_map() -> TestCluster {
     let mut cluster = sole_voter(Limits::default());
-    cluster.begin_next_run(wall_ms);
+    cluster.begin_next_run();
     cluster
 }
 
 impl TestCluster {
-    fn begin_next_run(&mut self, wall_ms: Option<u64>) {
+    fn begin_next_run(&mut self) {
+        self.begin_next_run_at(self.nodes[0].1.wall_ms.unwrap_or(WALL_MS));
+    }
+
+    fn begin_next_run_at(&mut self, wall_ms: u64) {
+        self.open_at(wall_ms);
+        self.step(0, ReplicaInput::Tick);
+        self.run_until_idle();
+    }
+
+    /// Begins a run in a boot of its own, whose replica has not run yet.
+    fn open_at(&mut self, wall_ms: u64) {
         let (replica, effects) = &mut self.nodes[0];
-        effects.wall_ms = wall_ms;
-        let begin_run = |wall_ms: u64| {
-            // Each run has a boot of its own.
-            let (status, boot) = (replica.raft().status(), BootId(u128::from(wall_ms).to_le_bytes()));
-            let (stored, reading) =
-                (effects.anchors.last().cloned(), ClockReading::new(wall_ms, effects.uptime));
-            WallClockMapping::begin_run(stored, (status.term, status.last.index), Some(boot), reading)
-        };
-        let mapping = wall_ms.map(begin_run);
-        replica.start_as_private_map(mapping);
-        self.run_ticks(1);
+        effects.wall_ms = Some(wall_ms);
+        let (status, boot) = (replica.raft().status(), BootId(u128::from(wall_ms).to_le_bytes()));
+        let (stored, reading) = (effects.anchors.last().cloned(), ClockReading::new(wall_ms, effects.uptime));
+        let log = (status.term, status.last.index);
+        replica.start_as_private_map(WallClockMapping::begin_run(stored, log, Some(boot), reading));
     }
 
     pub(super) fn map(&self) -> &StateMachine {
@@ -55,9 +60,7 @@ impl TestCluster {
 
     /// Lets `time` pass while the machine is suspended, which the replica's own clock does not show.
     fn suspend(&mut self, time: Duration) {
-        let effects = &mut self.nodes[0].1;
-        effects.wall_ms.iter_mut().for_each(|ms| *ms += time.as_millis() as u64);
-        effects.uptime += time;
+        self.nodes[0].1.advance_clocks(time);
     }
 
     /// Lets `time` pass while the process is stopped.
@@ -87,7 +90,10 @@ fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() 
     let limits = Limits { sessions: sample!(20_000, Limits::default().sessions), ..Limits::default() };
     let mut cluster = sole_voter(limits);
     let session = cluster.open_session(0);
-    cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
+    cluster.commit(
+        session,
+        Transaction::new().put_for("lock", "", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
+    );
     cluster.commit(session, Transaction::new().put_for("user", "", HOUR));
     while cluster.map().sessions_len() < limits.sessions as usize {
         let (replica, effects) = &mut cluster.nodes[0];
@@ -106,7 +112,7 @@ fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() 
         while replica.advance(cluster.now, effects).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
         effects.replies.clear();
     }
-    cluster.begin_next_run(None);
+    cluster.begin_next_run();
     assert_eq!((cluster.map().sessions_len(), cluster.map().len()), (0, 1));
     assert!(cluster.map().get(b"user").unwrap().is_some());
 }
@@ -116,12 +122,15 @@ fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
     for is_shared in [false, true] {
         let mut cluster = sole_voter(Limits { sessions: 1, ..Limits::default() });
         let session = cluster.open_session(0);
-        cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
+        cluster.commit(
+            session,
+            Transaction::new().put_for("lock", "", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
+        );
         let lock = |cluster: &TestCluster| cluster.map().get(b"lock").unwrap();
         let (before, end) = (lock(&cluster), cluster.map().next_key_expiry());
 
+        cluster.open_at(WALL_MS);
         let replica = &mut cluster.nodes[0].0;
-        replica.start_as_private_map(None);
         if is_shared {
             replica.share_private_map(true);
         }
@@ -130,7 +139,7 @@ fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
         cluster.run_ticks(1);
         assert!(!cluster.nodes[0].0.has_leases_to_spare());
 
-        cluster.begin_next_run(None);
+        cluster.begin_next_run();
         assert_eq!((lock(&cluster), cluster.map().next_key_expiry()), (before, end));
         cluster.sleep(HOUR + TICK);
         assert_eq!(lock(&cluster), None);
@@ -141,7 +150,10 @@ fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
 fn a_node_with_a_network_leaves_the_duty_to_spare_a_lease_until_its_ttl_ends() {
     let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
-    cluster.commit(session, Transaction::new().put_for("lock", "", TICK * 5).with_lease_mark());
+    cluster.commit(
+        session,
+        Transaction::new().put_for("lock", "", TICK * 5).with_lease_mark(crate::kv::LeaseKind::Private),
+    );
     assert!(cluster.nodes[0].0.has_leases_to_spare());
 
     cluster.run_ticks(200);
@@ -152,7 +164,7 @@ fn a_node_with_a_network_leaves_the_duty_to_spare_a_lease_until_its_ttl_ends() {
 fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
     let mut cluster = sole_voter(Limits::default());
     let before = cluster.map().applied();
-    cluster.begin_next_run(None);
+    cluster.begin_next_run();
     assert_eq!(cluster.map().applied(), before);
     assert!(!cluster.nodes[0].0.awaits_cleanup());
 }
@@ -161,9 +173,12 @@ fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
 fn requests_wait_for_a_private_maps_startup_cleanup_except_reads_on_a_full_disk() {
     let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
-    cluster.commit(session, Transaction::new().put_for("k", "held", HOUR).with_lease_mark());
+    cluster.commit(
+        session,
+        Transaction::new().put_for("k", "held", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
+    );
     cluster.step(0, ReplicaInput::NoSpace(true));
-    cluster.begin_next_run(None);
+    cluster.begin_next_run();
     assert_eq!(value_of(cluster.call(0, RequestBody::Read(get_query()))), "held");
     assert_eq!(cluster.call(0, RequestBody::Open), Err(Refusal::NoSpace));
 
@@ -183,53 +198,35 @@ fn requests_wait_for_a_private_maps_startup_cleanup_except_reads_on_a_full_disk(
 
 #[test]
 fn an_idle_private_map_writes_no_entry_needs_no_tick_and_keeps_its_session() {
-    for wall_ms in [None, Some(WALL_MS)] {
-        let mut cluster = private_map(wall_ms);
-        let session = cluster.open_session(0);
-        let before = cluster.map().applied();
-        assert_eq!(cluster.sleep(HOUR * 24 * 365), 1);
-        // Ticks that it does not need change nothing either.
-        for _ in 0..10_000 {
-            cluster.sleep(Duration::from_secs(1));
-        }
-        assert_eq!(cluster.map().applied(), before);
-        cluster.commit(session, Transaction::new().put("k", ""));
+    let mut cluster = private_map();
+    let session = cluster.open_session(0);
+    let before = cluster.map().applied();
+    assert_eq!(cluster.sleep(HOUR * 24 * 365), 1);
+    // Ticks that it does not need change nothing either.
+    for _ in 0..10_000 {
+        cluster.sleep(Duration::from_secs(1));
     }
+    assert_eq!(cluster.map().applied(), before);
+    cluster.commit(session, Transaction::new().put("k", ""));
 }
 
 #[test]
 fn a_key_of_an_idle_private_map_expires_on_time_and_its_session_stays() {
-    for wall_ms in [None, Some(WALL_MS)] {
-        let mut cluster = private_map(wall_ms);
-        let session = cluster.open_session(0);
-        cluster.commit(session, Transaction::new().put_for("k", "", HOUR * 3));
-        let before = cluster.map().applied();
-        let woken = cluster.sleep(HOUR * 3 - Duration::from_secs(1));
-        assert!(woken < 3 * 3_600 / 2 && cluster.map().len() == 1, "{woken} ticks");
-        assert_eq!(
-            cluster.map().applied() == before,
-            wall_ms.is_some(),
-            "the wall clock needs no checkpoint"
-        );
-        cluster.sleep(Duration::from_secs(2));
-        assert_eq!(cluster.map().len(), 0);
-        cluster.commit(session, Transaction::new().put("k", ""));
-    }
-}
-
-#[test]
-fn a_pause_of_a_private_maps_process_expires_no_lease() {
-    let mut cluster = private_map(None);
+    let mut cluster = private_map();
     let session = cluster.open_session(0);
-    cluster.commit(session, Transaction::new().put_for("k", "", Duration::from_secs(3)).with_lease_mark());
-    cluster.now += HOUR;
-    cluster.run_ticks(20);
-    assert_eq!(cluster.map().len(), 1);
+    cluster.commit(session, Transaction::new().put_for("k", "", HOUR * 3));
+    let before = cluster.map().applied();
+    let woken = cluster.sleep(HOUR * 3 - Duration::from_secs(1));
+    assert!(woken < 3 * 3_600 / 2 && cluster.map().len() == 1, "{woken} ticks");
+    assert_eq!(cluster.map().applied(), before, "the wall clock needs no checkpoint");
+    cluster.sleep(Duration::from_secs(2));
+    assert_eq!(cluster.map().len(), 0);
+    cluster.commit(session, Transaction::new().put("k", ""));
 }
 
 #[test]
 fn a_write_in_doubt_is_resolved_on_a_full_disk_also_after_a_pause() {
-    let mut cluster = private_map(Some(WALL_MS));
+    let mut cluster = private_map();
     let id = RequestId { session: cluster.open_session(0), sequence: 1, acked_below: 1 };
     let transaction = Transaction::new().put_for("k", "", Duration::from_secs(10));
     let write = RequestBody::Transact(Transact { id, transaction });
@@ -250,15 +247,10 @@ fn the_first_request_after_a_pause_sees_no_key_that_has_expired_meanwhile() {
         RequestBody::ReadAt { at_least: Index(1), query: get_query() },
         RequestBody::ReadAtLeader { at_least: Index(1), query: get_query() },
     ];
-    type Interruption = fn(&mut TestCluster, Duration);
-    let interruptions: [(_, Interruption); 3] = [
-        (None, TestCluster::pause),
-        (Some(WALL_MS), TestCluster::pause),
-        (Some(WALL_MS), TestCluster::suspend),
-    ];
+    let interruptions: [fn(&mut TestCluster, Duration); 2] = [TestCluster::pause, TestCluster::suspend];
     for request in requests {
-        for (wall_ms, interrupt) in interruptions {
-            let mut cluster = private_map(wall_ms);
+        for interrupt in interruptions {
+            let mut cluster = private_map();
             let session = cluster.open_session(0);
             // More keys than one entry removes, and the one that is read is the last.
             for thousand in 0..2 {
@@ -268,26 +260,29 @@ fn the_first_request_after_a_pause_sees_no_key_that_has_expired_meanwhile() {
             cluster.commit(session, Transaction::new().put_for("k", "old", HOUR * 2));
 
             interrupt(&mut cluster, HOUR * 3);
-            assert_eq!(value_of(cluster.call(0, request.clone())), "", "{request:?}, {wall_ms:?}");
+            assert_eq!(value_of(cluster.call(0, request.clone())), "", "{request:?}");
             cluster.commit(session, Transaction::new().put("k", ""));
         }
     }
 }
 
 #[test]
-fn a_pause_counts_for_ttls_as_far_as_it_leaves_each_lease_half_of_its_time() {
-    let mut cluster = private_map(None);
+fn a_pause_counts_in_full_for_the_ttls_and_leases_of_a_private_map() {
+    let mut cluster = private_map();
     let session = cluster.open_session(0);
-    cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
-    cluster.commit(session, Transaction::new().put_for("k", "", HOUR / 3).put_for("later", "", HOUR * 2 / 3));
+    cluster.commit(
+        session,
+        Transaction::new().put_for("lock", "", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
+    );
+    cluster.commit(session, Transaction::new().put_for("k", "", HOUR * 23).put_for("later", "", HOUR * 25));
     cluster.pause(HOUR * 24);
     cluster.run_ticks(20);
-    assert_eq!((cluster.map().len(), cluster.map().get(b"k").unwrap()), (2, None));
+    assert!(cluster.map().len() == 1 && cluster.map().get(b"later").unwrap().is_some());
 }
 
 #[test]
 fn log_time_follows_the_uptime_and_no_jump_of_the_wall_clock() {
-    let mut cluster = private_map(Some(WALL_MS));
+    let mut cluster = private_map();
     let session = cluster.open_session(0);
     let start = cluster.map().log_time().0;
     for (hours, wall_ms) in (1..).zip([WALL_MS * 2, 0, WALL_MS - 5_000, WALL_MS]) {
@@ -300,13 +295,13 @@ fn log_time_follows_the_uptime_and_no_jump_of_the_wall_clock() {
 
 #[test]
 fn a_key_outlives_a_boot_in_1970_and_the_correction_of_the_clock() {
-    let mut cluster = private_map(Some(WALL_MS));
+    let mut cluster = private_map();
     let session = cluster.open_session(0);
     cluster.sleep(HOUR);
     cluster.commit(session, Transaction::new().put_for("k", "", HOUR * 3));
 
     // The machine is off for two hours, which count once the clock is right.
-    cluster.begin_next_run(Some(60_000));
+    cluster.begin_next_run_at(60_000);
     cluster.nodes[0].1.wall_ms = Some(WALL_MS + 3 * 3_600_000);
     cluster.sleep(HOUR - Duration::from_secs(1));
     assert_eq!(cluster.map().len(), 1);
@@ -316,7 +311,7 @@ fn a_key_outlives_a_boot_in_1970_and_the_correction_of_the_clock() {
 
 #[test]
 fn a_suspension_of_years_does_not_fill_the_log_with_renewals() {
-    let mut cluster = private_map(Some(WALL_MS));
+    let mut cluster = private_map();
     cluster.open_session(0);
     let before = cluster.map().applied();
     cluster.suspend(HOUR * 3 * 365 * 24);
@@ -326,8 +321,8 @@ fn a_suspension_of_years_does_not_fill_the_log_with_renewals() {
 }
 
 #[test]
-fn wall_clock_ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
-    let mut cluster = private_map(Some(WALL_MS));
+fn ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
+    let mut cluster = private_map();
     let session = cluster.open_session(0);
     for thousand in 0..3 {
         let keys = (0..1_000).map(|key| format!("{thousand}/{key}"));
@@ -335,7 +330,7 @@ fn wall_clock_ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
     }
     for run in 1..=1_000 {
         assert_eq!(cluster.map().len(), 3_000, "run {run}");
-        cluster.begin_next_run(Some(WALL_MS + run * 3_600));
+        cluster.begin_next_run_at(WALL_MS + run * 3_600);
     }
     // One store for each open.
     assert_eq!((cluster.map().len(), cluster.nodes[0].1.anchors.len()), (0, 1_001));
@@ -343,7 +338,7 @@ fn wall_clock_ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
 
 #[test]
 fn a_private_maps_session_shares_the_sync_of_its_first_write() {
-    let mut cluster = private_map(None);
+    let mut cluster = private_map();
     let (replica, effects) = &mut cluster.nodes[0];
     let request = Request { id: 0, body: RequestBody::Open };
     replica.step(cluster.now, ReplicaInput::Client { client: CLIENT, owner: OWNER, request }, effects);
@@ -362,7 +357,7 @@ fn a_private_maps_session_shares_the_sync_of_its_first_write() {
 
 #[test]
 fn no_session_is_promised_to_a_client_that_may_outlive_the_node() {
-    let mut shared = private_map(None);
+    let mut shared = private_map();
     shared.nodes[0].0.share_private_map(true);
     shared.run_ticks(1);
     for mut cluster in [shared, sole_voter(Limits::default())] {
@@ -374,7 +369,7 @@ fn no_session_is_promised_to_a_client_that_may_outlive_the_node() {
 #[test]
 fn no_session_is_promised_beyond_the_limit() {
     let mut cluster = sole_voter(Limits { sessions: 1, ..Limits::default() });
-    cluster.begin_next_run(None);
+    cluster.begin_next_run();
     cluster.send_request(0, RequestBody::Open);
 
     // The first of these requests finds the only session unapplied, and the second finds it applied.

@@ -52,13 +52,24 @@ impl WallClockAnchor {
         Self { term, log_time: LogTime(0), boot, uptime_ms, baselines: ClockBaselines::default() }
     }
 
+    /// Returns the anchor of a restored map, whose log is at `log_time`. Its first run counts the time since then.
+    pub(crate) fn after_restore(term: Term, log_time: LogTime, offset_ms: i64) -> Self {
+        let mut anchor = Self { log_time, ..Self::new(term, None, 0) };
+        anchor.baselines.add(offset_ms);
+        anchor
+    }
+
+    /// Returns the offset of the highest baseline, if there is one.
+    pub(crate) fn highest_offset_ms(&self) -> Option<i64> {
+        Some(self.baselines.highest()?.offset_ms)
+    }
+
     /// Returns the latest time that the wall clock can have shown at the anchor's log time: log time plus the highest
     /// baseline. Returns `None` if there is no baseline.
     ///
     /// A gap that is measured from this time is the shortest possible, and so the least likely to end a TTL early.
     pub(crate) fn latest_wall_ms(&self) -> Option<u64> {
-        let highest = self.baselines.highest()?;
-        Some(self.log_time.0.saturating_add_signed(highest.offset_ms))
+        Some(self.log_time.0.saturating_add_signed(self.highest_offset_ms()?))
     }
 
     /// Returns whether `uptime_ms` of `boot` is known to be a later moment of the anchor's own boot.

@@ -29,8 +29,11 @@ use std::time::Duration;
 use raftmap_storage::types::{Index, Term};
 
 use super::store_schedule::StoreSchedule;
-use super::{BootId, ClockReading, LogProgress, WallClockAnchor};
+use super::{BootId, ClockReading, LogProgress, WallClockAnchor, is_plausible, offset_between};
 use crate::kv::LogTime;
+
+/// How far a member's clocks may drift from its leader's before it stores its anchor again.
+const UNSTORED_DRIFT_MS_MAX: u64 = 100;
 
 /// Computes the log time of a running map from its anchor, and decides when the anchor must be stored.
 #[derive(Debug)]
@@ -42,6 +45,9 @@ pub struct WallClockMapping {
     /// For example, a device starts every boot at the same date. After running for a day, such a clock looks reliable
     /// to the anchor. This flag keeps the checkpoints going all the same.
     has_begun_late: bool,
+    /// The term in which log time was last [set](Self::set_log_time) and stored, and the offsets of the uptime and the wall
+    /// clock then.
+    last_set: Option<(Term, [i64; 2])>,
 }
 
 impl WallClockMapping {
@@ -73,7 +79,7 @@ impl WallClockMapping {
         // `read_log_time` then catches up with the log, and opens a new gap for the rest.
         anchor.count_gap_at_end_of_log(wall_ms, last_index);
 
-        Self { anchor, schedule: StoreSchedule::new(uptime_ms), has_begun_late }
+        Self { anchor, schedule: StoreSchedule::new(uptime_ms), has_begun_late, last_set: None }
     }
 
     /// Advances the anchor to `reading`, and returns the log time. The result is never before `log.latest`, the latest
@@ -99,6 +105,38 @@ impl WallClockMapping {
             self.schedule.on_anchor_changed();
         }
         anchor.log_time.max(log.latest)
+    }
+
+    /// Leaves out the store with which a run begins, if only the term has changed, which the caller does not need.
+    pub(crate) fn skip_needless_store(&mut self, stored: &WallClockAnchor) {
+        let has_steady_clock = matches!(stored.baselines.as_slice(), [only] if only.gap_after.is_none());
+        if has_steady_clock && stored.is_same_boot(self.anchor.boot, self.anchor.uptime_ms) {
+            self.schedule.on_stored(self.anchor.uptime_ms);
+        }
+    }
+
+    /// Returns the latest term in which this mapping was used.
+    pub(in crate::replica) fn term(&self) -> Term {
+        self.anchor.term
+    }
+
+    /// Sets log time to what a cluster has agreed on in `term`. The clocks' history no longer matters then.
+    pub(in crate::replica) fn set_log_time(&mut self, log_time: LogTime, term: Term, reading: ClockReading) {
+        let offsets = [reading.uptime_ms, reading.wall_ms].map(|clock_ms| offset_between(clock_ms, log_time));
+        self.anchor =
+            WallClockAnchor { log_time, ..WallClockAnchor::new(term, self.anchor.boot, reading.uptime_ms) };
+        if is_plausible(reading.wall_ms) {
+            self.anchor.baselines.add(offsets[1]);
+        }
+
+        let is_stored = self.last_set.is_some_and(|(last_term, last)| {
+            last_term == term
+                && last.iter().zip(offsets).all(|(last, now)| last.abs_diff(now) <= UNSTORED_DRIFT_MS_MAX)
+        });
+        if !is_stored {
+            self.last_set = Some((term, offsets));
+            self.schedule.on_anchor_changed();
+        }
     }
 
     /// Schedules a *checkpoint*, a periodic write of the anchor, if the wall clock is late. That clock shows `wall_ms`.

@@ -138,6 +138,13 @@ impl Board {
         }
     }
 
+    /// Takes every key off the board, because some have expired and are not removed yet.
+    pub(crate) fn clear(&self) {
+        let mut state = lock(&self.0);
+        state.stored.clear();
+        state.change_pages(|pages| pages.erase_down_to(0));
+    }
+
     /// Posts the answer that a linearizable loan has given to a guest's get, unless it may be outdated already.
     pub(crate) fn on_answered(&self, answer: Record<'_>) {
         let mut state = lock(&self.0);

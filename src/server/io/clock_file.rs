@@ -1,5 +1,4 @@
-//! Reads and writes the state file `CLOCK`, which lets TTLs run on while a private map (a map without a network) is
-//! closed.
+//! Reads and writes the state file `CLOCK`, which lets TTLs run on while a map is closed or a member is down.
 //!
 //! If the file is missing or corrupt, the time for which the map was closed does not count, and nothing else is lost.
 //!
@@ -28,14 +27,16 @@
 //! The *full* record has the whole anchor. The *short* record exists for releases before 0.6.0, which read and
 //! overwrite only that record. Both records lie within one sector, so they take one write and one sync.
 
+use std::path::Path;
 use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::LOG_CLOCK_FILE;
 use raftmap_storage::types::{DiskId, Index, Position, Term};
 
-use super::state_files::StateFiles;
+use super::state_files::{StateFiles, read_up_to};
 use crate::kv::LogTime;
+use crate::raft::Version;
 use crate::replica::machine::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 use crate::replica::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
 use crate::replica::wall_clock::{CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines};
@@ -88,45 +89,38 @@ impl ShortRecord {
 }
 
 impl<F: Fs> StateFiles<F> {
-    /// Returns the mapping from the machine's clocks to log time for the run that will lead in `term`. `last` is the
-    /// position of the log's last entry. `boot` and `reading` are the machine's current boot id and clocks.
+    /// Returns the mapping from the machine's clocks to log time for the private map that will lead in `term`. `last` is
+    /// the position of the log's last entry, and `version` its cluster version. `boot` and `reading` are the machine's current boot id and clocks.
     ///
-    /// A stored anchor is written again with `term`, before the log has that term. Otherwise a crash could leave a log
-    /// with a later term than the anchor's, and the anchor would look out of date.
+    /// Before cluster version 7, a stored anchor is written again with `term`, before the log has that term. Otherwise a
+    /// crash could leave a log with a later term than the anchor's, and the anchor would look out of date.
     ///
     /// # Errors
     /// The disk has failed.
     pub(crate) fn load_wall_clock(
         &self,
-        last: Position,
+        (last, version): (Position, Version),
         term: Term,
         boot: Option<BootId>,
         reading: ClockReading,
     ) -> Result<WallClockMapping, String> {
-        let stored = self.read_clock_anchor(last.term);
-        let has_anchor = stored.is_some();
-        let mut mapping = WallClockMapping::begin_run(stored, (term, last.index), boot, reading);
+        let stored = self.read_clock_anchor(last.term, version);
+        let mut mapping = WallClockMapping::begin_run(stored.clone(), (term, last.index), boot, reading);
 
         // A first anchor is stored later, because it needs the log time, which only the replica finds out.
-        if has_anchor {
+        if let Some(stored) = stored {
+            if version.has_deadlines() {
+                mapping.skip_needless_store(&stored);
+            }
             mapping.store_if_due(Duration::ZERO, |anchor| self.store_clock_anchor(anchor))?;
         }
         Ok(mapping)
     }
 
-    /// Returns whether the run that wrote the log's last entry, whose term is `logged`, followed the wall clock.
-    pub(crate) fn has_clock_anchor(&self, logged: Term) -> bool {
-        self.read_clock_anchor(logged).is_some()
-    }
-
-    /// Returns the stored anchor, unless it is out of date. `logged` is the term of the log's last entry.
-    ///
-    /// Suppose that the run of term 5 stores the anchor, and the run of term 6 is opened without wall-clock TTLs. The
-    /// second run advances log time, but leaves the file alone. The anchor's term is then below `logged`, and its times
-    /// no longer match the log.
-    fn read_clock_anchor(&self, logged: Term) -> Option<WallClockAnchor> {
+    /// Returns the stored anchor, unless it is [out of date](is_current).
+    pub(crate) fn read_clock_anchor(&self, logged: Term, version: Version) -> Option<WallClockAnchor> {
         self.read_optional(LOG_CLOCK_FILE, CLOCK_FILE_BYTES, decode_clock_file)
-            .filter(|anchor| anchor.term >= logged)
+            .filter(|anchor| is_current(anchor, logged, version))
     }
 
     /// Writes `anchor` to `CLOCK` and syncs the file. Returns `Ok(true)` if the anchor is stored, and `Ok(false)` if
@@ -143,8 +137,21 @@ impl<F: Fs> StateFiles<F> {
     }
 }
 
+/// Returns the offset between the wall clock and log time in the directory of a stopped node, if that is known.
+pub(crate) fn read_clock_offset(fs: &impl Fs, dir: &Path, logged: Term, version: Version) -> Option<i64> {
+    let (_, anchor) = decode_clock_file(&read_up_to(fs, dir, LOG_CLOCK_FILE, CLOCK_FILE_BYTES).ok()??)?;
+    is_current(&anchor, logged, version).then(|| anchor.highest_offset_ms())?
+}
+
+/// Returns whether `anchor` fits a log of the cluster version `version`, whose last entry has the term `logged`.
+///
+/// Before version 7, a run could let its TTLs pause, and then left the file alone. The anchor's term is then below `logged`.
+fn is_current(anchor: &WallClockAnchor, logged: Term, version: Version) -> bool {
+    version.has_deadlines() || anchor.term >= logged
+}
+
 /// Encodes the short record and then the full record. Each names `disk`, the id of the data directory.
-fn encode_clock_file(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
+pub(super) fn encode_clock_file(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
     [encode_short_record(disk, ShortRecord::of(anchor)), encode_full_record(disk, anchor)].concat()
 }
 

@@ -134,8 +134,13 @@ impl<F: Fs> ReplicaEffects for ProductionEffects<F> {
 
     fn lend_map(&mut self, lent: Option<LentMap>) {
         let is_linearizable = lent.as_ref().is_some_and(|lent| lent.is_linearizable);
+        let deadline = lent.as_ref().and_then(|lent| lent.clock?.deadline);
         self.shared.shelf.set_lent_map(lent);
-        if is_linearizable && let Some(board) = self.shared.board.get() {
+
+        let Some(board) = self.shared.board.get() else { return };
+        if deadline.is_some_and(|deadline| time_since_boot() >= deadline) {
+            board.clear();
+        } else if is_linearizable {
             board.on_lent();
         }
     }
@@ -244,6 +249,7 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
             StateFileWrite::Commit { .. }
             | StateFileWrite::Peers(_)
             | StateFileWrite::Scrub(_)
+            | StateFileWrite::Clock(_)
             | StateFileWrite::Witnessed(_)
             | StateFileWrite::Leaderships(_) => self.jobs.store_state_file(file),
         }

@@ -14,7 +14,7 @@
 mod address_space;
 pub(crate) mod board;
 pub mod clients;
-mod clock_file;
+pub(crate) mod clock_file;
 pub mod cluster_name;
 pub mod driver;
 pub(crate) mod effects;

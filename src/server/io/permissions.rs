@@ -239,6 +239,8 @@ impl KeyPermissionChecker<'_> {
             Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
                 self.check_key(key, KeyAccess::Read)
             }
+            // The mark of a lease reads no key.
+            Condition::Count { .. } if condition.lease_kind().is_some() => Ok(()),
             Condition::Count { keys, .. } => self.check_range(keys, KeyAccess::Read),
         })
     }

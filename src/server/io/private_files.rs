@@ -10,12 +10,12 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::LEASED_KEYS_FILE;
+use raftmap_storage::names::{LEASED_KEYS_FILE, REMOTE_LEASED_KEYS_FILE};
 use raftmap_storage::types::{DiskId, Index};
 
 use super::state_files::{StateFiles, read_up_to};
 use crate::clerk::clock::time_since_boot;
-use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
+use crate::kv::{LeaseKind, LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
 use crate::replica::machine::{BootId, ClockReading};
 use crate::replica::membership::files::{append_hash, strip_magic_and_hash};
 
@@ -54,17 +54,24 @@ fn describe_boot() -> Option<String> {
 }
 
 impl<F: Fs> StateFiles<F> {
-    /// Writes the leased keys of `image` to `LEASES`, if there are any. The caller writes the image's snapshot next,
-    /// which syncs the directory for both files.
+    /// Writes the leased keys of `image` to the file of their kind, if there are any. The caller writes the image's
+    /// snapshot next, which syncs the directory for all these files.
     pub(crate) fn store_leased_keys(&self, image: &SnapshotImage) {
-        self.store_leased_keys_at(image.applied().index, image.keys_held_by_leases());
+        for kind in LeaseKind::BOTH {
+            self.store_leased_keys_at(kind, image.applied().index, image.keys_held_by_leases(kind));
+        }
     }
 
     /// Does the same for the `leased` keys of the snapshot at `index`.
-    pub(crate) fn store_leased_keys_at(&self, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) {
+    pub(crate) fn store_leased_keys_at(
+        &self,
+        kind: LeaseKind,
+        index: Index,
+        leased: impl Iterator<Item = LeasedKeyExpiry>,
+    ) {
         let mut leased = leased.peekable();
         if leased.peek().is_some() {
-            self.replace_or_warn(LEASED_KEYS_FILE, &encode_leases_file(self.disk_id(), index, leased));
+            self.replace_or_warn(leases_file(kind), &encode_leases_file(self.disk_id(), index, leased));
         }
     }
 
@@ -77,15 +84,22 @@ impl<F: Fs> StateFiles<F> {
             return;
         }
 
-        let found = self.read_optional(LEASED_KEYS_FILE, LEASES_FILE_BYTES_MAX, decode_leases_file);
-        let Some((index, leased)) = found else { return };
-        if index < map.applied_index() {
-            return;
+        for kind in LeaseKind::BOTH {
+            let found = self.read_optional(leases_file(kind), LEASES_FILE_BYTES_MAX, decode_leases_file);
+            let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) else {
+                continue;
+            };
+            for key in &leased {
+                map.restore_leased_key(kind, key);
+            }
         }
+    }
+}
 
-        for key in leased.iter() {
-            map.restore_leased_key(key);
-        }
+fn leases_file(kind: LeaseKind) -> &'static str {
+    match kind {
+        LeaseKind::Private => LEASED_KEYS_FILE,
+        LeaseKind::Remote => REMOTE_LEASED_KEYS_FILE,
     }
 }
 

@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
 use raftmap_storage::names::{
-    CLUSTER, COMMIT, FENCED, LEADERSHIPS_FILE, MEMBER_NOTE_FILE, PEERS, RESTORE_LINEAGE_FILE,
+    CLUSTER, COMMIT, FENCED, LEADERSHIPS_FILE, LOG_CLOCK_FILE, MEMBER_NOTE_FILE, PEERS, RESTORE_LINEAGE_FILE,
     SCRUB_PROGRESS_FILE, WITNESS_FILE,
 };
 use raftmap_storage::os::Interruption;
@@ -173,6 +173,10 @@ impl<F: Fs> StateFiles<F> {
                     SCRUB_PROGRESS_FILE,
                     self.overwrite(SCRUB_PROGRESS_FILE, &bytes, sync),
                 );
+            }
+            StateFileWrite::Clock(anchor) => {
+                let bytes = super::clock_file::encode_clock_file(self.disk, anchor);
+                self.warn_unless_written(LOG_CLOCK_FILE, self.overwrite(LOG_CLOCK_FILE, &bytes, true));
             }
             // The directory is not synced. The system reports an I/O error only once, and the log writer must be the
             // one to see it.

@@ -24,6 +24,8 @@ pub const HOST_LOCK_FILE: &str = "RAFTMAP-HOST";
 pub(crate) const OWNER_RECORD_DIR: &str = "RAFTMAP-OWNER";
 /// The file that lists the keys in the snapshot that belong to leases of a private map.
 pub const LEASED_KEYS_FILE: &str = "LEASES";
+/// The file that lists those that belong to leases of a node with a network.
+pub const REMOTE_LEASED_KEYS_FILE: &str = "RAFTMAP-LEASES";
 /// The file in which a member notes how a client reaches it, for messages. This file alone does not make a directory
 /// count as used.
 #[doc(hidden)]
@@ -45,12 +47,13 @@ pub const LEADERSHIPS_FILE: &str = "RAFTMAP-LEADERS";
 pub const SCRUB_PROGRESS_FILE: &str = "SCRUB";
 
 /// The names of all state files.
-pub(crate) const NODE_STATE_FILE_NAMES: [&str; 10] = [
+pub(crate) const NODE_STATE_FILE_NAMES: [&str; 11] = [
     LOG_CLOCK_FILE,
     CLUSTER,
     COMMIT,
     FENCED,
     LEASED_KEYS_FILE,
+    REMOTE_LEASED_KEYS_FILE,
     RESTORE_LINEAGE_FILE,
     PEERS,
     SCRUB_PROGRESS_FILE,

@@ -153,13 +153,12 @@ impl Worker {
 }
 
 /// The options of a private map that is opened as `shared`, as a `guest`, or `unshared`. Only an unshared open does not wait for the
-/// directory. The role `wall-clock` shares the map as Python does, and `unlimited` with all of the machine's memory.
+/// directory. The role `unlimited` shares the map with all of the machine's memory.
 fn options_for(role: &str) -> Result<OpenOptions> {
     let options = OpenOptions::new().memory(MEMORY_BYTES).lock_timeout(CALL_DEADLINE);
     match role {
-        "shared" => Ok(options.shared()),
-        "wall-clock" => Ok(options.shared().wall_clock_ttls()),
-        "unlimited" => Ok(OpenOptions::new().shared()),
+        "shared" => Ok(options.shared().wall_clock_ttls()),
+        "unlimited" => Ok(OpenOptions::new().shared().wall_clock_ttls()),
         "guest" => Ok(options.guest()),
         "unshared" => Ok(options.lock_timeout(Duration::ZERO)),
         _ => Err(format!("unknown role: {role}").into()),
@@ -205,3 +204,13 @@ fn increment(found: Option<Versioned>) -> String {
     let count = found.map_or(0, |found| String::from_utf8_lossy(&found.value).parse::<u64>().unwrap());
     (count + 1).to_string()
 }
+
+/// Stands in for an option of the release, whose TTLs follow the clock only on request.
+#[allow(dead_code, reason = "the release has a method of this name")]
+trait FollowsClock: Sized {
+    fn wall_clock_ttls(self) -> Self {
+        self
+    }
+}
+
+impl FollowsClock for OpenOptions {}

@@ -14,7 +14,7 @@ fn in_python(build: Build, dir: &Path) -> RunningWorker {
 }
 
 fn in_rust(build: Build, dir: &Path) -> RunningWorker {
-    RunningWorker::open(build, "wall-clock", dir)
+    RunningWorker::open(build, "shared", dir)
 }
 
 #[test]
@@ -81,7 +81,7 @@ async fn each_build_counts_the_time_since_the_other_has_closed_the_map() {
     for (first, second) in [(old, new), (new, old)] {
         let dir = tempfile::tempdir().unwrap();
         let join = async || Node::open_with(dir.path(), OpenOptions::new().guest()).await.unwrap();
-        let host = in_python(first, dir.path());
+        let host = RunningWorker::after_release(dir.path(), || in_python(first, dir.path()));
         let guest = join().await;
         guest.put_for("key", "", TTL).await.unwrap();
         guest.shutdown().await.unwrap();

@@ -70,7 +70,7 @@ fn each_build_hosts_guests_of_both_and_takes_over_from_the_other_under_load() {
 fn a_guest_that_has_read_a_board_misses_no_write_after_the_release_takes_over() {
     for ending in [Ending::Kill, Ending::Close] {
         let (mut map, host) = SharedMap::open(|dir| RunningWorker::open_in_python(Build::Current, dir));
-        let heir = RunningWorker::open(Build::Released, "wall-clock", &map.dir);
+        let heir = RunningWorker::open(Build::Released, "shared", &map.dir);
         eventually_blocking("a hit", || {
             COUNTERS.repeat(2).into_iter().for_each(|key| drop(map.reader.get(key).unwrap()));
             (map.reader.clerk().board_hits() > 0).then_some(())
@@ -122,7 +122,7 @@ fn no_build_opens_the_map_unshared_beside_a_host_or_a_guest_of_the_other() {
             assert!(refusal.contains("InUse"), "beside {build:?}: {refusal}");
         };
 
-        let host = RunningWorker::open(build, "shared", &dir);
+        let host = RunningWorker::after_release(&dir, || RunningWorker::open(build, "shared", &dir));
         assert_is_refused();
 
         let mut guest = RunningWorker::open(build, "guest", &dir);
@@ -142,7 +142,7 @@ fn no_build_hosts_through_a_second_path_beside_a_host_of_the_other() {
     for build in Build::BOTH {
         let folder = unpack_of(release::FIXTURE);
         let [dir, copy] = [SHARED_KILLED, "copy"].map(|name| folder.path().join(name));
-        let mut host = RunningWorker::open(build, "shared", &dir);
+        let mut host = RunningWorker::after_release(&dir, || RunningWorker::open(build, "shared", &dir));
         support::link_dir(&dir, &copy);
         let lock_holder = || raftmap::storage::os::lock_holder(&dir);
 
@@ -161,6 +161,19 @@ fn no_build_hosts_through_a_second_path_beside_a_host_of_the_other() {
         assert_eq!(lock_holder(), Some(host.pid()));
         assert_ne!(host.ask("lock kept"), "taken");
     }
+}
+
+#[test]
+fn a_map_rises_once_the_last_process_of_the_release_has_left_and_then_refuses_it() {
+    let folder = unpack_of(release::FIXTURE);
+    let dir = folder.path().join(SHARED_KILLED);
+    let _host = RunningWorker::after_release(&dir, || RunningWorker::open(Build::Current, "shared", &dir));
+    let format = || std::fs::read(dir.join("NODE")).unwrap()[8];
+    assert_eq!(format(), 6);
+
+    eventually_blocking("the rise", || format() == 7);
+    let refusal = release::program("worker").run(&["shared", dir.to_str().unwrap()]).expect_code(1).stderr;
+    assert!(refusal.contains("too old to take over: upgrade it"), "{refusal}");
 }
 
 #[test]
@@ -206,7 +219,7 @@ impl SharedMap {
     pub(super) fn open(start_host: impl FnOnce(&Path) -> RunningWorker) -> (Self, RunningWorker) {
         let folder = unpack_of(release::FIXTURE);
         let dir = folder.path().join(SHARED_KILLED);
-        let host = start_host(&dir);
+        let host = RunningWorker::after_release(&dir, || start_host(&dir));
 
         let options = OpenOptions::new().guest().lock_timeout(DEADLINE);
         let reader = Map::open_with(&dir, options).unwrap();

@@ -93,7 +93,7 @@ pub(super) fn check_map_of_python(release: &str) {
     found.restore_alone(folder.path().join("restored"), raftmap::restore::AcceptLostWrites).unwrap();
 
     let [killed, restored] = [PYTHON_KILLED, "restored"].map(|name| {
-        let map = open_private_map(&folder.path().join(name), OpenOptions::new().shared().wall_clock_ttls());
+        let map = open_private_map(&folder.path().join(name), OpenOptions::new().shared());
         assert_eq!(map.get("json/user").unwrap().unwrap().value, r#"{"name":"Zoë","roles":["admin"]}"#);
         Vec::from_iter(map.range(Keys::all()).map(Result::unwrap))
     });

@@ -18,6 +18,7 @@ pub mod client;
 pub mod client_connections;
 pub mod clocks;
 pub mod damage;
+mod deadlines;
 pub mod directory_faults;
 pub mod disk_threads;
 pub mod entries;

@@ -2,6 +2,7 @@
 //! changes are checked against it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +25,8 @@ pub struct AppliedEntry {
     pub outcome: Option<ApplyOutcome>,
     /// The keys that the entry changed, with their new values.
     pub changes: BTreeMap<Bytes, Option<Versioned>>,
+    /// The log time at which each TTL ends after the entry.
+    pub ttl_ends: Arc<BTreeMap<Vec<u8>, u64>>,
 }
 
 /// The reference model: the map's state at every committed index.
@@ -39,6 +42,8 @@ pub struct Model {
     /// The indexes of the entries that changed each key.
     change_indexes: BTreeMap<Bytes, Vec<u64>>,
     present_keys: Vec<Bytes>,
+    /// The highest log time in an entry, or that a leader has taken for the present.
+    pub highest_present: u64,
 }
 
 impl Model {
@@ -52,6 +57,7 @@ impl Model {
             visible_since: Vec::new(),
             change_indexes: changed,
             present_keys: Vec::new(),
+            highest_present: 0,
         }
     }
 
@@ -72,7 +78,11 @@ impl Model {
             self.naive.index = index;
             let changes = self.diff_changes(index);
             changes.keys().for_each(|key| self.change_indexes.entry(key.clone()).or_default().push(index));
-            self.log.push(AppliedEntry { outcome, changes });
+            let unchanged =
+                self.log.last().map(|last| &last.ttl_ends).filter(|ends| ***ends == self.naive.expiries);
+            let ttl_ends = unchanged.cloned().unwrap_or_else(|| Arc::new(self.naive.expiries.clone()));
+            self.highest_present = self.highest_present.max(self.naive.time);
+            self.log.push(AppliedEntry { outcome, changes, ttl_ends });
         }
     }
 

@@ -64,6 +64,10 @@ pub struct SimNode {
     pub clock_rate_per_mille: u64,
     /// The offset of the node's clock from elapsed time: the initial value, plus jumps.
     pub clock_offset: Duration,
+    /// Selects the errors of the wall clock, if it is wrong.
+    pub wrong_clock: Option<u64>,
+    /// Whether a process has restarted without its file `CLOCK`.
+    pub has_lacked_clock_file: bool,
 
     // The options with which the next process starts.
     pub config: NodeConfig,
@@ -209,6 +213,8 @@ impl SimNode {
             directory_copies: Vec::new(),
             crash_loop_crashes_left: 0,
             clock_offset: Duration::ZERO,
+            wrong_clock: None,
+            has_lacked_clock_file: false,
             clock_jump: None,
         }
     }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use raftmap::clerk::lease::queue::{LeasedKey, LockContenderState, LockWaitQueue, lease_valid_until};
 use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::clerk::watch::cursor::{MirrorState, WatchCursor};
+use raftmap::kv::LeaseKind;
 use raftmap::kv::{ApplyOutcome, ConditionalSelect, SelectResult, SelectTarget, SelectedKey, WatchRequest};
 use raftmap::settings::Reads;
 use raftmap::wire::client::{Query, ResponseBody};
@@ -97,7 +98,12 @@ fn mirrored_keys() -> Keys {
 
 /// A transaction that joins the lock's queue only if a permit is free.
 fn try_lock_transaction(permits: u32) -> Transaction {
-    lock_queue().join_transaction(b"", TTL).when(lock_queue().free_permit_condition(permits))
+    let join = lock_queue().join_transaction(b"", TTL).when(lock_queue().free_permit_condition(permits));
+    join.with_lease_mark(LeaseKind::Remote)
+}
+
+fn join_transaction() -> Transaction {
+    lock_queue().join_transaction(b"", TTL).with_lease_mark(LeaseKind::Remote)
 }
 
 fn lock_queue() -> LockWaitQueue {
@@ -145,7 +151,7 @@ impl RecipeState {
             ),
             Recipe::Lock => match (&self.candidacy, rng.below(8)) {
                 (None, 0..3) => RecipeRequest::Commit(try_lock_transaction(permits)),
-                (None, _) => RecipeRequest::Commit(lock_queue().join_transaction(b"", TTL)),
+                (None, _) => RecipeRequest::Commit(join_transaction()),
                 (Some(LockCandidacy { place, holds: true, .. }), 0) => {
                     let leave = place.removal_transaction();
                     self.candidacy = None;
@@ -154,9 +160,9 @@ impl RecipeState {
                 (Some(LockCandidacy { place, holds: false, .. }), 0..4) => {
                     RecipeRequest::Read(Query::Scan(lock_queue().scan_up_to(place)), Reads::Newest)
                 }
-                (Some(LockCandidacy { place, .. }), _) => {
-                    RecipeRequest::Commit(place.add_renewal(Transaction::new(), TTL))
-                }
+                (Some(LockCandidacy { place, .. }), _) => RecipeRequest::Commit(
+                    place.add_renewal(Transaction::new(), TTL).with_lease_mark(LeaseKind::Remote),
+                ),
             },
             Recipe::HotKey(_) => unreachable!("it makes its own calls"),
             Recipe::Snapshot => {
@@ -414,9 +420,7 @@ impl World {
                 );
                 match result {
                     _ if open.recipe != Recipe::Lock => {}
-                    Ok(Transacted::Done { version, .. })
-                        if asked == lock_queue().join_transaction(b"", TTL) =>
-                    {
+                    Ok(Transacted::Done { version, .. }) if asked == join_transaction() => {
                         own.candidacy = Some(LockCandidacy {
                             place: lock_queue().contender_key_at_version(version),
                             valid_until: sure,

@@ -136,6 +136,7 @@ impl World {
         self.check_wait_for_repair(node_index, &buffer, awaited_repair);
         self.allow_handover_for_space(node_index, &buffer, disk_before);
         self.check_use_of_tables(node_index, was_alone);
+        self.check_time_of_leader(node_index);
 
         self.apply_effects(node_index, &mut buffer);
         self.effect_buffer = buffer;
@@ -166,6 +167,7 @@ impl World {
     fn advance_replica(&mut self, node_index: usize, buffer: &mut EffectBuffer) -> ReplicaRun {
         let node = &mut self.nodes[node_index];
         let clock = node.monotonic_time(self.now);
+        buffer.clocks = Some(node.machine_clocks(node.process_number, self.now).1);
         let process = node.process.as_mut().expect("the node runs");
 
         // All nodes share the buffer, so it borrows what belongs to this one. The setup limits memory only during the faults.

@@ -80,7 +80,7 @@ impl ScriptObserver {
         match proposal.request {
             Request::Write { write, .. } => Some((write.id.session, write.id.sequence)),
             Request::Transact { transact, .. } => Some((transact.id.session, transact.id.sequence)),
-            Request::Open { .. } | Request::Close { .. } | Request::Tick => None,
+            Request::Open { .. } | Request::Close { .. } | Request::Tick | Request::Resume { .. } => None,
         }
     }
 

@@ -28,7 +28,7 @@ use crate::private_effects::Effects;
 use crate::rng::SimRng;
 use crate::wall_clocks::ClockError;
 
-/// From this seed on, the map has `wall_clock_ttls`, and the wall clock jumps.
+/// From this seed on, the wall clock jumps.
 pub const FIRST_SEED_WITH_WALL_CLOCK: u64 = 1_000_000;
 
 const STEP: Duration = Duration::from_millis(1);
@@ -295,12 +295,8 @@ impl SharingWorld {
             Opening { .. } if has_joined => "a guest took over",
             Opening { .. } => "a new process came between two hosts",
         });
-        let mut options = OpenOptions::new().shared().memory(1 << 30);
-        if self.clock_error.is_some() {
-            options =
-                options.wall_clock_ttls().with_clocks_at_open(Some(BootId([1; 16])), self.read_clocks());
-        }
-        let options = host_options(Path::new("/map"), options, opening);
+        let options = host_options(Path::new("/map"), OpenOptions::new().shared().memory(1 << 30), opening)
+            .with_clocks_at_open(Some(BootId([1; 16])), self.read_clocks());
         let opened = open_node(&self.disk, &options, CLUSTER).unwrap();
         self.node = Some(HostNode {
             replica: *opened.replica,
@@ -343,7 +339,7 @@ impl SharingWorld {
                 true => {
                     let take =
                         Transaction::new().when(Condition::absent("lock")).put_for("lock", key, LEASE_TTL);
-                    (Call::Lock { sent_at: now }, take.with_lease_mark())
+                    (Call::Lock { sent_at: now }, take.with_lease_mark(raftmap::kv::LeaseKind::Private))
                 }
                 false => {
                     (Call::Write, Transaction::new().when(Condition::at(&key, process.version)).put(&key, ""))

@@ -1,5 +1,7 @@
 //! A client's reads from read snapshots. Each response is checked against the model at the snapshot's index.
 
+use std::collections::BTreeSet;
+
 use raftmap::kv::{
     ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection, SelectedKey,
 };
@@ -55,8 +57,13 @@ impl SnapshotReader {
                 matches!(request, ReadSnapshotRequest::Read(..)).then_some("a read snapshot was gone")
             }
             (ReadSnapshotRequest::Read(id, read), response) => {
-                assert_eq!(response, expected_response(model, read, id.index.0), "{request:?}");
-                (response != expected_response(model, read, model.last_index()))
+                let whole = expected_response(model, read, id.index.0, |_| false);
+                if response != whole {
+                    let is_right = hides_only_expired_keys(model, read, id.index.0, &response);
+                    assert!(is_right, "{request:?} got {response:?}, and not {whole:?}");
+                    return Some("a read snapshot hid an overdue key");
+                }
+                (response != expected_response(model, read, model.last_index(), |_| false))
                     .then_some("a read snapshot returned data that had since changed")
             }
             other => panic!("an answer to another question: {other:?}"),
@@ -64,9 +71,32 @@ impl SnapshotReader {
     }
 }
 
-fn expected_response(model: &Model, read: &ReadSnapshotSelection, index: u64) -> ReadSnapshotResponse {
+/// Returns whether `response` lacks exactly the keys whose TTLs had ended by some past time. It may still have the lock's keys.
+fn hides_only_expired_keys(
+    model: &Model,
+    read: &ReadSnapshotSelection,
+    index: u64,
+    response: &ReadSnapshotResponse,
+) -> bool {
+    let ends = &model.applied_entry(index).ttl_ends;
+    let times: BTreeSet<u64> = ends.values().copied().filter(|end| *end <= model.highest_present).collect();
+    times.into_iter().flat_map(|time| [(time, false), (time, true)]).any(|(time, spares_leases)| {
+        let is_hidden = |key: &[u8]| {
+            ends.get(key).is_some_and(|end| *end <= time) && !(spares_leases && key.starts_with(b"r/lock/"))
+        };
+        *response == expected_response(model, read, index, is_hidden)
+    })
+}
+
+fn expected_response(
+    model: &Model,
+    read: &ReadSnapshotSelection,
+    index: u64,
+    is_hidden: impl Fn(&[u8]) -> bool,
+) -> ReadSnapshotResponse {
     let page = |scan: &Scan, is_back: bool| {
         let mut pairs = model.pairs_at(&scan.keys, index);
+        pairs.retain(|(key, _)| !is_hidden(key));
         pairs.retain(|(key, _)| {
             scan.after.as_ref().is_none_or(|after| if is_back { *key < after } else { *key > after })
         });
@@ -85,7 +115,9 @@ fn expected_response(model: &Model, read: &ReadSnapshotSelection, index: u64) ->
     };
     match read {
         ReadSnapshotSelection::Keys(keys) => ReadSnapshotResponse::Values(
-            keys.iter().map(|key| model.value_at(&key.0, index).cloned()).collect(),
+            keys.iter()
+                .map(|key| model.value_at(&key.0, index).filter(|_| !is_hidden(&key.0)).cloned())
+                .collect(),
         ),
         ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(page(scan, false)),
         ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(page(scan, true)),

@@ -1,4 +1,4 @@
-//! Worlds of one private map with `wall_clock_ttls`, on a machine whose wall clock is wrong now and then.
+//! Worlds of one private map, on a machine whose wall clock is wrong now and then.
 //!
 //! With that option, TTLs also run while the map is closed. Within one boot the map follows the machine's uptime, and
 //! only for the time between boots does it trust the wall clock. These worlds check that a wrong clock does no more harm
@@ -29,7 +29,7 @@ use crate::private_effects::Effects;
 use crate::rng::SimRng;
 
 /// The number of different marks that the worlds count.
-pub const MARK_COUNT: usize = 27;
+pub const MARK_COUNT: usize = 26;
 
 /// The number of episodes in a world.
 const EPISODES: u32 = 6;

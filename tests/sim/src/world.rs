@@ -73,6 +73,8 @@ pub struct World {
     pub nodes: Vec<SimNode>,
     /// Collects the effects of the replica that is running. It is empty otherwise, and is kept to reuse its allocations.
     pub effect_buffer: EffectBuffer,
+    /// The latest reading of a leader's time.
+    pub time_reading: Option<crate::deadlines::TimeReading>,
     pub links: Links,
     /// The number of connections between nodes so far, which also numbers the newest connection.
     pub connections_made: u64,

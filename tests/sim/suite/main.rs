@@ -74,7 +74,14 @@ fn assert_shared_world_reaches(seed: u64, mark: &str) {
 #[track_caller]
 fn assert_reaches(setup: Setup, mark: &str) {
     let seed = setup.seed;
-    let report = World::new(setup).run_to_end();
+    let report = World::new(setup.clone()).run_to_end();
+    if !report.marks.contains_key(mark) && std::env::var_os("RAFTMAP_SEARCH").is_some() {
+        // Seeds that differ by a multiple of 13,440 have the same features.
+        let reaches =
+            |seed: &u64| World::run(Setup { seed: *seed, ..setup.clone() }).marks.contains_key(mark);
+        let found = (1..).map(|step| seed + step * 13_440).find(reaches);
+        panic!("in the setup of seed {seed}, the events of {found:?} reach: {mark}");
+    }
     assert!(
         report.marks.contains_key(mark),
         "seed {seed} makes another world by now: find one in which {mark}"

@@ -31,7 +31,7 @@ fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
 #[test]
 fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
-    assert_reaches(redrawn(4_001_003, 4_068_203), "a write waited for the space that a job was returning");
+    assert_reaches(redrawn(4_001_003, 4_081_643), "a write waited for the space that a job was returning");
 }
 
 /// The log kept the bound of a disk that was full at its start.

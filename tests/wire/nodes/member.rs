@@ -148,7 +148,7 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
             ("node 1 is of 0909", with(MemberHello { cluster: ClusterId([9; 16]), ..sound.clone() })),
             ("000102030405060708090a0b0c0d0e0f", of_another_cluster.encode().unwrap()),
             ("node 1 supports protocol 5 at most", too_old.encode().unwrap()),
-            ("needs protocol 6: restart node 1", with(too_old)),
+            ("needs protocol 7: restart node 1", with(too_old)),
             ("upgrade node 2", with(too_new)),
             ("we are group 0", with(MemberHello { group: u64::MAX, ..sound })),
         ];

@@ -246,6 +246,9 @@ pub(crate) struct ServeArgs {
     /// For tests: count the wait before a replacement in this unit, not in maximum election timeouts
     #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     wait_unit: Option<Duration>,
+    /// For tests: start as after a boot with the clock this far ahead
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
+    boot_clock_ahead: Option<Duration>,
     /// For tests: the time for a Redis command
     #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     redis_deadline: Option<Duration>,
@@ -455,6 +458,9 @@ impl ServeArgs {
         }
         if let Some(wait) = self.startup_wait {
             options = options.startup_wait(wait);
+        }
+        if let Some(ahead) = self.boot_clock_ahead {
+            options = options.boot_clock_ahead(ahead);
         }
         if let Some(unit) = self.wait_unit {
             options = options.wait_unit(unit);

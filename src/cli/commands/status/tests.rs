@@ -273,7 +273,7 @@ fn status_names_every_member_that_holds_the_cluster_version_back() {
     rows[0].counters.insert("node_protocol_of_3_now".into(), 4);
     check(&rows[..1], "node 2 runs with protocol 4; node 3 is down, and last ran with protocol 4");
 
-    rows[0].counters.insert("raft_cluster_version".into(), 6);
+    rows[0].counters.insert("raft_cluster_version".into(), 7);
     assert!(!format_status_table(&rows).contains("back"), "{}", format_status_table(&rows));
     assert_eq!(status_json(&rows)["version_held_by"], json!([]));
 }

@@ -225,10 +225,12 @@ impl NodeProcesses {
         self.members.get(&id)?.child.as_ref()?.id()
     }
 
-    /// Starts or restarts a node. Its standard error is appended to its log file.
+    /// Starts or restarts a node. Its standard error is appended to its log file. In a cluster of three or more, node 1
+    /// boots with a wrong clock.
     pub(crate) fn start(&mut self, id: u64) -> io::Result<()> {
         let log = OpenOptions::new().create(true).append(true).open(self.stderr_log_path(id))?;
         let dir = self.directory(id);
+        let has_wrong_clock = id == 1 && self.members.len() >= 3;
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
         member.log_bytes_before = log.metadata()?.len();
 
@@ -251,6 +253,7 @@ impl NodeProcesses {
             .args(member.arguments(id))
             .args(&self.extra_args)
             .args(memory_argument)
+            .args(has_wrong_clock.then_some("--boot-clock-ahead=1h"))
             .arg("--exit-with-stdin")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

@@ -183,8 +183,12 @@ impl Replica {
         // The job reads the same kind of clone that is lent to the in-process client. Its clock for TTLs stands still.
         let clock =
             Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO, deadline: None });
+        let mut map = self.map.without_sessions();
+        if !matches!(pending[..], [PendingColdRequest::Mirror(..)]) {
+            map.hide(self.hidden_keys());
+        }
         let state = LentMap {
-            map: self.map.without_sessions(),
+            map,
             snapshots: self.read_snapshots.clone_held_states(),
             is_linearizable: false,
             clock,

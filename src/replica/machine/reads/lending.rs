@@ -70,12 +70,12 @@ impl Replica {
         // - The node must stop.
         // - Its cluster is not initialized yet, or is a restored copy that may give way to another.
         // - It has yet to apply the log that it found at startup.
-        // - It still holds locks or expired keys that a cleanup is about to remove.
+        // - It still holds locks or expired keys that a cleanup is about to remove, or does not know the time.
         // - One of its tables is damaged.
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
-            || self.awaits_cleanup()
+            || self.holds_back_reads()
             || self.tables.awaits_repair()
         {
             return None;
@@ -149,7 +149,7 @@ impl Replica {
         // Readers add the time since the loan to `log_time`, but at most `runs_for`. After the system uptime
         // `deadline`, they must ask the replica, because the lent map may hold expired keys.
         Some(LentClock {
-            log_time: self.expiry.latest(),
+            log_time: self.present_log_time(),
             runs_for: sleep + LOG_CLOCK_STEP_MAX,
             deadline: self.loan_deadline(),
         })

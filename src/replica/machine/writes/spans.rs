@@ -89,7 +89,7 @@ impl Replica {
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
-    pub(super) fn propose_open_span(&mut self, effects: &mut impl ReplicaEnvironment) {
+    pub(in crate::replica::machine) fn propose_open_span(&mut self, effects: &mut impl ReplicaEnvironment) {
         let writes = &mut self.open_span.writes;
         let payload = match writes.single_write() {
             None if writes.count() == 0 => return,

@@ -263,13 +263,14 @@ fn a_peers_no_lead_flag_follows_its_latest_hello() {
 
 #[test]
 fn a_peer_below_the_oldest_running_protocol_is_refused_with_both_versions() {
-    for ours in [voter(1), NodeSetup::at_version_1(1), NodeSetup::empty(1)] {
+    for (ours, needed) in [(voter(1), 7), (NodeSetup::at_version_1(1), 6), (NodeSetup::empty(1), 6)] {
         let mut node = ours.start();
         let mut handshake = NodeSetup::at_version_1(2).handshake();
         handshake.hello.protocol_max = Version::V5;
         let refusal = node.check_and_report(node.inbound_handshake(handshake)).unwrap_err();
         assert_eq!(refusal.cause, HandshakeRefusalCause::OtherVersion);
-        assert!(["protocol 5 at most", "needs protocol 6"].iter().all(|text| refusal.message.contains(text)));
+        let needs = format!("needs protocol {needed}");
+        assert!(["protocol 5 at most", &needs].iter().all(|text| refusal.message.contains(text)));
         assert!(node.membership.stop_reason().is_none());
     }
 }

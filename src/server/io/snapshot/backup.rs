@@ -93,7 +93,7 @@ impl BackupImages {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
         let mut configuration = configuration.clone();
-        LeaseMarks::add_to(&mut configuration, image.keys_held_by_leases());
+        LeaseMarks::add_to(&mut configuration, image.keys_held_by_leases(crate::kv::LeaseKind::Private));
         let configuration = encode_configuration(&configuration).map_err(bad_request)?;
 
         let number = self.next_id;

@@ -20,15 +20,16 @@ use std::sync::Arc;
 use raftmap_storage::RecoveredLog;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::table::TableDir;
-use raftmap_storage::types::{Index, Position, StaticMembership as Voters};
+use raftmap_storage::types::{Index, Position, StaticMembership as Voters, Term};
 
 use super::{NodeOpener, OpenedNode, RecoveredDirectory};
 use crate::kv::Limits;
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig};
+use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
 use crate::replica::machine::Replica;
 use crate::replica::membership::Membership;
 use crate::replica::stop::chain;
+use crate::replica::wall_clock::WallClockMapping;
 use crate::server::io::private_files::read_machine_clocks;
 use crate::server::io::state_files::StateFiles;
 use crate::server::start::bootstrap::{bootstrap_error, bootstrap_from_options, check_limits};
@@ -37,7 +38,7 @@ use crate::server::start::settings::{
     RunEntropy, initial_hello, membership_settings, raft_config, replica_config,
 };
 use crate::server::start::snapshot::LoadedSnapshot;
-use crate::server::{OpenOptions, StartError};
+use crate::server::{NodeOptions, OpenOptions, StartError};
 
 /// The smallest disk on which a map at its default quota is sure to fit beside the log's files, in bytes.
 const SUPPORTED_DISK_BYTES_MIN: u64 = 64 << 20;
@@ -88,6 +89,13 @@ impl<F: Fs> NodeOpener<'_, F> {
         let snapshot = log.snapshot;
         let mut raft = restore_raft(raft_config, log, first_voters, configurations, leaderships)?;
 
+        // A map stays open to the last release while that may still run: beside a takeover, or after the command.
+        let shares_old_map =
+            |private: &OpenOptions| private.keeps_clients || private.command_timeout.is_some();
+        if has_log && options.private.as_ref().is_some_and(shares_old_map) {
+            raft.allow_version(Version::OLDEST_RUNNING);
+        }
+
         // Build the replica around the core and the map.
         let membership = Membership::new(settings, recovered_membership, &mut raft);
         let mut replica =
@@ -107,9 +115,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         }
         // The scrub, a background check of the tables for damage, continues where the last run has left it.
         replica.resume_scrub(|| files.read_scrub_mark());
-        if let Some(private) = &options.private {
-            configure_private_map(&mut replica, private, &files).map_err(|error| self.io_error(error))?;
-        }
+        start_clocks(&mut replica, options, &files).map_err(|error| self.io_error(error))?;
         if self.fs.tenure().is_some_and(|tenure| !tenure.is_settled()) {
             replica.spare_earlier_leases();
         }
@@ -150,26 +156,24 @@ fn restore_raft(
     Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
 }
 
-/// Tells the replica of a private map which clock its TTLs follow, and whether other processes may be its clients.
-fn configure_private_map<F: Fs>(
+/// Ties the replica's log time to the machine's clocks, and tells a private map whether other processes may be its clients.
+fn start_clocks<F: Fs>(
     replica: &mut Replica,
-    private: &OpenOptions,
+    options: &NodeOptions,
     files: &StateFiles<F>,
 ) -> io::Result<()> {
-    // TTLs follow the wall clock if the user asks for that. The option `keeps_clock` means "as in the last run". A run
-    // on the wall clock leaves a *clock anchor*, a file that relates the log's time to the wall clock.
     let status = replica.raft().status();
-    let follows_wall_clock =
-        private.wall_clock_ttls || (private.keeps_clock && files.has_clock_anchor(status.last.term));
+    let version = replica.raft().configuration().cluster_version;
+    let (boot, reading) = options.clocks_at_open.unwrap_or_else(read_machine_clocks);
 
-    let mut wall_clock = None;
-    if follows_wall_clock {
-        // Only a simulation sets `clocks_at_open`.
-        let (boot, reading) = private.clocks_at_open.unwrap_or_else(read_machine_clocks);
-        let mapping = files.load_wall_clock(status.last, status.term.next(), boot, reading);
-        wall_clock = Some(mapping.map_err(io::Error::other)?);
-    }
-    replica.start_as_private_map(wall_clock);
+    let Some(private) = &options.private else {
+        let stored = files.read_clock_anchor(status.last.term, version);
+        let term = stored.as_ref().map_or(Term(0), |anchor| anchor.term);
+        replica.keep_own_time(WallClockMapping::begin_run(stored, (term, status.last.index), boot, reading));
+        return Ok(());
+    };
+    let mapping = files.load_wall_clock((status.last, version), status.term.next(), boot, reading);
+    replica.start_as_private_map(mapping.map_err(io::Error::other)?);
 
     // A shared map also serves other processes. `keeps_clients` says that such processes may still be running from
     // before this open, so the sessions and leases in the map must stay.

@@ -143,6 +143,7 @@ async fn the_async_calls() -> Outcome {
     let lease = map.lease(HOUR).await?;
     let lock = lease.lock("job").await?;
     map.delete_all(Keys::all()).await?;
+    support::expire_locks(&map).await;
     support::within_deadline(lock.lost()).await;
 
     map.set_quota(Some(1)).await?;
@@ -157,7 +158,7 @@ fn a_private_map_is_shared_backed_up_and_restored() -> Outcome {
     let folder = tempfile::tempdir()?;
     let [dir, backup, restored] = ["map", "map.backup", "restored"].map(|name| folder.path().join(name));
     let options = OpenOptions::new().memory(256 << 20).max_raft_state(16 << 20).lock_timeout(DEADLINE);
-    let host = Map::open_with(&dir, options.wall_clock_ttls().shared())?;
+    let host = Map::open_with(&dir, options.shared())?;
     let guest = Map::open_with(&dir, OpenOptions::new().guest())?;
     assert_eq!((host.add("requests", 1)?, guest.add("requests", 1)?), (1, 2));
     assert_eq!(Map::open_with(&dir, OpenOptions::new().shared().read_only())?.len()?, 1);

@@ -58,6 +58,8 @@ async fn the_released_directories_of_a_cluster_in_tables_open_with_all_their_dat
 fn the_released_directory_of_a_killed_private_map_in_memory_opens_with_all_its_data() {
     let folder = v0_4::unpack();
     let dir = folder.path().join(PRIVATE_IN_MEMORY);
+    // With this file, the TTLs depend on today's date. Another test has it.
+    fs::remove_file(dir.join("CLOCK")).unwrap();
     let map = open_private_map(&dir, OpenOptions::new());
     check_private_map(map, &dir, v0_4::contents_of(PRIVATE_IN_MEMORY));
 }
@@ -84,7 +86,7 @@ fn a_ttl_of_the_released_private_map_has_run_by_the_wall_clock_since_the_kill() 
     let age = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + stored).unwrap_or_default();
     let wanted = v0_4::contents_of(PRIVATE_IN_MEMORY).ttls["ttl/snapshot"] - age.as_millis() as u64;
 
-    let map = open_private_map(&dir, OpenOptions::new().wall_clock_ttls());
+    let map = open_private_map(&dir, OpenOptions::new());
     let left = map.block_on(read_ttls(map.clerk()))["ttl/snapshot"];
     assert!(left.abs_diff(wanted) < TTL_SLACK_MS, "{left} ms are left, not {wanted}");
 }

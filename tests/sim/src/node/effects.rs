@@ -9,6 +9,7 @@ use raftmap::raft::membership::configuration::{Address, Configuration};
 use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use raftmap::replica::cluster_view::ClusterView;
 use raftmap::replica::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects};
+use raftmap::replica::machine::ClockReading;
 use raftmap::replica::machine::{BackgroundJob, ClientId, WallClockAnchor};
 use raftmap::replica::membership::files::{StateFileError, StateFileWrite};
 use raftmap::replica::membership::{PeerAdmission, RequestToLeader};
@@ -58,6 +59,8 @@ pub struct EffectBuffer {
     pub files: Option<Arc<StateFiles<ModelFs>>>,
     /// The usable memory of the node whose replica is running.
     pub memory: Option<u64>,
+    /// The clocks of the machine whose replica is running.
+    pub clocks: Option<ClockReading>,
     /// The map that the running replica lends to readers in its process.
     pub lent: Option<LentMap>,
 }
@@ -150,6 +153,14 @@ impl MembershipEffects for EffectBuffer {
 }
 
 impl MeasurementEffects for EffectBuffer {
+    fn wall_clock_ms(&self) -> Option<u64> {
+        Some(self.clocks?.wall_ms)
+    }
+
+    fn uptime(&self) -> Option<std::time::Duration> {
+        Some(std::time::Duration::from_millis(self.clocks?.uptime_ms))
+    }
+
     fn read_disk(&self) -> Option<raftmap::storage::table::DiskUsage> {
         self.files.as_ref()?.read_disk()
     }

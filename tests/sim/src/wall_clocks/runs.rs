@@ -27,18 +27,11 @@ impl WallClockWorld {
     /// Opens the map as its own program does, as a guest of a shared map does that takes over, or as the command does.
     pub(super) fn open(&mut self) {
         let options = OpenOptions::new();
-        // The command follows the wall clock only after a run that has stored an anchor.
-        let has_anchor = self.counts.contains_key("the map stored its anchor");
-        match self.rng.below(4) {
-            0 => {
-                self.note("a guest took over");
-                self.open_with(options.wall_clock_ttls().shared(), false);
-            }
-            1 if has_anchor => {
-                self.note("the command opened the map");
-                self.open_with(options.keep_clock(), true);
-            }
-            _ => self.open_with(options.wall_clock_ttls(), true),
+        if self.rng.below(4) == 0 {
+            self.note("a guest took over");
+            self.open_with(options.shared(), false);
+        } else {
+            self.open_with(options, true);
         }
     }
 
@@ -46,12 +39,10 @@ impl WallClockWorld {
     /// the open cleans up after the last run.
     fn open_with(&mut self, options: OpenOptions, is_alone: bool) {
         self.story.push(format!("{:?}: an open", self.now));
-        let options =
-            options.memory(1 << 30).with_clocks_at_open(Some(BootId([self.boot; 16])), self.read_clocks());
-
         let opening = Opening { creates: true, cleans_up: is_alone };
-        let opened =
-            open_node(&self.disk, &host_options(Path::new("/map"), options, opening), CLUSTER).unwrap();
+        let options = host_options(Path::new("/map"), options.memory(1 << 30), opening)
+            .with_clocks_at_open(Some(BootId([self.boot; 16])), self.read_clocks());
+        let opened = open_node(&self.disk, &options, CLUSTER).unwrap();
         self.run = Some(Run {
             replica: *opened.replica,
             ticker: Ticker::new(Duration::ZERO),
@@ -106,7 +97,7 @@ impl WallClockWorld {
 
         self.note("the map was opened read-only");
         let disk = self.disk.fork_after_process_kill();
-        self.open_with(OpenOptions::new().keep_clock().read_only(), true);
+        self.open_with(OpenOptions::new().read_only(), true);
         self.finish_cleanup();
         self.compare_keys();
         (self.run, self.disk) = (None, disk);

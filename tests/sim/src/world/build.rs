@@ -63,6 +63,7 @@ impl World {
 
             nodes: (0..setup.nodes).map(|index| new_node(&setup, index)).collect(),
             effect_buffer: EffectBuffer::default(),
+            time_reading: None,
             links: Links::new(setup.net.clone(), SimRng::new(seed, "net"), SimRng::new(seed, "each link")),
             connections_made: 0,
             transfers: SnapshotTransfers::default(),
@@ -141,6 +142,7 @@ fn new_node(setup: &Setup, index: usize) -> SimNode {
         setup.clock_rates[index],
         setup.sync_durations[index],
     );
+    node.wrong_clock = crate::deadlines::draw_wrong_clock(setup.seed, index, setup.clock_rates.len());
     node.clock_offset = setup.clock_offsets.get(index).copied().unwrap_or_default();
 
     node.inbox_bounds = setup.inbox;

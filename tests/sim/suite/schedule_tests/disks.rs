@@ -18,12 +18,18 @@ fn clients_fail_over_from_a_follower_whose_disk_hangs() {
         (setup.net.broken, setup.runs_recipes) = (0, false);
         let mut world = World::new(setup);
         run_until(&mut world, Duration::from_secs(5));
-        let leader = world.leader().expect("a leader");
-        let follower = usize::from(leader == 0);
+        // Only one of the followers syncs on its replica's thread.
+        let waiting = |world: &World| {
+            world
+                .nodes
+                .iter()
+                .position(|node| node.process.as_ref().is_some_and(|process| process.waits_for_disk))
+        };
+        step_until(&mut world, |world| waiting(world).is_some());
+        let follower = waiting(&world).unwrap();
         world.nodes[follower].disk_slowdown = 1_000_000;
-        step_until(&mut world, |world| {
-            world.nodes[follower].process.as_ref().is_some_and(|process| process.waits_for_disk)
-        });
+        step_until(&mut world, |world| waiting(world).is_none());
+        step_until(&mut world, |world| waiting(world) == Some(follower));
         world.setup.load.reads_per_mille = 1_000;
         // A restarted client begins at a random server. Few may choose that follower, so the clients restart twice.
         for _ in 0..2 {

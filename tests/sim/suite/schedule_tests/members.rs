@@ -146,6 +146,10 @@ fn a_second_machine_with_a_members_id_joins_once_the_first_is_replaced() {
     run_for(&mut world, Duration::from_secs(2));
     assert!(world.nodes[second].process.is_some() && raft_status(&world, second).applied.0 == 0, "it waits");
     world.add_member(JoinerWantedRole::Vote { replacing: Some(NodeId(3)) });
+    wait(&mut world, &|world| {
+        world.checker.committed_configuration().is_some_and(|found| found.closed.contains(&NodeId(3)))
+    });
+    world.queue_admin_request(AdminRequest::Allow(NodeId(3)));
     let votes = |world: &World| {
         let own = world.nodes[second].incarnation();
         let configuration = world.checker.committed_configuration().expect("a configuration");
