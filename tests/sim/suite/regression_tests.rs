@@ -31,7 +31,7 @@ fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
 #[test]
 fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
-    assert_reaches(redrawn(4_001_003, 4_081_643), "a write waited for the space that a job was returning");
+    assert_reaches(redrawn(4_001_003, 4_121_963), "a write waited for the space that a job was returning");
 }
 
 /// The log kept the bound of a disk that was full at its start.
@@ -59,7 +59,7 @@ fn a_joiner_keeps_its_map_in_memory_while_its_log_shows_another_node_alone() {
 #[test]
 fn an_emptied_map_frees_a_cramped_disk() {
     assert_reaches(
-        redrawn(72_749_033_051, 72_749_127_131),
+        redrawn(72_749_033_051, 72_749_167_451),
         "a merging flush was due on a cramped disk that was not low",
     );
 }
@@ -130,7 +130,7 @@ fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
 #[test]
 fn seeds_that_once_found_membership_bugs_still_pass() {
     let found = [
-        (1_000_445, "a member that was replaced or removed was told so"),
+        (1_000_101, "a member that was replaced or removed was told so"),
         (2_001_800, "a node was fenced because a leader lacked a committed entry"),
         (2_000_962, "a second machine was started under a member's id"),
         (100_022, "a damaged directory was quarantined for a rebuild"),

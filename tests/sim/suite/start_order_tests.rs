@@ -7,6 +7,7 @@ use raftmap_sim::operator::BootstrapLayout;
 use raftmap_sim::setup::Setup;
 use raftmap_sim::world::World;
 
+use crate::assert_reaches;
 use crate::restore_tests::{run_for, run_until_one_cluster, running_cluster_of, serve_clients};
 
 /// Long enough for a machine to connect to all that have started before it.
@@ -60,9 +61,8 @@ fn a_member_that_has_missed_a_replacement_meets_the_new_machine_in_every_order_o
 /// joiner is connected to a replaced machine with its leader's id.
 #[test]
 fn seeds_in_which_another_disk_kept_out_a_member_still_pass() {
-    for (setup_seed, seed) in [(6_003_240, 6_016_680), (7_100_384, 7_100_384), (7_200_655, 7_200_655)] {
-        let report = World::run(Setup { seed, ..Setup::draw(setup_seed) });
-        let is_met = report.marks.contains_key("a dial found a member whose place another process had");
-        assert!(is_met, "seed {seed} is another world by now: find one that meets this");
+    for (setup_seed, seed) in [(6_003_240, 6_016_680), (7_100_384, 7_100_384), (7_200_655, 7_214_095)] {
+        let setup = Setup { seed, ..Setup::draw(setup_seed) };
+        assert_reaches(setup, "a dial found a member whose place another process had");
     }
 }
