@@ -31,8 +31,8 @@ use super::query::select::SelectedKey;
 use super::transaction::{Aborted, Transact, Transacted};
 use crate::codec::{self, CodecError, octets};
 
-/// Log time in milliseconds: the leader's monotonic clock, carried by the entries. It is not a date, never goes back, and stops
-/// while there is no leader, so nothing expires because of an outage.
+/// Log time in milliseconds: the leader's monotonic clock, carried by the entries. It is not a date, and never goes back. After
+/// an outage it jumps ahead by the time that a quorum has measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 

@@ -130,7 +130,8 @@ impl StateMachine {
         true
     }
 
-    fn may_have_overdue_in(&self, keys: &Keys, through: LogTime) -> bool {
+    /// Returns the same for any of `keys`.
+    pub(crate) fn may_have_overdue_in(&self, keys: &Keys, through: LogTime) -> bool {
         self.may_have_overdue_between(keys.start_key(), keys.end_key().as_deref(), through)
     }
 

@@ -116,7 +116,7 @@ impl MapName {
         if wants_record && !checked.may_write {
             match self.store_record(clerk).await {
                 // Another handle may have stored a record at the same time.
-                Ok(true) => checked = self.inspect(&clerk.with_reads(Reads::Newest)).await?,
+                Ok(true) => checked = self.inspect_after_store(clerk, !checked.is_settled).await?,
                 Ok(false) => {}
                 Err(_) if access == Access::Watch => return Ok(checked),
                 Err(error) => return Err(not_in_doubt(error).into()),
@@ -132,6 +132,18 @@ impl MapName {
             *self.last_check.lock().unwrap_or_else(PoisonError::into_inner) = Some(checked.clone());
         }
         Ok(checked)
+    }
+
+    /// Checks the map again. If it `is_new` and now lies within another map, it gives way to that one.
+    async fn inspect_after_store(&self, clerk: &Clerk, is_new: bool) -> Result<Checked> {
+        let clerk = clerk.with_reads(Reads::Newest);
+        let records = clerk.typed_records();
+        if is_new && let Err(error @ TypedError::Overlap { .. }) = self.check_unrecorded(&records, &[]).await
+        {
+            records.delete(&self.prefix).await.map_err(not_in_doubt)?;
+            return Err(error);
+        }
+        self.inspect(&clerk).await
     }
 
     /// Reads the records, and the outermost pairs of a map without a record.

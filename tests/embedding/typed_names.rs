@@ -82,7 +82,8 @@ fn another_key_type_is_refused_until_the_pairs_are_moved() {
 #[test]
 fn every_first_write_and_a_watch_of_an_empty_map_record_the_type() {
     let map = Map::temporary().unwrap();
-    let uses: [&dyn Fn(TypedMap<(u8, u8), i64>); _] = [
+    type Use<'a> = &'a dyn Fn(TypedMap<(u8, u8), i64>);
+    let uses: [Use<'_>; _] = [
         &|typed| _ = typed.within(&1).add(&1, 1).unwrap(),
         &|typed| _ = typed.load([((1, 1), 1)]).unwrap(),
         &|typed| typed.transact(|t| t.put(&(1, 1), &1)).unwrap(),
@@ -106,6 +107,18 @@ fn a_new_map_among_the_keys_of_another_is_refused() {
         assert_all_refused(&calls, "lie among those of `users`");
     }
     map.typed::<u8, i64>("users2/banned").put(&1, &1).unwrap();
+}
+
+#[tokio::test]
+async fn of_two_overlapping_maps_that_begin_together_neither_lists_the_pairs_of_the_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = raftmap::Node::open(dir.path()).await.unwrap();
+    let (users, banned) = (map.typed::<String, i64>("users"), map.typed::<String, i64>("users/banned"));
+    let (ada, bob) = ("ada".to_owned(), "bob".to_owned());
+
+    let (outer, inner) = tokio::join!(users.put(&ada, &1), banned.put(&bob, &2));
+    assert!(outer.is_ok() && matches!(inner, Err(TypedError::Overlap { .. })), "{outer:?}, {inner:?}");
+    assert_eq!(map.typed::<String, i64>("users").count(..).await.unwrap(), 1);
 }
 
 #[test]

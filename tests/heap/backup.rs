@@ -28,7 +28,7 @@ fn checking_exporting_or_restoring_a_backup_keeps_no_pairs() {
         Ok::<_, ()>(())
     };
     let backup = VerifiedBackup::open(&file, |_| ()).expect("an intact backup");
-    assert_eq!((backup.for_each(count).expect("a readable file"), exported), (Ok(()), 180));
+    assert_eq!((backup.for_each(0, count).expect("a readable file"), exported), (Ok(()), 180));
     let taken = HEAP.peak_usage() - before;
     assert!(taken < 1 << 20, "{taken} bytes");
 

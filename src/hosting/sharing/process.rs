@@ -584,10 +584,8 @@ impl SharingProcess {
         gate: Option<RequestGate>,
     ) -> Result<(), StartError> {
         // The first connection settles whether this process may write.
-        if !self.succession.has_joined() {
-            if presence.is_none() {
-                self.clerk.refuse_writes();
-            }
+        if !self.succession.has_joined() && presence.is_none() {
+            self.clerk.refuse_writes();
         }
 
         self.failed_takeover = None;

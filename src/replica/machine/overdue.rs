@@ -14,7 +14,9 @@
 use raftmap_storage::table::Direction;
 
 use super::Replica;
-use crate::kv::{Condition, HiddenKeys, LogTime, ReadSnapshotRequest, SelectTarget, WriteOperation};
+use crate::kv::{
+    Condition, HiddenKeys, LogTime, MirrorLoadProgress, ReadSnapshotRequest, SelectTarget, WriteOperation,
+};
 use crate::wire::client::{Query, Refusal};
 
 /// How long after the end of its TTL a key is overdue.
@@ -111,8 +113,11 @@ impl Replica {
                     }
             }
             Query::Snapshot(request) => matches!(**request, ReadSnapshotRequest::Open { .. }),
-            // A watch reports a key's removal when it happens.
-            Query::WatchRequest(_) | Query::Entry { .. } => false,
+            // A mirror must not load an overdue key. A watch reports a key's removal when it happens.
+            Query::WatchRequest(watch) => {
+                watch.through != MirrorLoadProgress::All && map.may_have_overdue_in(&watch.keys, through)
+            }
+            Query::Entry { .. } => false,
         }
     }
 }

@@ -344,7 +344,11 @@ impl Replica {
             Query::Scan(scan) => {
                 (SCAN_PAGE_READ_COST, ResponseBody::Page { index, page: self.map.serve_scan(scan)? })
             }
-            Query::Len => (1, ResponseBody::Len { index, pairs: self.map.visible_len()? as u64 }),
+            Query::Len => {
+                // The count walks over all overdue keys.
+                let cost = if self.may_have_overdue_keys() { READ_BATCH_COST_MAX } else { 1 };
+                (cost, ResponseBody::Len { index, pairs: self.map.visible_len()? as u64 })
+            }
             Query::Select(select) => {
                 let selected = self.map.select(select, self.log_time_for_ttls())?;
                 let bytes_cost =

@@ -189,7 +189,14 @@ fn a_get_a_count_and_a_put_go_on_beside_overdue_keys_and_find_none() {
 #[test]
 fn a_scan_or_a_write_that_would_meet_an_overdue_key_waits_for_its_removal() {
     type Check = fn(&mut TestCluster, SessionId) -> bool;
-    let checks: [Check; 5] = [
+    let checks: [Check; 6] = [
+        |cluster, _| {
+            let (keys, through) = (Keys::prefix("t"), crate::kv::MirrorLoadProgress::Nothing);
+            let load =
+                Query::WatchRequest(crate::kv::WatchRequest { keys, after: 0, through, wait_ms: 0 }.into());
+            let loaded = cluster.call_patiently(&RequestBody::Read(load));
+            matches!(loaded, ResponseBody::WatchResponse(loaded) if loaded.page.as_ref().unwrap().pairs.is_empty())
+        },
         |cluster, _| cluster.listed_keys(Query::Scan(Scan::prefix(""))) == ["z"],
         |cluster, session| cluster.transact(session, Transaction::new().when(Condition::absent("token"))),
         |cluster, session| {
@@ -247,7 +254,7 @@ fn on_a_full_disk_every_kind_of_read_misses_expired_keys_and_finds_leases() {
     cluster.step(0, ReplicaInput::NoSpace(true));
     cluster.run_ticks(800);
     assert!(!cluster.finds("token"));
-    let select = |wanted| Query::Select(ConditionalSelect { conditions: vec![], wanted }.into());
+    let select = |wanted| Query::Select(ConditionalSelect { conditions: vec![], wanted });
     let all = || Scan { limit: 2, ..Scan::prefix("") };
     assert_eq!(cluster.listed_keys(Query::Scan(all())), ["lock", "z"]);
     assert_eq!(cluster.listed_keys(select(SelectTarget::KeyPage(all()))), ["lock", "z"]);

@@ -153,12 +153,13 @@ impl Worker {
 }
 
 /// The options of a private map that is opened as `shared`, as a `guest`, or `unshared`. Only an unshared open does not wait for the
-/// directory. The role `unlimited` shares the map with all of the machine's memory.
+/// directory. The role `unlimited` shares the map with all of the machine's memory, and `default` has no option for TTLs.
 fn options_for(role: &str) -> Result<OpenOptions> {
     let options = OpenOptions::new().memory(MEMORY_BYTES).lock_timeout(CALL_DEADLINE);
     match role {
         "shared" => Ok(options.shared().wall_clock_ttls()),
         "unlimited" => Ok(OpenOptions::new().shared().wall_clock_ttls()),
+        "default" => Ok(options.shared()),
         "guest" => Ok(options.guest()),
         "unshared" => Ok(options.lock_timeout(Duration::ZERO)),
         _ => Err(format!("unknown role: {role}").into()),

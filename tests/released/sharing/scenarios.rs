@@ -25,6 +25,21 @@ pub(super) enum Ending {
 }
 
 #[test]
+fn a_released_process_with_default_options_keeps_working_under_a_new_host_and_takes_over_again() {
+    let (map, host) = SharedMap::open(|dir| RunningWorker::open(Build::Released, "default", dir));
+    let successor = map.start_work(Build::Current, "default");
+    let old = map.start_work(Build::Released, "default");
+
+    // Either of the two may take over. The first to do so then makes way for the other.
+    end(host, Ending::Close);
+    map.wait_for_round(&successor);
+    map.wait_for_round(&old);
+    end(map.finish_work(successor), Ending::Close);
+    map.wait_for_round(&old);
+    map.assert_is_host(&map.finish_work(old));
+}
+
+#[test]
 fn each_build_hosts_guests_of_both_and_takes_over_from_the_other_under_load() {
     let mut build = Build::Released;
     let (mut map, mut host) = SharedMap::open(|dir| RunningWorker::open(build, "shared", dir));
