@@ -152,7 +152,7 @@ pub enum Error {
     /// This client's identity lacks the permission. Use a member's identity, or that of a client named `operator` or
     /// `operator-…`. A member that was removed gets this error for every read and write.
     #[error(
-        "not allowed: this needs the identity of a member that was not removed, or that of a client named `operator` or `operator-...`"
+        "not allowed: this needs the identity of a member, or that of a client named `operator` or `operator-...`; a removed member cannot even read or write, so give its programs a client's certificate"
     )]
     NotAllowed,
     /// The map was closed, or the in-process node is stopping or has stopped. Open or start it again.

@@ -46,12 +46,15 @@ pub(super) const RESTORE_INDEX_GAP: u64 = 1 << 32;
 /// `source_era`.
 ///
 /// The sources know nothing of an earlier restore from them, whose versions and fencing tokens must not repeat either.
-/// The Unix time in microseconds is beyond those, because no log grows that fast. A gap for each era keeps it ahead of the
-/// gap after a source that was itself just restored. A clock beyond the year 2112 is ignored, so that indexes stay exact in
-/// the doubles of JSON.
+/// An index that grows by 64,000 a second is beyond those, unless that cluster has kept up a higher rate of writes. A gap
+/// for each era keeps it ahead of the gap after a source that was itself just restored.
+///
+/// The keys of a lock need indexes below 2^48, so a clock beyond the year 2094 is ignored.
 fn first_index_by_clock(now_ms: u64, source_era: u32) -> Option<Index> {
-    let index = now_ms.checked_mul(1_000)?.checked_add(u64::from(source_era) * RESTORE_INDEX_GAP)?;
-    (index < 1 << 52).then_some(Index(index))
+    const START_OF_2025_MS: u64 = 1_735_689_600_000;
+    let by_time = now_ms.checked_sub(START_OF_2025_MS)?.checked_mul(64)?;
+    let index = by_time.checked_add(u64::from(source_era) * RESTORE_INDEX_GAP)?;
+    (index < 1 << 47).then_some(Index(index))
 }
 
 impl<F: Fs> Found<F> {

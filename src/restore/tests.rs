@@ -329,7 +329,7 @@ fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
         .restore(&options("127.0.0.1:7001"), AcceptLostWrites)
         .unwrap();
     assert_eq!((restored.era, restored.pairs), (1, 40));
-    assert!((LAST + RESTORE_INDEX_GAP..1 << 53).contains(&restored.index));
+    assert!((LAST + RESTORE_INDEX_GAP..1 << 48).contains(&restored.index));
     assert_eq!(files(), before);
     let again =
         look(std::slice::from_ref(&old)).unwrap().restore(&options("127.0.0.1:7001"), AcceptLostWrites);

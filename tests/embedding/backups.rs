@@ -72,7 +72,10 @@ fn each_restore_of_one_backup_goes_on_with_higher_versions_and_tokens() {
         if name == "again" {
             map.backup(&file).unwrap();
         }
-        let token = map.lease(DEADLINE).unwrap().lock("job").unwrap().token();
+        let lease = map.lease(DEADLINE).unwrap();
+        let lock = lease.lock("job").unwrap();
+        assert!(map.lease(DEADLINE).unwrap().try_lock("job").unwrap().is_none(), "{name}: two holders");
+        let token = lock.token();
         assert!(token > highest, "{name}: {token} after {highest}");
         highest = map.put("key", "value").unwrap();
     }

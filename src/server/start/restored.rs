@@ -61,7 +61,7 @@ pub(super) fn current_lineage(
         // Release 0.3.0 wrote no `LINEAGE`, so reconstruct it. That release's restore left a snapshot whose term is one
         // above the last term of the data that it was restored from (`base`). An index that a later release has
         // taken from the clock says nothing of that data.
-        None if snapshot.index.0 < 1 << 48 && is_untouched_restore(own, log, snapshot, newest) => {
+        None if snapshot.index.0 < 1 << 40 && is_untouched_restore(own, log, snapshot, newest) => {
             let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
             RestoreLineage::for_restore(newest, base)
         }

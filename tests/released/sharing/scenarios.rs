@@ -26,7 +26,7 @@ pub(super) enum Ending {
 
 #[test]
 fn a_released_process_with_default_options_keeps_working_under_a_new_host_and_takes_over_again() {
-    let (map, host) = SharedMap::open(|dir| RunningWorker::open(Build::Released, "default", dir));
+    let (mut map, host) = SharedMap::open(|dir| RunningWorker::open(Build::Released, "default", dir));
     let successor = map.start_work(Build::Current, "default");
     let old = map.start_work(Build::Released, "default");
 
@@ -36,7 +36,8 @@ fn a_released_process_with_default_options_keeps_working_under_a_new_host_and_ta
     map.wait_for_round(&old);
     end(map.finish_work(successor), Ending::Close);
     map.wait_for_round(&old);
-    map.assert_is_host(&map.finish_work(old));
+    let old = map.finish_work(old);
+    map.assert_is_host(&old);
 }
 
 #[test]
