@@ -223,7 +223,7 @@ fn run_with_pipes(
     read: impl FnOnce(ChildStdout) -> Result<(), TaskAttemptFailure>,
 ) -> Result<(), TaskAttemptFailure> {
     let command = ShellCommand::parse(command).map_err(TaskAttemptFailure::Program)?;
-    shell.arg("-c").arg(command.guarded());
+    shell.arg("-ec").arg(command.guarded());
 
     let sh = Path::new("sh");
     let (exit_pipe, exit_pipe_writer) = io::pipe().map_err(Error::io_error_mapper("run", sh))?;

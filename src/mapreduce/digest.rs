@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::error::Error;
@@ -53,12 +52,10 @@ pub(super) fn program_files(program: &Program, dir: &Path) -> Result<[ProgramFil
     }
 }
 
-/// Returns the name of an executable among `files` that has changed. Other files may be ones that the command writes.
-pub(super) fn changed_executable<'a>(files: &'a ProgramFiles, dir: &Path) -> Option<&'a String> {
+/// Returns the name of one of `files` that has changed.
+pub(super) fn changed_file<'a>(files: &'a ProgramFiles, dir: &Path) -> Option<&'a String> {
     let has_changed = |(name, digest): &(&String, &String)| {
-        let path = dir.join(name);
-        path.metadata().is_ok_and(|file| file.permissions().mode() & 0o100 != 0)
-            && digest_of_file(&path).is_ok_and(|now| now != **digest)
+        digest_of_file(&dir.join(name)).is_ok_and(|now| now != **digest)
     };
     files.iter().find(has_changed).map(|(name, _)| name)
 }

@@ -152,7 +152,13 @@ fn inspect_input_file(dir: &Path, name: &str, split: u64) -> Result<InputFile, E
         (&mut content).take(BINARY_DETECTION_BYTES).read_to_end(&mut head).map_err(refuse)?;
     }
 
-    let digest = digest_of(head.chain(content)).map_err(refuse)?;
+    let digest = digest_of(head.chain(&mut content)).map_err(refuse)?;
+    if content.into_inner().read(&mut [0]).map_err(refuse)? > 0 {
+        return Err(Error::Refused(format!(
+            "{} is longer than its size says: pass a copy of it",
+            path.display()
+        )));
+    }
     Ok(InputFile { name: name.into(), size, whole: head.contains(&0), digest, stamp })
 }
 

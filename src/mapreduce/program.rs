@@ -31,7 +31,7 @@ pub trait MapReduce: Send + Sync + 'static {
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum Program {
-    /// Two shell commands, run with `sh -c`. A command also fails if a command before one of its `|` fails.
+    /// Two shell commands, run with `sh -ec`. A command also fails if a command before one of its `|` or `;` fails.
     Commands {
         /// The command that runs for each input file, or for each part of a split file. It gets the content on standard
         /// input and the file's name in `RAFTMAP_FILE`, and prints lines of the form `key<TAB>value`.
@@ -45,7 +45,7 @@ pub enum Program {
 }
 
 impl Program {
-    /// Returns the program that runs the commands `map` and `reduce` with `sh -c`.
+    /// Returns the program that runs the commands `map` and `reduce` with `sh -ec`.
     pub fn commands(map: impl Into<String>, reduce: impl Into<String>) -> Self {
         Self::Commands { map: map.into(), reduce: reduce.into() }
     }

@@ -48,9 +48,9 @@ const TASK_KEY_PREFIX: &str = "mapreduce/task/";
 /// may change while no task has finished with the old command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JobParameters {
-    /// The map command for `sh -c`, or `None` for a Rust program.
+    /// The map command for `sh -ec`, or `None` for a Rust program.
     pub(super) map: Option<String>,
-    /// The reduce command for `sh -c`, or `None` for a Rust program.
+    /// The reduce command for `sh -ec`, or `None` for a Rust program.
     pub(super) reduce: Option<String>,
     /// The number of reduce tasks.
     pub(super) reducers: u32,

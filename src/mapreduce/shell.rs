@@ -149,7 +149,7 @@ impl<'a> ShellCommand<'a> {
                 (start, name) = (None, None);
                 continue;
             } else if self.eat("|") {
-                let is_grep = matches!(name.take(), Some("grep" | "egrep" | "fgrep"));
+                let is_grep = name.take().is_some_and(|name: &str| name.ends_with("grep"));
                 self.producers.extend(start.take().map(|start| Producer { text: start..at, is_grep }));
                 continue;
             }

@@ -35,7 +35,7 @@ use tokio::task::JoinSet;
 
 use super::attempt::{TaskAttempt, TaskAttemptFailure, TaskAttemptLimits};
 use super::control::TaskAttemptControl;
-use super::digest::{ProgramFiles, changed_executable, digest_of_list};
+use super::digest::{ProgramFiles, changed_file, digest_of_list};
 use super::error::Error;
 use super::input::{InputFile, InputSplit, all_input_splits, check_input_files};
 use super::layout::{JobPaths, attempt_in_file_name, sync_folder};
@@ -719,7 +719,7 @@ impl MapReduceWorker {
     }
 }
 
-/// Fails with `Error::Refused` if an input file, an executable of the `programs` or a result has changed. `digests` are
+/// Fails with `Error::Refused` if an input file, a file of the `programs` or a result has changed. `digests` are
 /// those with which the results were written.
 fn check_files_at_end(
     paths: &JobPaths,
@@ -732,7 +732,7 @@ fn check_files_at_end(
         Error::Refused(change) => refuse(change),
         error => error,
     })?;
-    if let Some(name) = programs.iter().find_map(|files| changed_executable(files, &paths.dir)) {
+    if let Some(name) = programs.iter().find_map(|files| changed_file(files, &paths.dir)) {
         return Err(refuse(format!("{name} has changed since the job began")));
     }
 

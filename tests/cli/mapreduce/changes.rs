@@ -1,7 +1,7 @@
 //! A job never succeeds beside a wrong result.
 
 use std::fs;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 
 use super::job::{TestJob, raftmap_command_in, run_to_end, shared_server_address};
 
@@ -26,6 +26,8 @@ fn assert_ends(job: &TestJob, code: i32, words: &str) {
 fn a_failure_before_a_pipe_fails_the_job_and_a_reader_that_stops_does_not() {
     let mut job = small_job("pipes", "(cat; exit 3) | sort", "(cat; exit 4) | uniq -c");
     assert_ends(&job, 1, "(exit status: 3, of `(cat;");
+    job.map = "(exit 5); cat".into();
+    assert_ends(&job, 1, "exit status: 5");
     job.map = "cat; yes | head -n 2".into();
     assert_ends(&job, 1, "exit status: 4, of `(cat;");
     job.reduce = "{ (cat; exit 4) || true; } | uniq -c".into();
@@ -46,9 +48,7 @@ fn a_file_that_changes_during_the_job_fails_it() {
         ("sh script", "cat; echo >> script", "script has changed"),
     ] {
         let job = small_job("out", map, reduce);
-        let script = job.dir.path().join("script");
-        fs::write(&script, "cat").unwrap();
-        fs::set_permissions(script, fs::Permissions::from_mode(0o700)).unwrap();
+        fs::write(job.dir.path().join("script"), "cat").unwrap();
         assert_ends(&job, 1, words);
     }
 }

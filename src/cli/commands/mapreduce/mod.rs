@@ -109,10 +109,10 @@ struct WorkerResourceArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = MAPREDUCE_RUN_HELP)]
 pub(crate) struct MapReduceRunArgs {
-    /// Map command, run with `sh -c` once per input file
+    /// Map command, run with `sh -ec` once per input file
     #[arg(long, value_name = "COMMAND")]
     map: String,
-    /// Reduce command, run with `sh -c` once per output file
+    /// Reduce command, run with `sh -ec` once per output file
     #[arg(long, value_name = "COMMAND")]
     reduce: String,
     /// Number of output files, each with a partition of the keys
