@@ -5,7 +5,6 @@ use std::time::Duration;
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::operator::BootstrapLayout;
 use raftmap_sim::setup::Setup;
-use raftmap_sim::world::World;
 
 use crate::assert_reaches;
 use crate::restore_tests::{run_for, run_until_one_cluster, running_cluster_of, serve_clients};
