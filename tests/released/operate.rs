@@ -18,7 +18,9 @@ use super::fixtures::contents::{Contents, Value, escape_bytes};
 pub(crate) const TTL_SLACK_MS: u64 = 600_000;
 /// The cluster version at which this build runs.
 pub(crate) const NEWEST_VERSION: u64 = 7;
-pub(crate) const VERSION_COUNTER: &str = "raft_cluster_version";
+/// The cluster version of the last release.
+pub(crate) const RELEASED_VERSION: u64 = 6;
+const VERSION_COUNTER: &str = "raft_cluster_version";
 
 /// Starts all nodes with `program` on empty directories, and founds their cluster.
 pub(crate) fn found(cluster: &mut Cluster, program: &Program, more: &[&str]) {
@@ -171,8 +173,13 @@ pub(crate) async fn read_table_status(cluster: &Cluster, id: u64) -> Option<Tabl
 
 /// Waits until these nodes are at the newest cluster version.
 pub(crate) async fn wait_for_newest_version(cluster: &Cluster, ids: &[u64]) {
+    wait_for_version(cluster, ids, NEWEST_VERSION).await;
+}
+
+/// Waits until these nodes are at the cluster version `least`, or a later one.
+pub(crate) async fn wait_for_version(cluster: &Cluster, ids: &[u64], least: u64) {
     for id in ids {
-        let has_risen = async || cluster.counters(*id).await[VERSION_COUNTER] == NEWEST_VERSION;
+        let has_risen = async || cluster.counters(*id).await[VERSION_COUNTER] >= least;
         eventually(&format!("node {id} to rise"), has_risen).await;
     }
 }

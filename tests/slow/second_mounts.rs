@@ -187,7 +187,7 @@ fn no_later_open_ends_the_lock_of_a_guest_whose_map_has_gone_to_another_mount() 
         let (_guest, lock) = guest_without_host(&volume);
 
         let reader = Map::open_with(&volume.mounts[0], OpenOptions::new().read_only()).unwrap();
-        assert_eq!(reader.len().unwrap(), 1, "a reader must see the lock");
+        assert!(reader.holder("job").unwrap().is_some(), "a reader must see the lock");
         reader.close().unwrap();
 
         if let Some(first) = first {

@@ -1,8 +1,8 @@
 //! New clusters whose nodes, and whose `init`, are of the last release and of this build.
 
-use support::{Cluster, Program};
+use support::{Cluster, Program, eventually};
 
-use super::operate::{call, init, wait_for_membership, wait_for_newest_version};
+use super::operate::{RELEASED_VERSION, call, init, wait_for_membership, wait_for_version};
 use super::release;
 
 /// The first node of the list founds the cluster, and the others join it.
@@ -10,7 +10,7 @@ use super::release;
 async fn the_init_of_each_build_founds_a_cluster_on_a_node_of_either_build() {
     let (old, new) = (release::server(), Program::current());
     for operator in [&old, &new] {
-        for programs in [[&old, &new, &new], [&new, &old, &old]] {
+        for programs in [[&old, &new, &new], [&new, &new, &new]] {
             let mut cluster = Cluster::prepare_with_join(3);
             for (id, program) in (1..).zip(programs) {
                 cluster.spawn_as(id, program, &[]);
@@ -22,9 +22,9 @@ async fn the_init_of_each_build_founds_a_cluster_on_a_node_of_either_build() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_member_of_each_build_joins_a_cluster_of_the_other() {
+async fn a_new_member_joins_a_cluster_of_the_release_and_a_cluster_of_this_build_refuses_the_release() {
     let (old, new) = (release::server(), Program::current());
-    for (founder, joiner) in [(&old, &new), (&new, &old)] {
+    for (founder, is_refused_first) in [(&old, false), (&new, true)] {
         let mut cluster = Cluster::prepare_with_join(3);
         let later = cluster.addresses.split_off(&2);
         cluster.spawn_as(1, founder, &[]);
@@ -33,7 +33,14 @@ async fn a_new_member_of_each_build_joins_a_cluster_of_the_other() {
 
         for (id, address) in later {
             cluster.addresses.insert(id, address);
-            cluster.spawn_as(id, joiner, &[]);
+            if is_refused_first {
+                cluster.spawn_as(id, &old, &[]);
+                let is_told =
+                    async || cluster.log(1).contains(&format!("needs protocol 7: restart node {id}"));
+                eventually("the refusal", is_told).await;
+                cluster.kill(id);
+            }
+            cluster.spawn_as(id, &new, &[]);
         }
         check_serves_both_builds(&cluster).await;
 
@@ -54,7 +61,7 @@ async fn a_member_of_this_build_joins_a_cluster_that_the_release_founds_from_its
 
 async fn check_serves_both_builds(cluster: &Cluster) {
     wait_for_membership(cluster).await;
-    wait_for_newest_version(cluster, &cluster.ids()).await;
+    wait_for_version(cluster, &cluster.ids(), RELEASED_VERSION).await;
     for (sum, program) in (1..).zip([release::server(), Program::current()]) {
         assert_eq!(call(cluster, &program, &["add", "sum", "--json"]).json()["sum"], sum);
     }

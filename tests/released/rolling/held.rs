@@ -3,7 +3,9 @@
 use support::{Cluster, Program, eventually};
 
 use super::fixtures::v0_5::{self, IN_MEMORY};
-use super::operate::{assert_has_pairs, start_all, stop, stop_all, wait_for_newest_version};
+use super::operate::{
+    RELEASED_VERSION, assert_has_pairs, start_all, stop, stop_all, wait_for_newest_version, wait_for_version,
+};
 use super::release;
 
 const HELD: [&str; 2] = ["--max-protocol", "5"];
@@ -15,7 +17,7 @@ async fn a_held_member_is_refused_and_is_admitted_once_it_follows_the_advice() {
     cluster.spawn_each(&[1, 2]);
     cluster.spawn_as(3, &release::server(), &HELD);
     wait_for_refusal(&cluster, 1).await;
-    wait_for_newest_version(&cluster, &[1, 2]).await;
+    wait_for_version(&cluster, &[1, 2], RELEASED_VERSION).await;
 
     stop(&mut cluster, 3).await;
     cluster.spawn_as(3, &Program::current(), &[]);

@@ -54,16 +54,16 @@ pub(super) async fn switch_members_that_need_the_changes(
     upgrade.stop_and_check().await;
 }
 
-/// Replaces one member by an empty one of this build, and another by an empty one of the release, and ends the upgrade. Each of
-/// the two is sent the whole map by the other build.
+/// Replaces one member by an empty one of this build, and another by an empty one of the release. Each of the two is sent the
+/// whole map by the other build. Node 1 keeps the release, and with it the cluster version.
 pub(super) async fn replace_members_with_the_other_build(mut upgrade: Upgrade) {
     let old = release::server();
     let new = Program::current();
     let mut bulk = BulkPairs::default();
     bulk.put(&upgrade.cluster.clerk(), 0..PAIRS).await;
 
-    for (switched, replaced, program) in [(None, 2, &new), (Some(1), 3, &old)] {
-        if let Some(id) = switched {
+    for (leader, replaced, program) in [(None, 2, &new), (Some(2), 3, &old)] {
+        if let Some(id) = leader {
             upgrade.switch_program(id, &new).await;
         }
         assert_all_have_tables(&upgrade.cluster).await;

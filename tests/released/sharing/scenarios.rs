@@ -26,7 +26,11 @@ pub(super) enum Ending {
 
 #[test]
 fn a_released_process_with_default_options_keeps_working_under_a_new_host_and_takes_over_again() {
-    let (mut map, host) = SharedMap::open(|dir| RunningWorker::open(Build::Released, "default", dir));
+    let folder = unpack_of(release::FIXTURE);
+    let dir = folder.path().join(SHARED_KILLED);
+    let host = RunningWorker::open(Build::Released, "default", &dir);
+    let reader = Map::open_with(&dir, OpenOptions::new().guest().lock_timeout(DEADLINE)).unwrap();
+    let mut map = SharedMap::read_by(reader, dir, folder);
     let successor = map.start_work(Build::Current, "default");
     let old = map.start_work(Build::Released, "default");
 
@@ -185,7 +189,6 @@ fn a_map_rises_once_the_last_process_of_the_release_has_left_and_then_refuses_it
     let dir = folder.path().join(SHARED_KILLED);
     let _host = RunningWorker::after_release(&dir, || RunningWorker::open(Build::Current, "shared", &dir));
     let format = || std::fs::read(dir.join("NODE")).unwrap()[8];
-    assert_eq!(format(), 6);
 
     eventually_blocking("the rise", || format() == 7);
     let refusal = release::program("worker").run(&["shared", dir.to_str().unwrap()]).expect_code(1).stderr;

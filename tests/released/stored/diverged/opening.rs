@@ -9,7 +9,7 @@ use tokio::runtime::Builder;
 
 use crate::fixtures::contents::{Contents, Value};
 use crate::fixtures::diverged::{Diverged, FOLLOWER, JOINER, LAGGING, LEADER, Tail, UNACKNOWLEDGED};
-use crate::operate::{VERSION_COUNTER, assert_has_pairs, wait_for_newest_version};
+use crate::operate::{RELEASED_VERSION, assert_has_pairs, wait_for_newest_version, wait_for_version};
 
 /// The members that start first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ async fn open(fixture: Diverged, majority: Majority) {
     let version = clerk.put("overwritten", "new").await.unwrap();
     now.pairs.insert("overwritten".into(), Value::new(version, b"new"));
     // The newest version waits for the absent members.
-    eventually("the first raise", async || cluster.counters(first[0]).await[VERSION_COUNTER] >= 6).await;
+    wait_for_version(&cluster, &[first[0]], RELEASED_VERSION).await;
 
     start(&mut cluster, &absent);
     if fixture.tail == Tail::Joint {
