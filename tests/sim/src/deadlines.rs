@@ -67,6 +67,14 @@ impl World {
             return;
         }
 
+        // While a cluster is being founded, its first voters may be those with the wrong clocks.
+        let has_right_clock =
+            |id| self.nodes.iter().any(|node| node.id() == id && node.wrong_clock.is_none());
+        if !process.replica.raft().configuration().is_quorum(|voter| has_right_clock(voter.id)) {
+            self.time_reading = None;
+            return;
+        }
+
         let (faults, rates) = (&self.setup.faults, &self.setup.clock_rates);
         let has_true_rates = rates.iter().all(|rate| rate.abs_diff(1_000) <= CHECKED_DRIFT_MAX);
         if faults.clock_jump || faults.membership_changes || self.setup.operator.is_some() || !has_true_rates
@@ -95,8 +103,10 @@ impl World {
             let lost_ms = passed_ms - drift_ms(passed_ms) - (log_ms - last.log_ms);
             if lost_ms > LATE_MS_MAX {
                 let has_lost_file = self.nodes.iter().any(|node| node.has_lacked_clock_file);
+                // A cluster is founded before the world's time begins at 0, so its founder's clock seems to have been set back.
+                let may_lack_first_answer = last.true_ms < LATE_MS_MAX;
                 assert!(
-                    has_wrong_clock || has_lost_file,
+                    has_wrong_clock || has_lost_file || may_lack_first_answer,
                     "TTLs end {lost_ms} ms late under node {node_index}: {last:?}"
                 );
             } else if passed_ms > LATE_MS_MAX && has_wrong_clock {

@@ -182,3 +182,11 @@ fn seeds_that_once_found_bugs_still_pass() {
         assert_reaches(reduction.apply_to(Setup::draw_with_static_members(seed)), met);
     }
 }
+
+/// In the first two, the only voter has a wrong clock. In the third, the first leader dies before a member has asked it for the time.
+#[test]
+fn the_check_of_deadlines_allows_for_a_cluster_that_is_being_founded() {
+    for seed in [128_982_171_491, 128_982_172_019, 128_982_172_561] {
+        World::run(Setup::draw(seed));
+    }
+}
