@@ -185,20 +185,24 @@ fn an_expired_key_leaves_the_board_and_a_stopped_host_soon_gives_no_hit() {
 fn no_process_finds_a_key_a_second_after_its_ttl_however_many_expire_before_it() {
     let host = Host::start(open);
     let guest = host.join(shared().guest());
-    let ttl = Duration::from_secs(2);
+    let ttl = Duration::from_secs(3);
     guest.put("token", "ada").unwrap();
     assert!(hit(&guest, "token").is_some());
 
     // Removing these takes seconds, and the token's turn comes last.
     let keys = |batch: u32| (0..1_000).map(move |key| format!("{batch}/{key}"));
-    for batch in 0..80 {
+    for batch in 0..300 {
         let puts = keys(batch).fold(Transaction::new(), |puts, key| puts.put_for(key, "", ttl));
         let _done = guest.commit(puts).unwrap();
     }
     let _done = guest.commit(Transaction::new().touch("token", ttl)).unwrap();
-    guest.get("token").unwrap();
 
-    pause_blocking(ttl + Duration::from_secs(1));
+    // Reads keep the key on the board, and the board in use.
+    for other in 0..60 {
+        guest.get(format!("other/{other}")).unwrap();
+        guest.get("token").unwrap();
+        pause_blocking((ttl + Duration::from_secs(1)) / 60);
+    }
     assert_eq!(guest.get("token").unwrap(), None);
     assert_eq!(guest.len().unwrap(), 0);
 }
