@@ -56,7 +56,7 @@ fn describe_boot() -> Option<String> {
 impl<F: Fs> StateFiles<F> {
     /// Writes the leased keys of `image` to the file of their kind, if there are any. The caller writes the image's
     /// snapshot next, which syncs the directory for all these files.
-    pub(crate) fn store_leased_keys(&self, image: &SnapshotImage) {
+    pub fn store_leased_keys(&self, image: &SnapshotImage) {
         for kind in LeaseKind::BOTH {
             self.store_leased_keys_at(kind, image.applied().index, image.keys_held_by_leases(kind));
         }

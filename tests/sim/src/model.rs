@@ -139,6 +139,11 @@ impl Model {
         assert!(found.eq(self.naive.pairs.clone()), "the map differs from its model");
     }
 
+    /// Returns whether the TTL of `key` has ended by the last committed entry, which has not removed it yet.
+    pub fn has_expired(&self, key: &[u8]) -> bool {
+        self.naive.expiries.get(key).is_some_and(|end| *end <= self.naive.time)
+    }
+
     pub fn has_ttls(&self) -> bool {
         !self.naive.expiries.is_empty()
     }

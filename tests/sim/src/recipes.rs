@@ -469,14 +469,14 @@ impl World {
         for standing in standings.filter(|standing| self.now < standing.valid_until) {
             let key = &standing.place.key;
             assert!(
-                model.value_at(key, model.last_index()).is_some(),
+                model.value_at(key, model.last_index()).is_some() && !model.has_expired(key),
                 "{standing:?} has gone at {:?}",
                 self.now
             );
             if standing.holds {
-                let ahead = model
-                    .pairs_at(&lock_queue().keys(), model.last_index())
-                    .partition_point(|pair| pair.0 < key);
+                // A key whose TTL has ended is hidden until its removal. The check above covers its holder.
+                let queue = model.pairs_at(&lock_queue().keys(), model.last_index());
+                let ahead = queue.iter().filter(|pair| pair.0 < key && !model.has_expired(pair.0)).count();
                 assert!(ahead < self.lock_permits() as usize, "{standing:?} holds behind {ahead} others");
                 if ahead > 0 {
                     self.trace.sometimes("a client held a second permit with a valid lease");

@@ -190,3 +190,11 @@ fn the_check_of_deadlines_allows_for_a_cluster_that_is_being_founded() {
         World::run(Setup::draw(seed));
     }
 }
+
+/// The only voter boots with a wrong clock while a lock is in its snapshot. Then a lock passes on before an expired key is removed.
+#[test]
+fn a_lock_has_one_holder_beside_a_wrong_clock_and_behind_expired_keys() {
+    for seed in [144_766_571_155, 144_766_571_171] {
+        World::run(Setup::draw(seed));
+    }
+}
