@@ -187,14 +187,13 @@ fn seeds_that_once_found_bugs_still_pass() {
 #[test]
 fn the_check_of_deadlines_allows_for_a_cluster_that_is_being_founded() {
     for seed in [128_982_171_491, 128_982_172_019, 128_982_172_561] {
-        World::run(Setup::draw(seed));
+        assert_reaches(Setup::draw(seed), "a leader counted an outage");
     }
 }
 
 /// The only voter boots with a wrong clock while a lock is in its snapshot. Then a lock passes on before an expired key is removed.
 #[test]
 fn a_lock_has_one_holder_beside_a_wrong_clock_and_behind_expired_keys() {
-    for seed in [144_766_571_155, 144_766_571_171] {
-        World::run(Setup::draw(seed));
-    }
+    assert_reaches(Setup::draw(144_766_571_155), "an entry postponed leases and sessions over an outage");
+    assert_reaches(Setup::draw(144_766_571_171), "a client held the lock with a valid lease");
 }
