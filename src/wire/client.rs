@@ -287,6 +287,21 @@ impl PrefixableKeys for Query {
 }
 
 impl Query {
+    /// Returns how many reads the query is in the metrics: one for each key that it lists, since a client gathers its
+    /// concurrent gets into such a list.
+    #[inline]
+    pub(crate) fn read_count(&self) -> usize {
+        match self {
+            Self::Select(select) => select.wanted.keys().len().max(1),
+            Self::Get { .. }
+            | Self::Scan(_)
+            | Self::Len
+            | Self::Snapshot(_)
+            | Self::WatchRequest(_)
+            | Self::Entry { .. } => 1,
+        }
+    }
+
     /// Returns the length in bytes of the longest key that the query names.
     pub fn longest_key_len(&self) -> usize {
         match self {

@@ -198,6 +198,30 @@ async fn the_http_listener_is_live_before_its_node_starts_and_not_after_it_stops
     assert_eq!(code("GET /livez"), 503);
 }
 
+#[tokio::test]
+async fn each_of_many_concurrent_gets_counts_in_the_metrics() {
+    const GETS: u32 = 200;
+    let nodes = Nodes::start(1).await;
+    let options = raftmap::ConnectOptions::default();
+    let clerk =
+        raftmap::Clerk::connect(&[nodes.address(1)], &options).unwrap().with_deadline(support::DEADLINE);
+    clerk.put("key", "v").await.unwrap();
+
+    let mut gets = tokio::task::JoinSet::new();
+    for _ in 0..GETS {
+        let clerk = clerk.clone();
+        gets.spawn(async move { clerk.get("key").await.unwrap() });
+    }
+    gets.join_all().await;
+
+    let text = nodes[1].node.monitor().metrics_text().await.unwrap();
+    for name in
+        [r#"raftmap_requests_total{op="read"}"#, r#"raftmap_request_duration_seconds_count{op="read"}"#]
+    {
+        assert!(metric_value(&text, name) >= Some(GETS.into()), "{name} in {text}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_gets_metrics_and_leader_changes_without_an_http_listener() {
     let mut nodes = Nodes::start(1).await;

@@ -319,7 +319,9 @@ impl Replica {
                 Ok((cost, response)) => {
                     // Readiness probes ask for the length, and would look like load in the metrics.
                     if !matches!(query, Query::Len) {
-                        effects.record_latency(LatencyKind::Read, now.saturating_sub(arrived_at));
+                        for _ in 0..query.read_count() {
+                            effects.record_latency(LatencyKind::Read, now.saturating_sub(arrived_at));
+                        }
                     }
                     responses.push((client, Response { id, body: Ok(response) }));
                     return cost;

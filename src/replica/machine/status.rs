@@ -83,7 +83,7 @@ impl ReplicaCounters {
             | RequestBody::StampedRead { query, .. } => match query {
                 Query::WatchRequest(_) | Query::Entry { .. } => self.watches += 1,
                 Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Snapshot(_) => {
-                    self.reads += 1;
+                    self.reads += query.read_count() as u64;
                 }
             },
             _ => self.other_requests += 1,

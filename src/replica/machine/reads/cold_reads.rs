@@ -42,8 +42,8 @@ pub(in crate::replica::machine) struct ColdReads {
 /// A request that waits for a reader thread's result.
 #[derive(Debug)]
 enum PendingColdRequest {
-    /// An ordinary query, and when it arrived.
-    Query(Requester, Duration),
+    /// An ordinary query, when it arrived, and its [count of reads](Query::read_count).
+    Query(Requester, Duration, usize),
     /// A watch that is loading a mirror, a client's local copy of some keys. The response is complete except for its
     /// page of pairs. Its changes end at the index of the clone that the page is read from.
     Mirror(Requester, Box<WatchResponse>),
@@ -91,7 +91,7 @@ impl ColdReads {
 
 impl PendingColdRequest {
     fn requester(&self) -> Requester {
-        let (Self::Query(requester, _)
+        let (Self::Query(requester, ..)
         | Self::Mirror(requester, _)
         | Self::Write(WriteOrigin { requester, .. }, _)) = self;
         *requester
@@ -146,7 +146,7 @@ impl Replica {
                     }
                 }
             }
-            query => (PendingColdRequest::Query(requester, read.arrived_at), query),
+            query => (PendingColdRequest::Query(requester, read.arrived_at, query.read_count()), query),
         };
 
         if !may_share_job(&query) {
@@ -216,7 +216,7 @@ impl Replica {
             let Requester { client, id } = pending.requester();
             let body = match (pending, outcome) {
                 // The job did not get to this read, so it waits for another reader.
-                (PendingColdRequest::Query(_, arrived_at), ReadOutcome::Skipped(query)) => {
+                (PendingColdRequest::Query(_, arrived_at, _), ReadOutcome::Skipped(query)) => {
                     self.pending.queue_cold_read(ReadWaiter { client, id, query, arrived_at });
                     continue;
                 }
@@ -228,8 +228,10 @@ impl Replica {
                 ) => {
                     Ok(ResponseBody::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
                 }
-                (PendingColdRequest::Query(_, arrived), ReadOutcome::Served(Ok(Some(response)))) => {
-                    effects.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
+                (PendingColdRequest::Query(_, arrived, reads), ReadOutcome::Served(Ok(Some(response)))) => {
+                    for _ in 0..reads {
+                        effects.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
+                    }
                     Ok(response)
                 }
                 // The job has no response for the request, so the client tries again.
