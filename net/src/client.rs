@@ -258,8 +258,9 @@ impl ClientEndpoint {
         self.0.closing.send_replace(());
     }
 
-    /// Connects to the node at `addr`, sends `hello` (at most 16 KiB) and waits for the response, all within `timeout`. `handler`
-    /// then receives the replies; it is never called if connecting fails. Can be awaited on any executor.
+    /// Connects to the node at `addr`, sends `hello` (at most 16 KiB) and waits for the response, all within `timeout`. After a
+    /// slow TLS handshake, the response may still take twice as long as that handshake took. `handler` then receives the
+    /// replies; it is never called if connecting fails. Can be awaited on any executor.
     ///
     /// # Errors
     /// Returns a [`NodeConnectError`] if the node cannot be reached, refuses this client, or is not a node of this
@@ -275,11 +276,8 @@ impl ClientEndpoint {
         // Subscribe before the handshake, so that `close_connections` also affects this attempt.
         let closing = self.0.closing.subscribe();
         let connecting = async move {
-            let attempt = this.connect_and_exchange_hellos(addr, hello);
-            let greeted = tokio::time::timeout(timeout, attempt)
-                .await
-                .unwrap_or(Err(NodeConnectError::Timeout { addr, timeout }))
-                .inspect_err(|_| this.0.count_failure(addr))?;
+            let attempt = this.connect_and_exchange_hellos(addr, hello, timeout);
+            let greeted = attempt.await.inspect_err(|_| this.0.count_failure(addr))?;
             Ok(this.0.spawn_connection(greeted, Box::new(handler), closing))
         };
 
@@ -291,15 +289,31 @@ impl ClientEndpoint {
         task.await.unwrap_or(Err(NodeConnectError::Dead))
     }
 
-    /// Opens a QUIC connection to `addr`, checks the node's certificate, sends `hello` and reads the response. The
-    /// caller applies the timeout.
+    /// Takes the two steps of [`connect`](Self::connect), each within its time.
     async fn connect_and_exchange_hellos(
         &self,
         addr: SocketAddr,
         hello: Bytes,
+        timeout: Duration,
     ) -> Result<GreetedNodeConnection, NodeConnectError> {
-        let connection = self.perform_handshake(addr).await?;
+        let timed_out = |_| NodeConnectError::Timeout { addr, timeout };
+        let began = tokio::time::Instant::now();
+        let connection =
+            tokio::time::timeout(timeout, self.perform_handshake(addr)).await.map_err(timed_out)??;
 
+        // The node is there, and the hellos take another round trip. A new attempt would take two.
+        let took = began.elapsed();
+        let left = timeout.saturating_sub(took).max(2 * took);
+        tokio::time::timeout(left, self.exchange_hellos(addr, connection, hello)).await.map_err(timed_out)?
+    }
+
+    /// Checks the certificate of the node at `addr`, sends `hello` and reads the response.
+    async fn exchange_hellos(
+        &self,
+        addr: SocketAddr,
+        connection: quinn::Connection,
+        hello: Bytes,
+    ) -> Result<GreetedNodeConnection, NodeConnectError> {
         // The guard closes the connection on every early return, and when this future is cancelled.
         let guard = CloseGuard(Some(connection.clone()));
 

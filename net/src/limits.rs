@@ -15,7 +15,7 @@ use raftmap_process::error::{apply, debug_with_message};
 #[derive(Clone, Debug)]
 pub struct TransportLimits {
     /// The timeout for the TLS handshake. The exchange of hellos, which follows the handshake, gets the same time
-    /// again.
+    /// again. A node with few handshakes in progress gives an incoming one four times as long.
     pub handshake: Duration,
     /// Idle timeout: a connection that receives nothing for this long is closed. Must exceed `keep_alive`.
     pub idle: Duration,

@@ -64,7 +64,7 @@ async fn a_client_reports_a_node_of_another_certificate_authority_immediately() 
     Ok(())
 }
 
-/// A long way, or a machine so busy that nothing on it is quick: a handshake takes two round trips, of 350 ms
+/// A long way, or a machine so busy that nothing on it is quick: a handshake takes two round trips, of 700 ms
 /// here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_reaches_a_server_with_a_slow_handshake() -> Result<(), Box<dyn Error>> {
@@ -72,7 +72,7 @@ async fn a_client_reaches_a_server_with_a_slow_handshake() -> Result<(), Box<dyn
     let node = Member::start(node_config(1, dir.path(), address)).await;
     node.put("k", "v").await?;
     let relay = Relay::bind(([127, 0, 0, 1], 0).into(), address, 1).await?;
-    let slow = LinkFaults { delay: Duration::from_millis(175), ..LinkFaults::default() };
+    let slow = LinkFaults { delay: Duration::from_millis(350), ..LinkFaults::default() };
     relay.set_faults_to_target(slow);
     relay.set_faults_from_target(slow);
     let clerk = Clerk::connect(&[relay.address()], &ConnectOptions::default())?;

@@ -131,16 +131,32 @@ async fn a_cluster_elects_and_keeps_a_leader_when_each_sync_takes_longer_than_an
     assert_eq!(term(&nodes).await, before);
 }
 
-/// The server gives a handshake half a second, and breaks off the first one. The client gives it one and a half.
+/// The first write connects, opens a session and is sent, all within the default deadline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_write_of_a_client_with_a_round_trip_of_700_ms_succeeds() {
+    let nodes = Nodes::start(1).await;
+    let relay = Relay::bind(([127, 0, 0, 1], 0).into(), nodes.address(1), 1).await.unwrap();
+    let slow = LinkFaults { delay: millis(350), ..LinkFaults::default() };
+    relay.set_faults_to_target(slow);
+    relay.set_faults_from_target(slow);
+    let clerk = raftmap::Clerk::connect(&[relay.address()], &ConnectOptions::default()).unwrap();
+    clerk.put("key", "1").await.unwrap();
+}
+
+/// The server gives a handshake two seconds, and breaks off the first one. The client gives it longer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_connects_again_after_a_handshake_that_took_too_long() {
     let nodes = Nodes::start(1).await;
     let relay = Relay::bind(([127, 0, 0, 1], 0).into(), nodes.address(1), 1).await.unwrap();
-    relay.set_faults_from_target(LinkFaults { delay: millis(700), ..LinkFaults::default() });
+    relay.set_faults_from_target(LinkFaults { delay: millis(1_200), ..LinkFaults::default() });
     let heal = async {
+        // Each side hears from the other within the idle timeout, but the handshake would take 2.4 s.
+        eventually("the server's answer", async || relay.counts().1.came > 0).await;
+        relay.set_faults_to_target(LinkFaults { delay: millis(1_200), ..LinkFaults::default() });
         eventually("a handshake that is broken off", async || nodes[1].node.net_stats().unwrap().refused > 0)
             .await;
         relay.set_faults_from_target(LinkFaults::default());
+        relay.set_faults_to_target(LinkFaults::default());
     };
     let options = ConnectOptions::default();
     let (status, ()) = tokio::join!(raftmap::admin::status(relay.address(), &options, DEADLINE), heal);

@@ -37,6 +37,9 @@ use crate::tls::{self, Alpn};
 /// A node is under load when fewer than this many quarters of its slots for handshakes are free. With 64 slots, that is
 /// when more than 16 are taken.
 const CALM_FREE_SLOTS_QUARTERS: usize = 3;
+/// A handshake that begins on a node without load gets this many times the timeout, which a distant client needs. A
+/// flood can hold only a quarter of the slots for so long.
+const CALM_HANDSHAKE_TIMEOUT_FACTOR: u32 = 4;
 
 /// Returns the task that accepts connections until the transport stops. If the endpoint or the runtime ends earlier,
 /// the task reports the transport as dead.
@@ -78,22 +81,25 @@ fn admit_handshake(
     shared: &PeerTransportState,
     incoming: Incoming,
 ) -> Option<(Incoming, OwnedSemaphorePermit)> {
-    let slots = &shared.handshake_slots;
-    let Ok(slot) = slots.clone().try_acquire_owned() else {
+    let Ok(slot) = shared.handshake_slots.clone().try_acquire_owned() else {
         shared.counters.handshakes_turned_away.increment();
         incoming.ignore();
         return None;
     };
 
     // Under load, the sender must first prove its address, so that forged addresses cannot occupy the slots.
-    let is_under_load = slots.available_permits() < shared.limits.handshakes * CALM_FREE_SLOTS_QUARTERS / 4;
-    if is_under_load && !incoming.remote_address_validated() && incoming.may_retry() {
+    if is_under_load(shared) && !incoming.remote_address_validated() && incoming.may_retry() {
         // Fails only if a retry is not allowed, which was just checked.
         let _ = incoming.retry();
         return None;
     }
 
     Some((incoming, slot))
+}
+
+/// Returns whether more than a quarter of the slots for handshakes are taken.
+fn is_under_load(shared: &PeerTransportState) -> bool {
+    shared.handshake_slots.available_permits() < shared.limits.handshakes * CALM_FREE_SLOTS_QUARTERS / 4
 }
 
 /// Completes the TLS handshake, and admits the other side as a peer or a client. For a client, this task goes on to
@@ -134,7 +140,8 @@ async fn complete_handshake(shared: &PeerTransportState, incoming: Incoming) -> 
     let config = lock(&shared.accept_config).clone();
     let handshake = async { incoming.accept_with(config)?.await };
 
-    match tokio::time::timeout(shared.limits.handshake, handshake).await {
+    let factor = if is_under_load(shared) { 1 } else { CALM_HANDSHAKE_TIMEOUT_FACTOR };
+    match tokio::time::timeout(shared.limits.handshake.saturating_mul(factor), handshake).await {
         Ok(Ok(connection)) => Some(connection),
         Ok(Err(error)) => {
             shared.counters.refused.increment();
