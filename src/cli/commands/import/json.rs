@@ -51,8 +51,8 @@ pub(super) fn read_json_pairs(
     sink: PairSink<'_>,
 ) -> Result<usize, String> {
     let read = Cell::new(0);
-    let mut document =
-        serde_json::Deserializer::from_reader(BufReader::new(LimitedReader { input, read: &read }));
+    let mut input = BufReader::new(LimitedReader { input, read: &read });
+    let mut document = serde_json::Deserializer::from_reader(&mut input);
     let mut reader = JsonPairReader {
         format,
         options,
@@ -84,6 +84,11 @@ pub(super) fn read_json_pairs(
     // `end` fails if anything but white space follows the document.
     match ended.and_then(|()| document.end()) {
         Ok(()) => options.reject_keys_only_export(reader.export.is_keys_only_export()).map(|()| reader.pairs),
+        // The parser has taken the first slash of a comment.
+        Err(error) if error.is_syntax() && matches!(input.fill_buf(), Ok([b'/' | b'*', ..])) => Err(format!(
+            "line {}: has a comment, and import reads a JSON object without comments: remove them all",
+            error.line()
+        )),
         Err(error) => Err(reader.sink_error.unwrap_or_else(|| format!("as {name}: {error}"))),
     }
 }

@@ -180,6 +180,12 @@ impl ImportFormat {
             return Some(if starts_like_etcd_export(text) { Self::Etcd } else { Self::Json });
         }
 
+        // JSON after a comment, which its reader refuses by name.
+        let has_object = text.lines().chain(text.split("*/")).any(|part| part.trim_start().starts_with('{'));
+        if (text.starts_with("//") || text.starts_with("/*")) && has_object {
+            return Some(Self::Json);
+        }
+
         let first_line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         let first_line = first_line.unwrap_or_default();
 

@@ -300,6 +300,23 @@ fn an_unsupported_file_is_refused_with_the_list_of_formats() {
 }
 
 #[test]
+fn a_comment_anywhere_in_json_is_named_with_its_line() {
+    for (text, line) in [
+        ("// a=b\n{\"a\":1}", 1),
+        ("\n/* shop, city */ {\"a\":1}", 2),
+        ("{\n// shop\n\"a\":1}", 2),
+        ("{\"a\":1,\n\"b\":2 // shop\n}", 2),
+        ("{\"a\": /* shop */ 1}", 1),
+        ("{\"a\":1}\n\n// shop", 3),
+    ] {
+        for name in ["a.json", "a.jsonc", "-"] {
+            assert_refused(name, text, &format!("line {line}: has a comment"));
+        }
+    }
+    assert_pairs("{\"a\":\"http://b/*c*/\"}", "a=http://b/*c*/");
+}
+
+#[test]
 fn a_json_file_that_is_empty_or_begins_with_a_comment_is_told_so() {
     for comment in ["// shop", "// a=b", "/* shop, city */", "# shop"] {
         assert_refused(
