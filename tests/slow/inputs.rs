@@ -1,6 +1,8 @@
 //! The command reads its arguments and input files as intended, or refuses them and stores nothing.
 
 use std::fs;
+use std::io::{self, Read};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 
@@ -55,6 +57,27 @@ fn a_refused_import_from_a_pipe_writes_nothing() {
         .expect_code(0);
     for (key, value) in [("A", "2"), ("ann", "admin")] {
         assert_eq!(node.call(&["get", key]).expect_code(0).stdout_text(), value);
+    }
+}
+
+#[test]
+fn an_endless_line_in_a_pipe_is_refused_before_the_pipe_ends() {
+    let node = SingleNode::start(&[]);
+    for (format, start) in [
+        ("json", "{\"a\":\""),
+        ("jsonl", "{\"key\":\""),
+        ("csv", "key,value\na,"),
+        ("env", "A="),
+        ("properties", "a="),
+    ] {
+        let mut import = raftmap_command(&["import", "-", "--format", format]);
+        import.args(node.connection_args()).stdin(Stdio::piped()).stderr(Stdio::piped());
+        let mut import = import.spawn().unwrap();
+
+        let mut line = start.as_bytes().chain(io::repeat(b'x')).take(16 << 20);
+        let sent = io::copy(&mut line, &mut import.stdin.take().unwrap());
+        let refused = CommandOutput::from_output(import.wait_with_output().unwrap()).expect_code(2);
+        assert!(sent.is_err() && refused.stderr.contains("longer than"), "{format}: {sent:?}, {refused:?}");
     }
 }
 

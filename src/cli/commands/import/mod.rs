@@ -26,6 +26,7 @@ mod formats;
 mod json;
 mod properties;
 mod rows;
+mod spool;
 mod text;
 mod validate;
 mod versions;

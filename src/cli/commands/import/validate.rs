@@ -19,7 +19,7 @@
 //!
 //! # Pipes
 //!
-//! The input is read twice, so a pipe is first copied to a temporary file (*spooled*). The exception is a piped export
+//! The input is read twice, so this pass copies a pipe to a temporary file as it goes (`spool`). The exception is a piped export
 //! of raftmap, or piped JSON lines with `--partial`. Those are *streamed*: imported as they arrive, without this pass.
 //! The choice is made from the *head*, the first bytes of the input.
 
@@ -35,6 +35,7 @@ use raftmap::settings::Limits;
 use super::batches::{IfPresent, check_batch};
 use super::duplicates::DuplicateKeyDetector;
 use super::formats::{self, ImportFileSummary, ImportFormat};
+use super::spool::SpoolingReader;
 use super::versions::{LogIndexAdvancer, inserted_key_version};
 use super::{ImportArgs, ImportCounts, ImportInput, batch_failure};
 use crate::cli::args::files::{self, TextReader};
@@ -71,18 +72,6 @@ impl ImportArgs {
         will_pass_count_check && (self.empty_values || !formats::may_be_keys_only(head))
     }
 
-    /// Copies a pipe to a temporary file: first `head`, which is already read, and then the `rest`.
-    fn spool_pipe(&self, head: &[u8], rest: &mut TextReader) -> Result<File, CliFailure> {
-        let copy = tempfile::tempfile()
-            .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| file));
-        copy.map_err(|error| {
-            self.invalid_input(format!(
-                "cannot be read into a temporary file in {}: {error}",
-                std::env::temp_dir().display()
-            ))
-        })
-    }
-
     /// Detects the input's format, validates the whole input and prints any warnings. Returns the input, ready to be
     /// read from its start.
     pub(super) async fn validate_and_reopen(
@@ -108,7 +97,13 @@ impl ImportArgs {
 
         // From here on the input is read twice. `reopen` starts again at its beginning, in the spooled copy if it is a
         // pipe.
-        let copy = if is_pipe { Some(self.spool_pipe(&head, &mut input)?) } else { None };
+        let mut input: TextReader = Box::new(io::Cursor::new(head).chain(input));
+        let mut copy = None;
+        if is_pipe {
+            let spooled = SpoolingReader::new(input).map_err(|error| self.invalid_input(error))?;
+            copy = Some(spooled.copy());
+            input = Box::new(BufReader::new(spooled));
+        }
         let reopen = || match &copy {
             Some(file) => read_from_start(file),
             None => files::open_text_file(&self.file),
@@ -120,7 +115,6 @@ impl ImportArgs {
 
         // If the cluster did not answer, validate against the widest limits, so that an error in the file is reported
         // first.
-        let input = reopen().map_err(unreadable)?;
         let mut duplicates = DuplicateKeyDetector::default();
         let checked =
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
