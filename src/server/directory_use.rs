@@ -36,6 +36,8 @@ pub struct DirectoryUse {
     pub member: Option<MemberUse>,
     /// The process that writes to the directory, or that has written to it last.
     writer_pid: Option<u32>,
+    /// Whether the occupant has opened another directory, which shares its files with this one by links.
+    is_held_through_link: bool,
 }
 
 /// What a directory shows of its member.
@@ -61,12 +63,15 @@ impl DirectoryUse {
     /// Does the same for `dir`, which was opened by `path` and may have been moved since.
     pub(crate) fn of_open(dir: &SharedDir, path: &Path) -> Self {
         let occupant = dir.occupant();
+        let is_held_through_link = dir.is_held_through_link();
         let member = match occupant {
+            // The running member has other data by now, so no client should be sent there.
+            _ if is_held_through_link => None,
             Occupant::UnsharedWriter => MemberUse::of(dir.fs(), path, true),
             Occupant::Nobody => MemberUse::of(dir.fs(), path, false),
             _ => None,
         };
-        Self { occupant, member, writer_pid: dir.latest_writer_pid() }
+        Self { occupant, member, writer_pid: dir.latest_writer_pid(), is_held_through_link }
     }
 
     /// Returns whether any process has the directory open, other than a guest that may not write.
@@ -89,6 +94,11 @@ impl DirectoryUse {
     pub fn describe(&self) -> String {
         let writer = self.writer();
         match (&self.member, self.occupant) {
+            (_, Occupant::UnsharedWriter | Occupant::HostByOtherPath) if self.is_held_through_link => {
+                format!(
+                    "{writer} has another directory open, with which it shares its files by links (a copy made with `cp -aL` does not)"
+                )
+            }
             (Some(MemberUse { id, .. }), Occupant::Nobody) => {
                 format!("it belongs to member {id} of a cluster, which does not run here")
             }

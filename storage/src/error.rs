@@ -59,7 +59,7 @@ impl fmt::Display for Damage {
 #[derive(thiserror::Error)]
 pub enum OpenError {
     /// The directory is already open, in this process or another.
-    #[error("{} is in use by {}", path.display(), describe_running_member(path, *pid).unwrap_or_else(|| describe_lock_holder(*pid)))]
+    #[error("{} is in use by {}", path.display(), describe_occupant(path, *pid))]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -255,6 +255,18 @@ pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) 
         Some(inner) if inner.is::<AdvisedIoError>() => "",
         Some(_) | None => advice,
     }
+}
+
+/// Describes who keeps the directory `path` from being opened, and what to do about it.
+fn describe_occupant(path: &Path, pid: Option<u32>) -> String {
+    if SharedDir::new(path).is_held_through_link() {
+        return format!(
+            "{} through another directory, with which it shares its files by links, as after `cp -al`: to use both, copy \
+             this one with `cp -aL`, and use that copy",
+            pid.map_or("a process".into(), |pid| format!("process {pid}"))
+        );
+    }
+    describe_running_member(path, pid).unwrap_or_else(|| describe_lock_holder(pid))
 }
 
 /// Describes the process that holds a directory's lock, and what to do about it.

@@ -192,3 +192,24 @@ fn an_export_has_the_ttls_of_now_and_needs_no_room_for_a_copy() {
         assert!(Duration::from_millis(pair["for_ms"].as_u64().unwrap()) < TTL - IDLE_TIME / 2, "{output:?}");
     }
 }
+
+#[test]
+fn a_copy_of_hard_links_is_refused_for_its_links_and_a_real_copy_of_it_opens() {
+    let mut node = support::SingleNode::start(&[]);
+    node.call(&["put", "color", "green"]).expect_code(0);
+    let [original, linked, real] = ["data", "linked", "real"].map(|name| node.dir.path().join(name));
+    node.node.kill();
+    support::link_dir(&original, &linked);
+    let _holder = Map::open(&original).unwrap();
+
+    let open_error =
+        |dir| Map::open_with(dir, OpenOptions::new().lock_timeout(Duration::ZERO)).unwrap_err().to_string();
+    let verified = support::run(&["log", "verify", "--dir", linked.to_str().unwrap()]).stderr;
+    for message in [open_error(&linked), verified] {
+        assert!(message.contains("by links") && message.contains("cp -aL"), "{message}");
+    }
+    assert!(!open_error(&original).contains("by links"));
+
+    assert!(std::process::Command::new("cp").arg("-aL").args([&linked, &real]).status().unwrap().success());
+    assert_eq!(call(&real, &["get", "color"]).expect_code(0).stdout_text(), "green");
+}

@@ -76,6 +76,14 @@ pub(super) fn is_host_file_locked(base: &BaseDir, dir: &Path) -> bool {
     is_blocked(base, &dir.join(HOST_LOCK_FILE), LockMode::Shared)
 }
 
+/// Returns whether `LOCK` is held only through another directory, which has a link to that file.
+pub(super) fn is_held_through_link(base: &BaseDir, dir: &Path) -> bool {
+    let lock_file = &dir.join(LOCK);
+    base.has_other_name(lock_file)
+        && is_blocked(base, lock_file, LockMode::Exclusive)
+        && !is_blocked(base, dir, LockMode::Exclusive)
+}
+
 /// Returns the process id in `LOCK`, unless a writer on another mount has recorded it. The locks of this mount may then
 /// still be held by the process that was replaced, whose id is lost.
 pub(super) fn latest_writer_pid(base: &BaseDir, dir: &Path) -> Option<u32> {

@@ -345,6 +345,12 @@ impl SharedDir {
         Occupant::of(base, Path::new(HERE))
     }
 
+    /// Returns whether the occupant has opened another directory, which shares its files with this one by links.
+    #[doc(hidden)]
+    pub fn is_held_through_link(&self) -> bool {
+        self.0.base().is_ok_and(|base| occupant::is_held_through_link(base, Path::new(HERE)))
+    }
+
     /// Returns the id of the process that last locked the directory for writing. That process may have ended, or have
     /// another id in this PID namespace. Returns `None` for a process that came through another mount.
     pub fn latest_writer_pid(&self) -> Option<u32> {
