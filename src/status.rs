@@ -140,6 +140,11 @@ impl NodeStatusRow {
         self.counters.get(crate::wire::footprint::DISK_SHORT_GAUGE).map(|flag| *flag > 0)
     }
 
+    /// Returns whether the node is short of disk space because its disk has no free inode.
+    pub fn lacks_inodes(&self) -> bool {
+        self.counters.get(crate::wire::footprint::DISK_LACKS_INODES_GAUGE) == Some(&1)
+    }
+
     /// Returns whether the node passes leadership on whenever it can.
     pub fn declines_leadership(&self) -> Option<bool> {
         self.counters.get("node_no_lead").map(|flag| *flag > 0)

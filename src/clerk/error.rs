@@ -104,7 +104,9 @@ pub enum Error {
     ///
     /// A single node also returns this error before its disk is completely full, if deleting keys would not give it enough
     /// space to rewrite the map.
-    #[error("no space left for the log or its changes: free disk space; reads still work")]
+    #[error(
+        "no space left for the log or its changes: free disk space, or inodes if `df -i` shows none; reads still work"
+    )]
     NoSpace,
     /// A key or value is over its limit, or a key is empty; [`limit`](Self::limit) says which.
     #[error("outside the limits: {0}")]
@@ -508,8 +510,8 @@ fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
         }
         Some(source @ QuotaSource::Merge { .. }) => {
             return format!(
-                "{source} is too small for another copy of the map and its log: free disk space there; deleting keys helps \
-                 only while some space is free"
+                "{source} is too small for another copy of the map and its log: free disk space there, or inodes if `df -i` shows none; \
+                 deleting keys helps only while some space is free"
             );
         }
         Some(QuotaSource::Setting) => "",

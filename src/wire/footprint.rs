@@ -19,6 +19,8 @@ pub(crate) const RESIDENT_MEMORY_GAUGE: &str = "node_resident_bytes_now";
 pub(crate) const DISK_FREE_GAUGE: &str = "node_disk_free_bytes_now";
 /// The gauge that is 1 while a node is short of disk space.
 pub(crate) const DISK_SHORT_GAUGE: &str = "node_disk_short_now";
+/// The gauge that is 1 while that shortage is one of inodes.
+pub(crate) const DISK_LACKS_INODES_GAUGE: &str = "node_disk_lacks_inodes_now";
 
 /// A node's memory, from [`Metrics::memory`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]

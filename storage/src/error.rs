@@ -112,7 +112,7 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The disk lacks the space to create or repair the directory. Free some space and open it again.
-    #[error("no space left for {}; free disk space and start again", path.display())]
+    #[error("no space left for {}; free disk space, or inodes if `df -i` shows none, and start again", path.display())]
     NoSpace {
         /// The file or directory that was being written.
         path: PathBuf,

@@ -267,6 +267,12 @@ pub trait Fs: Clone + Send + Sync + 'static {
         Ok(u64::MAX)
     }
 
+    /// Returns whether the disk under `dir` has no free inode, and so takes no new file whatever its free space.
+    #[doc(hidden)]
+    fn is_out_of_inodes(&self, _dir: &Path) -> bool {
+        false
+    }
+
     /// Returns the bytes of the disk under `dir` that hold no data: the free space, plus what the file system has
     /// allocated ahead for the files named in `growing`, and takes back when it runs short.
     #[doc(hidden)]

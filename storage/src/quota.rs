@@ -230,6 +230,10 @@ impl<F: Fs> Fs for QuotaFs<F> {
         Ok(self.inner.disk_size(dir)?.min(self.bytes))
     }
 
+    fn is_out_of_inodes(&self, dir: &Path) -> bool {
+        self.inner.is_out_of_inodes(dir)
+    }
+
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         Ok(self.inner.unused_space(dir, growing)?.min(self.bytes_left(dir)?))
     }

@@ -34,7 +34,12 @@ pub fn disk_capacity<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
 #[doc(hidden)]
 pub fn measure_disk<F: Fs>(fs: &F, dir: &Path) -> Option<DiskUsage> {
     let free = fs.unused_space(dir, &[]).ok()?;
-    Some(DiskUsage { size: fs.disk_size(dir).ok()?, free, ..DiskUsage::default() })
+    Some(DiskUsage {
+        size: fs.disk_size(dir).ok()?,
+        free,
+        is_out_of_inodes: fs.is_out_of_inodes(dir),
+        ..DiskUsage::default()
+    })
 }
 
 /// Returns the total size in bytes of the log, the snapshots, the tables and the state files in `dir`. Files that

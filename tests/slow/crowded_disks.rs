@@ -93,3 +93,31 @@ async fn the_quota_of_a_map_in_tables_follows_its_disk_with_ample_memory_and_whe
     let closed = run(&["status", "--json", "--dir", map.dir().to_str().unwrap()]).json();
     assert!(closed["quota_bytes"].as_u64().is_some_and(|quota| quota < 1 << 50), "{closed}");
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_disk_without_inodes_is_named_as_the_cause_until_files_are_deleted() {
+    let mut node = SingleNode::start(&[]);
+    node.node.kill();
+    let script = "mkdir disk && mount -t tmpfs -o size=1500m,nr_inodes=64 none disk && exec \"$@\"";
+    let serve = raftmap_command(&["serve", "--listen", &node.address, "--dir", "disk/node"]);
+    let mut serve =
+        crate::process::wrapped(&["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"], &serve);
+    node.node = RunningProcess::start(serve.current_dir(&node.dir));
+    node.call(&["put", "first", "1"]).expect_code(0);
+
+    // The mount is visible only through the node's process.
+    let mail = PathBuf::from(format!("/proc/{}/cwd/disk/mail", node.node.pid()));
+    std::fs::create_dir(&mail).unwrap();
+    assert!((0..64).any(|number| std::fs::File::create(mail.join(number.to_string())).is_err()));
+
+    let value = "x".repeat(100_000);
+    let put = || node.call(&["put", "key", &value]);
+    let refused = (0..2_000).map(|_| put()).find(|put| put.code != Some(0)).unwrap();
+    assert!(refused.stderr.contains("inodes"), "{refused:?}");
+    let is_named = || node.call(&["status"]).stdout_text().contains("no free inodes");
+    eventually("the status names the inodes", async || is_named()).await;
+
+    std::fs::remove_dir_all(mail).unwrap();
+    eventually("writes resume", async || put().code == Some(0) && !is_named()).await;
+}

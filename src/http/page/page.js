@@ -297,6 +297,7 @@ function showMember(row, node, report) {
     // This one error is left out, because the row already says "unreachable".
     node.error !== `${node.address} does not respond` && node.error,
     node.no_space ? "its disk is full" : node.disk_short && "it is short of disk space",
+    node.counters?.node_disk_lacks_inodes_now && "its disk has no free inodes",
     node.waits_for,
     node.forgot && `its data directory was quarantined at its last start: ${node.forgot}`,
     report.cluster_ids?.length > 1 && node.cluster_id && `cluster ${node.cluster_id}`,

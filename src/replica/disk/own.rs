@@ -54,6 +54,8 @@ pub struct OwnDisk {
     free_bytes: Option<u64>,
     /// The largest size that the disk has shown in this run. A ZFS dataset seems to shrink as others fill its pool.
     size: Option<u64>,
+    /// Whether the latest measurement has found no free inode, while the disk was short.
+    lacks_inodes: bool,
     measured_at: Duration,
     settled_at: Duration,
     /// The number of measurements that have confirmed the finding [`Finding::Lacks`]. `None` without that finding.
@@ -93,6 +95,11 @@ impl OwnDisk {
     /// Returns the free bytes at the latest measurement, if known.
     pub fn free_bytes(&self) -> Option<u64> {
         self.free_bytes
+    }
+
+    /// Returns whether the disk is short, and has no free inode.
+    pub fn lacks_inodes(&self) -> bool {
+        self.lacks_inodes && self.state >= DiskState::Short
     }
 
     /// Returns the free space plus the files of the tables, if known.
@@ -165,6 +172,16 @@ impl OwnDisk {
         if let Some(usage) = usage {
             self.free_bytes = Some(usage.free);
             self.size = self.size.max(Some(usage.size));
+
+            // Some file systems never report a free inode, so that counts only once a write has failed.
+            let lacks_inodes = usage.is_out_of_inodes && self.state >= DiskState::Short;
+            if lacks_inodes && !self.lacks_inodes {
+                tracing::warn!(
+                    target: "raftmap::node::core::replica::disks",
+                    "this node's disk has no free inodes, as `df -i` shows, and takes no new file: delete other programs' files"
+                );
+            }
+            self.lacks_inodes = lacks_inodes;
         }
     }
 

@@ -14,7 +14,9 @@ use crate::replica::disk::DiskState;
 use crate::replica::tables;
 use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
 use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody, SETTLED_CLUSTER_VERSION_COUNTER};
-use crate::wire::footprint::{DISK_FREE_GAUGE, DISK_SHORT_GAUGE, MEMORY_LIMIT_GAUGE, TableStatus};
+use crate::wire::footprint::{
+    DISK_FREE_GAUGE, DISK_LACKS_INODES_GAUGE, DISK_SHORT_GAUGE, MEMORY_LIMIT_GAUGE, TableStatus,
+};
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
 use crate::wire::software::peer_protocol_gauge;
@@ -230,6 +232,7 @@ impl Replica {
             ),
             ("raft_leader_changes", self.counters.leader_changes),
             (DISK_SHORT_GAUGE, (disk.state() >= DiskState::Short).into()),
+            (DISK_LACKS_INODES_GAUGE, disk.lacks_inodes().into()),
             ("node_no_lead", self.config.no_lead.into()),
             ("node_snapshots_written", self.counters.snapshots_written),
             ("node_snapshots_sent_whole", self.transfers.whole_maps_sent()),

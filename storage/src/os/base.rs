@@ -263,12 +263,21 @@ impl BaseDir {
         self.disk_bytes(dir, |reported| reported.f_blocks)
     }
 
-    /// Returns one of the disk's counts of `blocks`, in bytes.
-    fn disk_bytes(&self, dir: &Path, blocks: fn(&StatVfs) -> u64) -> io::Result<u64> {
-        let reported = match &self.0 {
+    /// Returns whether the disk has no free inode. A file system without a fixed number, such as btrfs, reports none at all.
+    pub(super) fn is_out_of_inodes(&self, dir: &Path) -> bool {
+        self.disk_report(dir).is_ok_and(|reported| reported.f_files > 0 && reported.f_favail == 0)
+    }
+
+    fn disk_report(&self, dir: &Path) -> io::Result<StatVfs> {
+        Ok(match &self.0 {
             Some(base) => fstatvfs(base)?,
             None => statvfs(dir)?,
-        };
+        })
+    }
+
+    /// Returns one of the disk's counts of `blocks`, in bytes.
+    fn disk_bytes(&self, dir: &Path, blocks: fn(&StatVfs) -> u64) -> io::Result<u64> {
+        let reported = self.disk_report(dir)?;
 
         // ramfs, and tmpfs without a limit, report no blocks at all. Only a write can show that they are full.
         match reported.f_blocks {

@@ -540,6 +540,10 @@ impl Fs for PinnedDirFs {
         base.disk_size(path)
     }
 
+    fn is_out_of_inodes(&self, dir: &Path) -> bool {
+        self.resolve(dir).is_ok_and(|ResolvedPath { base, path, .. }| base.is_out_of_inodes(path))
+    }
+
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         if let Some(quota) = &self.quota {
             return quota.fs.unused_space(dir, growing);

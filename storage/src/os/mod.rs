@@ -318,6 +318,10 @@ impl Fs for OsFs {
         BaseDir::CURRENT.disk_size(dir)
     }
 
+    fn is_out_of_inodes(&self, dir: &Path) -> bool {
+        BaseDir::CURRENT.is_out_of_inodes(dir)
+    }
+
     fn unused_space(&self, dir: &Path, growing: &[&str]) -> io::Result<u64> {
         BaseDir::CURRENT.unused_space(dir, growing)
     }

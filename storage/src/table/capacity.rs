@@ -24,6 +24,8 @@ pub struct DiskUsage {
     pub tables: u64,
     /// The snapshot files, and the temporary files that are not tables.
     pub snapshots: u64,
+    /// See [`Fs::is_out_of_inodes`].
+    pub is_out_of_inodes: bool,
 }
 
 impl<F: Fs> TableDir<F> {
@@ -68,6 +70,7 @@ impl<F: Fs> TableDir<F> {
             free,
             tables: before.tables.min(after.tables),
             snapshots: before.snapshots.min(after.snapshots),
+            is_out_of_inodes: self.fs.is_out_of_inodes(&self.path),
         })
     }
 

@@ -29,6 +29,8 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
     let report = report.map_err(|_| CliFailure::from(raftmap::Error::NoAnswer { deadline }))??;
     let quota = map.clerk.quota().await?;
     let status = report.status.clone();
+    let address = Address::from(std::net::SocketAddr::from(NO_ADDRESS));
+    let row = NodeStatusRow::from_report(address.clone(), address, report);
 
     // The host is the process that holds the directory's lock.
     let pid = if map.is_hosted { lock_holder(dir) } else { None };
@@ -39,7 +41,11 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
     };
 
     let text = || {
-        let full = if status.no_space { "\nthe disk is full: writes are refused" } else { "" };
+        let full = match (status.no_space, row.lacks_inodes()) {
+            (true, true) => "\nthe disk has no free inodes: writes are refused",
+            (true, false) => "\nthe disk is full: writes are refused",
+            (false, _) => "",
+        };
         format!(
             "{}: {host}\n{} pairs, {} sessions, log index {}, {} on disk\n{}{full}",
             output::escape_for_terminal(dir.as_os_str().as_encoded_bytes()),
@@ -52,8 +58,7 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
     };
 
     let object = || {
-        let address = Address::from(std::net::SocketAddr::from(NO_ADDRESS));
-        let mut object = status_json(&[NodeStatusRow::from_report(address.clone(), address, report)]);
+        let mut object = status_json(std::slice::from_ref(&row));
         // A private map has no use for the newest cluster version.
         object["version_held_by"] = json!([]);
         object["hosted"] = map.is_hosted.into();

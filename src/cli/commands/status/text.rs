@@ -167,6 +167,9 @@ fn role_cell(row: &NodeStatusRow, node: &NodeStatus, members: &Members) -> Strin
     } else if row.is_short_of_disk_space() == Some(true) {
         parts.push("short of disk space".into());
     }
+    if row.lacks_inodes() {
+        parts.push("no free inodes".into());
+    }
 
     parts.join(", ")
 }
