@@ -224,6 +224,9 @@ impl Replica {
         let tables = self.tables.status(&self.map, self.view());
         let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
         let why = match cause {
+            StallCause::Space if self.tables.disk().lacks_inodes() => {
+                "its disk has no free inodes, and takes no new file; delete other programs' files".into()
+            }
             StallCause::Space => format!(
                 "its disk has {} MiB free, and no room for more log or for {} MiB of changes; free some space",
                 self.tables.disk().free_bytes().unwrap_or(0) >> 20,
