@@ -29,6 +29,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::key::{MapKey, TupleKey};
+#[doc(hidden)]
+pub use self::naming::stored_key;
 use self::record::{Access, MapName};
 pub use self::snapshot::{TypedPairs, TypedSnapshot};
 pub use self::views::{TypedAttempt, TypedMirror, TypedView};

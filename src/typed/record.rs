@@ -226,6 +226,23 @@ impl MapName {
     }
 }
 
+/// Returns the prefix and the key shape of the innermost typed map whose prefix begins `name`. Returns `None` if there is
+/// none, or if its record cannot be read.
+pub(super) async fn find_map_of<'a>(clerk: &Clerk, name: &'a str) -> Option<(&'a str, String)> {
+    let prefixes = Vec::from_iter(name.rmatch_indices('/').map(|(slash, _)| &name[..=slash]));
+    if prefixes.is_empty() {
+        return None;
+    }
+
+    let (_, records) = clerk.typed_records().get_many(&prefixes).await.ok()?;
+    let (prefix, record) =
+        prefixes.into_iter().zip(records).find_map(|(prefix, record)| Some((prefix, record?)))?;
+    match serde_json::from_slice(&record.value) {
+        Ok(Record { format: RECORD_FORMAT, key }) => Some((prefix, key)),
+        _ => None,
+    }
+}
+
 impl<K, V> TypedMap<K, V> {
     /// Fails unless a call may use the stored key `key`.
     #[inline]

@@ -213,3 +213,26 @@ fn a_copy_of_hard_links_is_refused_for_its_links_and_a_real_copy_of_it_opens() {
     assert!(std::process::Command::new("cp").arg("-aL").args([&linked, &real]).status().unwrap().success());
     assert_eq!(call(&real, &["get", "color"]).expect_code(0).stdout_text(), "green");
 }
+
+#[test]
+fn get_and_delete_find_a_typed_key_by_the_name_in_its_error() {
+    let home = tempfile::tempdir().unwrap();
+    let map = share(home.path());
+    let (user, sale) = (300, ("köln".to_owned(), -2, "a/b".to_owned()));
+    map.typed::<u64, bool>("users").put(&user, &true).unwrap();
+    map.typed::<(String, i16, String), bool>("shop/sales").put(&sale, &true).unwrap();
+    let errors = [
+        map.typed::<u64, u8>("users").get(&user).unwrap_err(),
+        map.typed::<(String, i16, String), u8>("shop/sales").get(&sale).unwrap_err(),
+    ];
+
+    for absent in ["users/301", "users/many", "shop/sales/köln"] {
+        call(home.path(), &["get", absent]).expect_code(1);
+    }
+    for error in errors.map(|error| error.to_string()) {
+        let name = error.split('`').nth(1).unwrap();
+        assert_eq!(call(home.path(), &["get", name]).expect_code(0).stdout_text(), "true");
+        call(home.path(), &["delete", name]).expect_code(0);
+    }
+    assert_eq!(map.len().unwrap(), 0);
+}

@@ -80,6 +80,11 @@ pub(in crate::cli) fn exit_after_effect(printed: std::io::Result<()>, exit: CliE
     Ok(exit)
 }
 
+/// Returns the stored key of a typed map that `key` names in the form of an error, such as `users/300`.
+async fn typed_key(clerk: &Clerk, key: &[u8]) -> Option<Vec<u8>> {
+    raftmap::typed::stored_key(clerk, str::from_utf8(key).ok()?).await
+}
+
 fn key_bytes(key: OsString) -> Vec<u8> {
     key.into_vec()
 }
@@ -300,16 +305,33 @@ fn parse_read_consistency(text: &str) -> Result<Reads, String> {
 
 impl GetArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let key = key_bytes(self.key);
+        let mut key = key_bytes(self.key);
         let reads = if self.stale { Reads::Any } else { self.reads };
 
         let wanted = key.clone();
         let found = call_once(&self.cluster, MapUse::Read, |clerk| async move {
             clerk.saw(self.seen);
-            let found = clerk.with_reads(reads).get(&wanted).await?;
-            Ok((found, clerk.seen()))
+            let clerk = clerk.with_reads(reads);
+            let mut found = clerk.get(&wanted).await?;
+            let mut stored = None;
+            if found.is_none()
+                && let Some(typed) = typed_key(&clerk, &wanted).await
+            {
+                found = clerk.get(&typed).await?;
+                stored = Some(typed);
+            }
+            Ok((found, stored, clerk.seen()))
         });
-        let (found, newest) = found.await?;
+        let (found, stored, newest) = found.await?;
+
+        if let (Some(stored), Some(_)) = (stored, &found) {
+            key = stored;
+            output::print_note(&format!(
+                "raftmap: this key of a typed map is stored as {}: write it with `raftmap transact`, because `put` would add \
+                 another key",
+                serde_json::Value::from(output::json_object_with_key(&key))
+            ));
+        }
 
         // The client lowers its index only once the leader has shown that the log ends before it. An index of 0 comes
         // from a server that reports none.
@@ -372,8 +394,16 @@ impl DeleteArgs {
             return delete_keys_with_prefix(&self.cluster, &prefix, style).await;
         };
 
-        let existed =
-            call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.delete(&key).await }).await?;
+        let existed = call_once(&self.cluster, MapUse::Write, |clerk| async move {
+            if clerk.delete(&key).await? {
+                return Ok(true);
+            }
+            match typed_key(&clerk, &key).await {
+                Some(typed) => clerk.delete(typed).await,
+                None => Ok(false),
+            }
+        });
+        let existed = existed.await?;
 
         let message = || if existed { "deleted" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
