@@ -81,7 +81,12 @@ impl Keys {
         }
 
         let listed = InternalSpace::Locks.name_in(key).filter(|listed| self.contains(listed))?;
-        (self.whole_queue().is_some() || self.ends_at_contender(queue_of)).then_some(listed)
+        self.watches_contenders().then_some(listed)
+    }
+
+    /// Returns whether a watch of this range reports the contenders for a lock.
+    pub(crate) fn watches_contenders(&self) -> bool {
+        self.whole_queue().is_some() || self.ends_at_contender(queue_of)
     }
 
     /// Turns a prefix that has the shape of a queue into a range of the same keys, in which the map shows no contenders.

@@ -70,6 +70,7 @@ pub use self::machine::{ApplyError, StateMachine};
 pub(crate) use self::operation::{WriteOperation, WriteRef};
 pub(crate) use self::overdue::HiddenKeys;
 pub use self::prefix::PrefixableKeys;
+pub use self::query::changed_keys::ChangedKeys;
 pub use self::query::history::{ChangeHistory, KeyChangeObserver, KeyEffect};
 pub use self::query::read_snapshot::{
     ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,

@@ -270,3 +270,39 @@ fn a_backup_takes_any_free_place_of_the_host_and_names_the_limit_if_there_is_non
         assert!(refusal.contains("as many guests as it may"), "{refusal}");
     });
 }
+
+#[test]
+fn a_watch_resumes_after_closes_that_compact_unless_its_keys_have_changed() {
+    let dir = tempfile::tempdir().unwrap();
+    let compact_and_close = |map: Map| {
+        map.put("other", noise(0_u32, 50_000)).unwrap();
+        map.delete("other").unwrap();
+        map.close().unwrap();
+    };
+    let first_event = |map: &Map, prefix, after| {
+        let mut watch = map.watch(Keys::prefix(prefix), Some(after)).unwrap();
+        map.put(format!("{prefix}next"), "1").unwrap();
+        watch.next_timeout(DEADLINE).unwrap().unwrap()
+    };
+
+    let map = open(dir.path());
+    let start = map.put("news/old", "1").unwrap();
+    let Event::Changes { index: last, .. } = first_event(&map, "mail/", start) else { panic!("a gap") };
+    map.close().unwrap();
+
+    // These runs do not watch.
+    let map = open(dir.path());
+    map.delete("news/old").unwrap();
+    compact_and_close(map);
+    compact_and_close(open(dir.path()));
+
+    let map = open(dir.path());
+    let resumed = first_event(&map, "mail/", last);
+    assert!(matches!(resumed, Event::Changes { index, .. } if index > last), "{resumed:?}");
+    assert!(matches!(first_event(&map, "news/", last), Event::Gap { .. }));
+
+    // A killed run leaves the summary of an older snapshot.
+    map.compact().unwrap();
+    map.crash();
+    assert!(matches!(first_event(&open(dir.path()), "mail/", last), Event::Gap { .. }));
+}

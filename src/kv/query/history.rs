@@ -16,6 +16,9 @@ use std::iter;
 
 use bytes::{Buf, BufMut};
 
+use super::changed_keys::ChangedKeys;
+use super::scan::Keys;
+
 /// The size of a block in bytes. A longer change gets a block of its own. A reader scans up to one block to find its
 /// starting index.
 const HISTORY_BLOCK_BYTES: usize = 16 << 10;
@@ -53,6 +56,8 @@ pub struct ChangeHistory {
     blocks: VecDeque<ChangeHistoryBlock>,
     /// The history holds every change after this index.
     since: u64,
+    /// The keys that an earlier run has changed up to `since`, if known.
+    earlier: Option<Box<ChangedKeys>>,
     /// The total capacity of the blocks in bytes.
     bytes: usize,
     /// Above this size the oldest changes are evicted.
@@ -71,7 +76,7 @@ struct ChangeHistoryBlock {
 impl ChangeHistory {
     /// Creates an empty history at the start of the log, which uses at most `bytes_max` of memory.
     pub fn new(bytes_max: usize) -> Self {
-        Self { blocks: VecDeque::new(), since: 0, bytes: 0, bytes_max }
+        Self { blocks: VecDeque::new(), since: 0, earlier: None, bytes: 0, bytes_max }
     }
 
     /// Forgets all changes up to and including `index`, for example after the map was loaded from a snapshot at that
@@ -88,6 +93,27 @@ impl ChangeHistory {
     /// Returns the index after which the history holds every change.
     pub fn complete_after(&self) -> u64 {
         self.since
+    }
+
+    /// Returns the lowest index from `after` on after which the history holds every change of `keys`.
+    pub(crate) fn complete_for(&self, keys: &Keys, after: u64) -> u64 {
+        match &self.earlier {
+            Some(earlier) if after < self.since && earlier.are_unchanged(keys, after) => after,
+            Some(_) | None => after.max(self.since),
+        }
+    }
+
+    /// Adds the summary that ends at the snapshot from which this history begins.
+    pub(crate) fn set_earlier(&mut self, earlier: ChangedKeys) {
+        self.earlier = Some(Box::new(earlier));
+    }
+
+    /// Summarises the known changes up to the snapshot at `index`, which has this `digest`.
+    pub(crate) fn summarise(&self, index: u64, digest: [u8; 32]) -> ChangedKeys {
+        let changes = self.changes_after(self.since).take_while(|(at, ..)| *at <= index);
+        let changes = Vec::from_iter(changes.map(|(at, key, _)| (at, key)));
+        let nothing = ChangedKeys { since: self.since, ..ChangedKeys::default() };
+        ChangedKeys::extended(self.earlier.as_deref().unwrap_or(&nothing), &changes, digest)
     }
 
     /// Records what the entry at `index` did to `key`. The index must not be lower than in any earlier call.
@@ -131,6 +157,7 @@ impl ChangeHistory {
         {
             self.bytes -= oldest.records.capacity();
             self.since = oldest.last;
+            self.earlier = None;
             spare = Some(oldest.records).filter(|records| records.capacity() == capacity);
         }
 
@@ -176,6 +203,21 @@ impl ChangeHistoryBlock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_summary_of_an_earlier_run_counts_only_until_the_history_loses_a_change() {
+        for length in [100, 2_000] {
+            let mut history = ChangeHistory::new(1_000);
+            history.reset_at(10);
+            history.set_earlier(ChangedKeys::default());
+            assert_eq!(history.complete_for(&Keys::all(), 5), 5);
+
+            for index in 11..30 {
+                history.record_change(index, b"key", KeyEffect::Stored(&vec![7; length]));
+            }
+            assert!(history.complete_for(&Keys::all(), 5) > 10);
+        }
+    }
 
     #[test]
     fn a_recycled_block_of_the_change_history_holds_only_new_changes() {

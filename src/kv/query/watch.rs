@@ -213,7 +213,7 @@ impl StateMachine {
     ) -> WatchResponse {
         let applied = self.applied.index.0;
         // Find the entry.
-        let after = watch.after.max(history.complete_after()).min(applied);
+        let after = history.complete_for(&watch.keys, watch.after).min(applied);
         let mut changes = history.changes_after(after).filter_map(|change| watch.reported(change)).peekable();
         let Some((entry, ..)) = changes.peek().copied() else {
             return WatchResponse::without_changes(after..applied);
@@ -239,7 +239,7 @@ impl StateMachine {
 /// Returns the changes of as many whole entries as fit into one response. `applied` is the map's last index.
 fn whole_entries_response(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
     // Start later than requested if the history does not reach back far enough.
-    let after = watch.after.max(history.complete_after()).min(applied);
+    let after = history.complete_for(&watch.keys, watch.after).min(applied);
     let changes = history.changes_after(after).filter_map(|change| watch.reported(change));
 
     let mut response = WatchResponse::without_changes(after..applied);

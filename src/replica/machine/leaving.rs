@@ -15,6 +15,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::{Replica, ReplicaEnvironment};
+use crate::kv::ChangedKeys;
 use crate::raft::RoleKind;
 use crate::raft::membership::request::AdminRequest;
 use crate::replica::disk::DiskState;
@@ -116,6 +117,17 @@ impl Replica {
         let must_wait =
             self.awaits_membership_change(timers) || self.must_finish_writes() || self.must_finish_work();
         !must_wait
+    }
+
+    /// Returns what the next run needs to resume watches without a gap, unless that is stored already.
+    pub fn changed_keys_to_store(&self) -> Option<ChangedKeys> {
+        let is_applied = self.snapshot.latest_index() <= self.map.applied_index();
+        self.watches.summary(self.snapshot.latest_undamaged()).filter(|_| is_applied)
+    }
+
+    /// Takes over what [`changed_keys_to_store`](Self::changed_keys_to_store) has returned in an earlier run.
+    pub fn resume_watches(&mut self, summary: ChangedKeys) {
+        self.watches.resume(summary, self.snapshot.latest_undamaged());
     }
 
     /// Returns whether a private map must first finish [work on its tables](crate::replica::tables), which its next

@@ -9,12 +9,12 @@
 //! | `PEERS`   | the data directory that each peer last used                                      |
 //! | `SCRUB`   | the position of the *scrub*, which reads all tables in the background for damage |
 //!
-//! `records` describes `RAFTMAP-SEEN` and `RAFTMAP-LEADERS`.
+//! `records` describes `RAFTMAP-SEEN` and `RAFTMAP-LEADERS`, and [`ChangedKeys`] describes `RAFTMAP-CHANGED`.
 //!
 //! This module only converts between values and bytes. `FENCED` is text. Each other file begins with a magic and ends
 //! with a BLAKE3 hash. `storage/FORMAT.md` has the layouts.
 //!
-//! All files but `PEERS` contain the *disk id*, the random id of their data directory, and are ignored under any other
+//! All files but `PEERS` and `RAFTMAP-CHANGED` contain the *disk id*, the random id of their data directory, and are ignored under any other
 //! disk id. This is needed because earlier releases leave the files behind when they set a damaged log aside and start
 //! afresh.
 
@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lineage::RestoreLineage;
 use crate::codec;
+use crate::kv::ChangedKeys;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{Incarnation, Leadership, Leaderships, NodeRunId, Witnessed};
 use crate::replica::tables::damage::{ScrubResumeMark, TableFileOffset};
@@ -37,6 +38,7 @@ use crate::wire::cluster::{ClusterInitRequest, CommittedEntryFingerprint};
 pub const STATE_FILE_BYTES_MAX: usize = 32 * 1024;
 
 // Each magic ends with the file's format version.
+const CHANGED_KEYS_FILE_MAGIC: &[u8] = b"RAFTCHNG\x01\0\0\0";
 const CLUSTER_FILE_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
 const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
 const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
@@ -95,6 +97,8 @@ pub enum StateFileWrite {
     Scrub(ScrubResumeMark),
     /// `CLOCK` of a node with a network: written and synced in the background.
     Clock(WallClockAnchor),
+    /// `RAFTMAP-CHANGED`: written in the background, as the node stops.
+    ChangedKeys(ChangedKeys),
 }
 
 /// Why a file was not written.
@@ -158,6 +162,17 @@ impl ClusterRecord {
         let (disk, body) = strip_magic_and_hash(bytes, CLUSTER_FILE_MAGIC)?.split_first_chunk()?;
         Some((DiskId(*disk), decode_state_file_body(body)?))
     }
+}
+
+/// Encodes `RAFTMAP-CHANGED`. It needs no disk id, because it names its snapshot.
+pub fn encode_changed_keys_file(summary: &ChangedKeys) -> Vec<u8> {
+    let body = codec::encode(summary, STATE_FILE_BYTES_MAX).unwrap_or_default();
+    append_hash([CHANGED_KEYS_FILE_MAGIC, &body].concat())
+}
+
+/// Decodes `RAFTMAP-CHANGED`. Returns `None` if the file is corrupt.
+pub fn decode_changed_keys_file(bytes: &[u8]) -> Option<ChangedKeys> {
+    decode_state_file_body(strip_magic_and_hash(bytes, CHANGED_KEYS_FILE_MAGIC)?)
 }
 
 fn decode_state_file_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
@@ -529,5 +544,15 @@ pub(crate) mod tests {
         assert_eq!(decode_fenced_file(&bytes, SAMPLE_DISK_ID).as_deref(), Some("why"));
         assert_eq!(decode_fenced_file(&bytes, DiskId([2; 16])), None);
         assert!(decode_fenced_file(b"", SAMPLE_DISK_ID).is_some());
+    }
+
+    #[test]
+    fn the_file_of_changed_keys_matches_its_golden_bytes() {
+        let mut history = crate::kv::ChangeHistory::new(1_000);
+        history.reset_at(5);
+        history.record_change(7, b"key", crate::kv::KeyEffect::Removed);
+        let summary = history.summarise(9, [0xAB; 32]);
+        let golden = format!("5241465443484e4701000000{}050107036b657900", "ab".repeat(32));
+        check_golden_file(&encode_changed_keys_file(&summary), &golden, decode_changed_keys_file, summary);
     }
 }

@@ -25,6 +25,7 @@ use super::local::LocalLinksGuard;
 use super::ticker::Ticker;
 use crate::clerk::connection::inline::CallerThreadReplica;
 use crate::replica::machine::{Replica, ReplicaAdvanceOutcome, ReplicaEnvironment, ReplicaInput};
+use crate::replica::membership::files::StateFileWrite;
 use crate::replica::stop::StopReason;
 use crate::server::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Response};
@@ -244,6 +245,11 @@ impl<E: ReplicaEnvironment> ReplicaDriverState<E> {
                 refuse_at_shutdown(input, &mut self.effects);
             }
             self.replica.step(self.started.elapsed(), ReplicaInput::Stop, &mut self.effects);
+            if result.is_ok()
+                && let Some(summary) = self.replica.changed_keys_to_store()
+            {
+                let _only_a_gap_if_lost = self.effects.store_state_file(StateFileWrite::ChangedKeys(summary));
+            }
             shared.clients.notify_node_stopped(true);
         }
 

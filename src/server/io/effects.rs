@@ -250,6 +250,7 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
             | StateFileWrite::Peers(_)
             | StateFileWrite::Scrub(_)
             | StateFileWrite::Clock(_)
+            | StateFileWrite::ChangedKeys(_)
             | StateFileWrite::Witnessed(_)
             | StateFileWrite::Leaderships(_) => self.jobs.store_state_file(file),
         }

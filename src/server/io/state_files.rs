@@ -26,13 +26,14 @@ use std::sync::{Arc, Mutex};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
 use raftmap_storage::names::{
-    CLUSTER, COMMIT, FENCED, LEADERSHIPS_FILE, LOG_CLOCK_FILE, MEMBER_NOTE_FILE, PEERS, RESTORE_LINEAGE_FILE,
-    SCRUB_PROGRESS_FILE, WITNESS_FILE,
+    CHANGED_KEYS_FILE, CLUSTER, COMMIT, FENCED, LEADERSHIPS_FILE, LOG_CLOCK_FILE, MEMBER_NOTE_FILE, PEERS,
+    RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE, WITNESS_FILE,
 };
 use raftmap_storage::os::Interruption;
 use raftmap_storage::types::{ClusterId, DiskId};
 use raftmap_storage::{DirGuard, boots, disk_of};
 
+use crate::kv::ChangedKeys;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{Incarnation, Leaderships, Witnessed};
 use crate::replica::membership::files::{
@@ -132,6 +133,11 @@ impl<F: Fs> StateFiles<F> {
         content_if_of_disk(files::decode_scrub_file(&bytes), self.disk).unwrap_or_default()
     }
 
+    /// Reads `RAFTMAP-CHANGED`. Returns `None` if the file is unusable for any reason.
+    pub(crate) fn read_changed_keys(&self) -> Option<ChangedKeys> {
+        files::decode_changed_keys_file(&read_state_file(&self.fs, &self.dir, CHANGED_KEYS_FILE).ok()??)
+    }
+
     /// Writes one file, in the way that its kind requires.
     ///
     /// # Errors
@@ -177,6 +183,9 @@ impl<F: Fs> StateFiles<F> {
             StateFileWrite::Clock(anchor) => {
                 let bytes = super::clock_file::encode_clock_file(self.disk, anchor);
                 self.warn_unless_written(LOG_CLOCK_FILE, self.overwrite(LOG_CLOCK_FILE, &bytes, true));
+            }
+            StateFileWrite::ChangedKeys(summary) => {
+                self.replace_or_warn(CHANGED_KEYS_FILE, &files::encode_changed_keys_file(summary));
             }
             // The directory is not synced. The system reports an I/O error only once, and the log writer must be the
             // one to see it.

@@ -43,11 +43,15 @@ pub const WITNESS_FILE: &str = "RAFTMAP-SEEN";
 /// The file that lists the leaderships which have written the log.
 #[doc(hidden)]
 pub const LEADERSHIPS_FILE: &str = "RAFTMAP-LEADERS";
+/// The file that lists the keys which have changed shortly before the snapshot, for watches that resume.
+#[doc(hidden)]
+pub const CHANGED_KEYS_FILE: &str = "RAFTMAP-CHANGED";
 /// The file that records the progress of the scrub, which reads the tables in the background to find damage.
 pub const SCRUB_PROGRESS_FILE: &str = "SCRUB";
 
 /// The names of all state files.
-pub(crate) const NODE_STATE_FILE_NAMES: [&str; 11] = [
+pub(crate) const NODE_STATE_FILE_NAMES: [&str; 12] = [
+    CHANGED_KEYS_FILE,
     LOG_CLOCK_FILE,
     CLUSTER,
     COMMIT,

@@ -17,12 +17,14 @@
 //! The functions that answer return a *cost*, in units of reading one value, so that the replica can bound its work per
 //! batch.
 
+use raftmap_storage::types::SnapshotId;
+
 use super::SCAN_PAGE_READ_COST;
 use super::parked::{ParkedWatch, ParkedWatches};
 use crate::config::RAFT_TICK;
 use crate::kv::{
-    ChangeHistory, KeyEffect, MirrorLoadProgress, SCAN_PAGE_BYTES_MAX, StateMachine, WatchRequest,
-    WatchResponse,
+    ChangeHistory, ChangedKeys, KeyEffect, Keys, MirrorLoadProgress, SCAN_PAGE_BYTES_MAX, StateMachine,
+    WatchRequest, WatchResponse,
 };
 use crate::replica::machine::{ReplicaEnvironment, Requester};
 use crate::wire::client::{Refusal, ResponseBody};
@@ -45,6 +47,8 @@ pub(in crate::replica::machine) struct Watches {
     history_bytes: usize,
     /// Whether any watch request has arrived.
     was_requested: bool,
+    /// The snapshot of the [`ChangedKeys`] that an earlier run has left, if any.
+    summarised_snapshot: Option<[u8; 32]>,
     parked: ParkedWatches,
 }
 
@@ -61,7 +65,13 @@ impl Watches {
     pub(in crate::replica::machine) fn new(history_bytes: usize, applied: u64) -> Self {
         let mut history = ChangeHistory::new(history_bytes / UNWATCHED_HISTORY_DIVISOR);
         history.reset_at(applied);
-        Self { history, history_bytes, was_requested: false, parked: ParkedWatches::default() }
+        Self {
+            history,
+            history_bytes,
+            was_requested: false,
+            summarised_snapshot: None,
+            parked: ParkedWatches::default(),
+        }
     }
 
     /// Sets the history's size limit: a quarter of `unwatched` until the first watch request, and `watched` from then
@@ -70,6 +80,24 @@ impl Watches {
         self.history_bytes = watched;
         let bytes_max = if self.was_requested { watched } else { unwatched / UNWATCHED_HISTORY_DIVISOR };
         self.history.set_bytes_max(bytes_max);
+    }
+
+    /// Takes over the `summary` of an earlier run. `snapshot` is the one from which the map was loaded.
+    pub(in crate::replica::machine) fn resume(&mut self, summary: ChangedKeys, snapshot: Option<SnapshotId>) {
+        self.summarised_snapshot = Some(summary.snapshot);
+        let start = self.history.complete_after();
+        if snapshot.is_some_and(|id| id.digest == summary.snapshot && id.position.index.0 == start) {
+            self.history.set_earlier(summary);
+        }
+    }
+
+    /// Returns the summary for a run that starts from `snapshot`. Returns `None` if the stored summary will do, or if
+    /// the map has never been watched.
+    pub(in crate::replica::machine) fn summary(&self, snapshot: Option<SnapshotId>) -> Option<ChangedKeys> {
+        // Without a snapshot, an empty summary tells later runs that the map is watched.
+        let (index, digest) = snapshot.map_or((0, [0; 32]), |id| (id.position.index.0, id.digest));
+        let is_due = self.summarised_snapshot.map_or(self.was_requested, |stored| stored != digest);
+        is_due.then(|| self.history.summarise(index, digest))
     }
 
     pub(in crate::replica::machine) fn history(&self) -> &ChangeHistory {
@@ -129,7 +157,7 @@ impl Watches {
 
         // A mirror that has loaded nothing yet needs no history.
         if watch.through != MirrorLoadProgress::Nothing
-            && self.leader_may_remember_more(&context, watch.after)
+            && self.leader_may_remember_more(&context, &watch.keys, watch.after)
         {
             send_watch_response(requester, Err(context.redirect), effects);
             return Ok(1);
@@ -149,8 +177,8 @@ impl Watches {
 
     /// Returns whether this node is a follower whose history lacks changes after the index `after`, as after a restart.
     /// The client is then redirected instead of being told of a gap, because the leader may still have the changes.
-    fn leader_may_remember_more(&self, context: &WatchContext<'_>, after: u64) -> bool {
-        !context.is_leader && after < self.history.complete_after()
+    fn leader_may_remember_more(&self, context: &WatchContext<'_>, keys: &Keys, after: u64) -> bool {
+        !context.is_leader && after < self.history.complete_for(keys, after)
     }
 
     /// Briefly parks the request of a client that has seen a later index than this member has applied.
@@ -192,7 +220,7 @@ impl Watches {
 
         // Redirect if this member has not caught up with the client, or its history has a gap.
         if context.map.applied().index.0 < watch.after
-            || self.leader_may_remember_more(context, unchanged_through)
+            || self.leader_may_remember_more(context, &watch.keys, unchanged_through)
         {
             send_watch_response(requester, Err(context.redirect.clone()), effects);
             return Some(1);

@@ -115,6 +115,9 @@ impl<F: Fs> NodeOpener<'_, F> {
         }
         // The scrub, a background check of the tables for damage, continues where the last run has left it.
         replica.resume_scrub(|| files.read_scrub_mark());
+        if let Some(summary) = files.read_changed_keys() {
+            replica.resume_watches(summary);
+        }
         start_clocks(&mut replica, options, &files).map_err(|error| self.io_error(error))?;
         if self.fs.tenure().is_some_and(|tenure| !tenure.is_settled()) {
             replica.spare_earlier_leases();
