@@ -85,6 +85,7 @@ async fn one_fdatasync_makes_a_batch_durable() {
 async fn timed_concurrent_puts_stay_within_bounds_on_syncs_datagrams_and_allocations() {
     const PUTS: u64 = 100 * CLIENTS;
     let _turn = TEST_LOCK.lock().await;
+    raftmap_process::heap::use_global_allocator();
     let nodes = Nodes::start(3).await;
     let leader = &nodes[nodes.leader().await];
     put_all(leader, PUTS).await;

@@ -13,6 +13,7 @@ const CHILD_VARIABLE: &str = "RAFTMAP_TEST_OWN_HEAP";
 /// `false`. A lock is not enough: the threads of a test that has ended still free memory.
 pub(crate) fn ran_in_own_process() -> bool {
     if std::env::var_os(CHILD_VARIABLE).is_some() {
+        raftmap_process::heap::use_global_allocator();
         return false;
     }
     let thread = std::thread::current();

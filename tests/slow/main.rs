@@ -9,6 +9,9 @@
     reason = "a test that cannot go on has failed"
 )]
 
+#[cfg(target_os = "linux")]
+#[path = "../embedding/child.rs"]
+mod child;
 #[path = "../heap/counted.rs"]
 mod counted;
 
@@ -46,6 +49,7 @@ mod process;
 mod quota;
 mod readers;
 mod redis;
+mod reloads;
 mod restarts;
 mod restore;
 mod rights;

@@ -352,6 +352,7 @@ const PURE_ALLOWED: &[&str] = &[
     "imbl::ordmap",
     "imbl::shared_ptr",
     "raftmap_process::error",
+    "raftmap_process::heap::SharedBytes",
     "serde",
     "smallvec",
     "thiserror",
@@ -496,6 +497,7 @@ const LMDB_BENCH_FILE: &str = "benches/others/private-load/src/lmdb.rs";
 /// The files of the product with unsafe code.
 const UNSAFE_FILES: &[&str] = &[
     "storage/process/src/fork.rs",
+    "storage/process/src/heap.rs",
     "storage/process/src/peer.rs",
     "storage/process/src/threads.rs",
     "storage/src/os/map.rs",

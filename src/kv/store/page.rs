@@ -3,17 +3,16 @@
 //! A page is one reference-counted allocation that holds a few pairs back to back, in key order. Each pair is a
 //! *record* in the snapshot format: a header with the lengths and the version, then the key and the value. This has
 //! three benefits. A pair needs no allocation of its own, a snapshot is written by copying pages, and clones of the map
-//! share a page through one pointer.
+//! share a page through one pointer. All pages lie in [one heap](raftmap_process::heap), whichever thread makes them.
 //!
 //! A page has no index and no spare capacity. A lookup is a linear search, and a write builds a new page unless it can
 //! overwrite a record of the same length in an unshared page. Pages are small, so both are cheap.
 
 use std::cmp::Ordering;
-use std::iter;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use raftmap_process::heap::SharedBytes;
 
 use crate::kv::snapshot::format::{PairRecordIter, StoredPair};
 
@@ -23,25 +22,24 @@ pub(in crate::kv) const LEAF_PAGE_BYTES_MAX: usize = 1_000;
 
 /// The stride in bytes at which a page is prefetched.
 const CACHE_LINE_BYTES: usize = 64;
-/// The bytes that a page allocates beyond its records: the reference counts, and the allocator's own header.
+/// The bytes that a page allocates beyond its records: the header with its reference count, and the allocator's own.
 const PAGE_ALLOCATION_OVERHEAD_BYTES: usize = 32;
 
 /// Pair records in ascending key order.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct LeafPage(Arc<[u8]>);
+pub(in crate::kv) struct LeafPage(SharedBytes);
 
 impl LeafPage {
     /// Copies pair records, which must be in ascending key order.
     pub(in crate::kv) fn from_records(pairs: &[u8]) -> Self {
-        Self(pairs.into())
+        Self(SharedBytes::concat(pairs, &[]))
     }
 
     /// Creates a page of `pairs`, which must be in ascending key order.
     pub(in crate::kv) fn from_pairs(pairs: &[StoredPair<'_>]) -> Self {
-        // Allocate the `Arc` at its final size and fill it in place, which saves a copy. A new `Arc` is never shared.
-        let mut page: Arc<[u8]> =
-            iter::repeat_n(0, pairs.iter().map(StoredPair::record_bytes).sum()).collect();
-        if let Some(mut unwritten) = Arc::get_mut(&mut page) {
+        // Allocate the page at its final size and fill it in place, which saves a copy. A new page is never shared.
+        let mut page = SharedBytes::zeroed(pairs.iter().map(StoredPair::record_bytes).sum());
+        if let Some(mut unwritten) = page.get_mut() {
             for pair in pairs.iter() {
                 pair.encode(&mut unwritten);
             }
@@ -51,9 +49,8 @@ impl LeafPage {
 
     /// Creates a page of the records `before`, then `pair`, then the records `after`.
     fn with_pair_between(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
-        let mut page: Arc<[u8]> =
-            iter::repeat_n(0, before.len() + pair.record_bytes() + after.len()).collect();
-        if let Some(mut unwritten) = Arc::get_mut(&mut page) {
+        let mut page = SharedBytes::zeroed(before.len() + pair.record_bytes() + after.len());
+        if let Some(mut unwritten) = page.get_mut() {
             unwritten.put_slice(before);
             pair.encode(&mut unwritten);
             unwritten.put_slice(after);
@@ -63,7 +60,7 @@ impl LeafPage {
 
     /// Returns a page of this page's records, followed by those of `next`.
     pub(in crate::kv) fn concat(&self, next: &Self) -> Self {
-        Self([self.records(), next.records()].concat().into())
+        Self(SharedBytes::concat(self.records(), next.records()))
     }
 
     /// Returns the encoded records.
@@ -73,7 +70,7 @@ impl LeafPage {
 
     /// Returns the number of references to the page's allocation.
     pub(in crate::kv) fn reference_count(&self) -> usize {
-        Arc::strong_count(&self.0)
+        self.0.reference_count()
     }
 
     /// Returns the bytes that the page has allocated.
@@ -83,7 +80,7 @@ impl LeafPage {
 
     /// Returns whether both pages are the same allocation.
     pub(in crate::kv) fn is_same_allocation(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        self.0.is_same_allocation(&other.0)
     }
 
     /// Loads the page into the processor's cache, by reading a byte of each cache line. Of an oversized page only the
@@ -124,7 +121,7 @@ impl LeafPage {
         }
 
         // The value is the last field of its record.
-        let page = Bytes::from_owner(Arc::clone(&self.0));
+        let page = Bytes::from_owner(self.0.clone());
         let end = self.record_range(pair.key).end;
         page.slice(end - pair.value.len()..end)
     }
@@ -132,7 +129,7 @@ impl LeafPage {
     /// Returns the records without copying them, so that a scan can slice keys and values from them. Returns `None` for
     /// an oversized page, whose long value a mere key must not keep alive.
     pub(in crate::kv) fn records_as_shared_bytes(&self) -> Option<Bytes> {
-        (self.0.len() <= LEAF_PAGE_BYTES_MAX).then(|| Bytes::from_owner(Arc::clone(&self.0)))
+        (self.0.len() <= LEAF_PAGE_BYTES_MAX).then(|| Bytes::from_owner(self.0.clone()))
     }
 
     /// Stores a pair, and splits the page if it would become too long.
@@ -149,7 +146,7 @@ impl LeafPage {
 
         // A record of the same length is overwritten in place, unless a clone of the map shares the page.
         if range.len() == length
-            && let Some(page) = Arc::get_mut(&mut self.0)
+            && let Some(page) = self.0.get_mut()
         {
             pair.encode(&mut &mut page[range]);
             return (replaced, [None, None]);
@@ -191,7 +188,7 @@ impl LeafPage {
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
         let range = self.record_range(key);
         if !range.is_empty() {
-            self.0 = [&self.0[..range.start], &self.0[range.end..]].concat().into();
+            self.0 = SharedBytes::concat(&self.0[..range.start], &self.0[range.end..]);
         }
     }
 

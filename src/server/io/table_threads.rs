@@ -57,8 +57,8 @@ pub(crate) struct ReservedTableThread(Arc<WorkSender<Task>>);
 
 /// One pool of threads for each kind of job.
 struct TableThreadPools {
-    /// Applies log entries to the map. This pool is separate, so that the map's tree is allocated from a single
-    /// thread's heap.
+    /// Applies log entries to the map. This pool is separate, so that the branches of the map's tree are allocated
+    /// from a single thread's heap.
     apply: TableThreadPool,
     /// Looks up single keys, and reads ahead.
     reads: TableThreadPool,

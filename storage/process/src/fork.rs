@@ -55,6 +55,10 @@ static FORK_COUNT: AtomicUsize = AtomicUsize::new(0);
 pub struct Origin(usize);
 
 impl Origin {
+    /// The origin of an inherited value.
+    #[cfg(test)]
+    pub(crate) const ANCESTOR: Self = Self(usize::MAX);
+
     /// Returns the origin of values that the calling process creates.
     pub fn current() -> Self {
         // Installing fails only if memory runs out. The next call tries again, and no descriptor is opened until a call
@@ -465,7 +469,7 @@ mod tests {
     /// A value as a forked child finds it.
     fn inherited(file: File) -> ParentOnly<File> {
         let descriptor = file.as_raw_fd();
-        ParentOnly { value: Some(file), descriptor, origin: Origin(usize::MAX) }
+        ParentOnly { value: Some(file), descriptor, origin: Origin::ANCESTOR }
     }
 
     #[test]

@@ -11,12 +11,14 @@
 //! | [`wait`] | a forked child waits only on what it has made itself |
 //! | `runtime`, `socket` | a runtime of the library needs no descriptor that outlives it |
 //!
-//! In addition, [`error`] ensures that an error of the library shows its message when `main` returns it.
+//! In addition, [`error`] ensures that an error of the library shows its message when `main` returns it. And [`heap`]
+//! keeps the memory of maps bounded without changing the settings of the program's allocator.
 
 #[cfg(feature = "runtime")]
 mod async_io;
 pub mod error;
 pub mod fork;
+pub mod heap;
 mod peer;
 mod proc_files;
 #[cfg(feature = "runtime")]

@@ -13,7 +13,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
 use super::TABLE_BLOCK_BYTES;
-use super::buffers::{BufferPool, PooledBuffer, allocated_bytes_for};
+use super::buffers::allocated_bytes_for;
 use super::lookups::{CacheLookupCounters, CacheLookupCounts};
 use super::page_cache::PageCacheTries;
 
@@ -56,8 +56,6 @@ struct BlockCacheState {
     capacity: AtomicU64,
     /// The number for the next table that is opened.
     next_table_number: AtomicU64,
-    /// The buffers of evicted blocks, kept for reuse.
-    buffers: BufferPool,
     /// Decides whether a miss is looked up in the operating system's page cache.
     page_cache: PageCacheTries,
     /// The caches, indexed by [`BlockKind`] and created at the first insert. If they could not be created, the cell
@@ -73,7 +71,6 @@ impl BlockCache {
         Self(Arc::new(BlockCacheState {
             capacity: capacity.into(),
             next_table_number: 0.into(),
-            buffers: BufferPool::default(),
             page_cache: PageCacheTries::default(),
             blocks: OnceLock::new(),
             lookups: OnceLock::new(),
@@ -123,11 +120,6 @@ impl BlockCache {
     /// because a merge may replace a table under its own name.
     pub(super) fn next_table_number(&self) -> u64 {
         self.0.next_table_number.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// Returns a buffer of `length` bytes for a block that is about to be read.
-    pub(super) fn buffer(&self, length: usize) -> PooledBuffer {
-        self.0.buffers.take(length)
     }
 
     /// Looks up a block, and counts a hit if it is cached.

@@ -32,7 +32,7 @@
 //! | `packing`    | the compression of data blocks and values                          |
 //! | `cache`      | [`BlockCache`]: recently read blocks                               |
 //! | `lookups`    | [`CacheLookupCounts`]: the block cache's hits and misses           |
-//! | `buffers`    | reuses the memory of evicted blocks                                |
+//! | `buffers`    | holds the memory of a block                                        |
 //! | `page_cache` | decides whether a read that must not wait tries the page cache     |
 //! | `removed`    | [`ScanSkipHint`]: lets a scan jump over removed records            |
 //! | `scrub`      | [`Table::scrub`]: checks a range of the file, bypassing all caches |

@@ -31,6 +31,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 
 use super::block::{self, BlockBuilder, BlockHandle, BlockValue, TableBlock};
+use super::buffers::BlockBuffer;
 use super::cache::{BlockCache, BlockKind};
 use super::capacity::DiskShare;
 use super::cursor::{Direction, TableCursor};
@@ -577,7 +578,7 @@ impl OpenTableFile {
     /// the blocking read that follows will report it.
     fn read_from_page_cache(&self, handle: BlockHandle) -> Option<Bytes> {
         let bytes = self.cache.page_cache().attempt(handle.length, || {
-            let mut bytes = self.cache.buffer(handle.length as usize);
+            let mut bytes = BlockBuffer::new(handle.length as usize);
             self.file.read_if_cached(bytes.as_mut(), handle.offset).then_some(bytes)
         })?;
         sometimes!("a block was read from the page cache in place");
@@ -603,7 +604,7 @@ impl OpenTableFile {
 
     /// Reads the content that `handle` points to from the file, checks it, and decompresses it if necessary.
     fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
-        let mut bytes = self.cache.buffer(handle.length as usize);
+        let mut bytes = BlockBuffer::new(handle.length as usize);
         media::read_detecting_media_errors(&*self.file, bytes.as_mut(), handle.offset)
             .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
 
@@ -624,7 +625,7 @@ impl OpenTableFile {
         }
 
         sometimes!("a packed block was read");
-        let mut plain = self.cache.buffer(handle.content_length());
+        let mut plain = BlockBuffer::new(handle.content_length());
         if packing::unpack(stored, plain.as_mut()) {
             Ok(Some(plain.into()))
         } else {

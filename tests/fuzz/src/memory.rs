@@ -17,6 +17,7 @@ pub fn within<T>(bound: usize, label: &str, work: impl FnOnce() -> T) -> T {
 
 /// Runs `work`, and returns its peak heap usage in bytes.
 pub fn taken<T>(work: impl FnOnce() -> T) -> (T, usize) {
+    raftmap_process::heap::use_global_allocator();
     HEAP.reset_peak_usage();
     let before = HEAP.current_usage();
     let result = work();

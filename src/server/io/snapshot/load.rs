@@ -4,7 +4,6 @@
 //! that decoding overlaps with reading or receiving the file. For a map that does not fit in memory, see
 //! [`tables`](super::tables).
 
-use std::hint::black_box;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -51,9 +50,6 @@ impl SnapshotMapBuilder {
         let thread = raftmap_process::threads::spawn("raftmap-load", move || {
             let mut decoder = SnapshotDecoder::new();
             while let Some(chunk) = chunks.blocking_recv() {
-                // Grow the thread's heap in one step. glibc grows it only by the requested size, which would otherwise
-                // cost a system call for each page of the map.
-                drop(black_box(Vec::<u8>::with_capacity(chunk.len() * 3 / 2)));
                 decoder.feed(&chunk)?;
             }
             decoder.finish()
