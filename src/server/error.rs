@@ -153,7 +153,11 @@ pub enum StartError {
         asked: String,
     },
     /// A file or thread could not be created.
-    #[error("cannot create a file or thread for the node in {}; fix the cause and start again", path.display())]
+    #[error(
+        "cannot create a file or thread for the node in {}{}",
+        path.display(),
+        raftmap_storage::advice_unless_explained(source, "; fix the cause and start again")
+    )]
     Io {
         /// The directory.
         path: PathBuf,

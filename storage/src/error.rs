@@ -250,9 +250,11 @@ fn describe_damage(damage: &Damage) -> String {
 pub(crate) struct AdvisedIoError(pub(crate) String);
 
 /// Returns `advice`, or an empty string if the message of `source` already includes advice.
-pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
+#[doc(hidden)]
+pub fn advice_unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
     match source.get_ref() {
         Some(inner) if inner.is::<AdvisedIoError>() => "",
+        None if is_out_of_file_descriptors(source) => "; raise `ulimit -n`, or close files, and try again",
         Some(_) | None => advice,
     }
 }
@@ -351,6 +353,7 @@ mod tests {
         let message = |source| OpenError::io("read", Path::new("/d"))(source).to_string();
         assert_eq!(message(io::Error::other("why")), "cannot read /d; fix the cause and start again");
         assert_eq!(message(io::Error::other(AdvisedIoError("why; how".into()))), "cannot read /d");
+        assert!(message(io::Error::from_raw_os_error(24)).contains("raise `ulimit -n`"));
     }
 
     #[test]

@@ -106,7 +106,7 @@ pub use verify::{SegmentRole, VerifiedDirectorySummary, VerifiedLogFile, in_use,
 #[doc(hidden)]
 pub use self::{
     aside::{DAMAGED, clear_aside, is_aside_kept, keep_aside, quarantine_log},
-    error::{ADVICE, ReadError, is_out_of_file_descriptors},
+    error::{ADVICE, ReadError, advice_unless_explained, is_out_of_file_descriptors},
     foreign::{find_conflicting_foreign_file, has_log},
     kind::PathKind,
     lsn::Lsn,

@@ -290,7 +290,8 @@ impl<F: Fs> StateFiles<F> {
     }
 
     fn write_error(&self, name: &str, error: &io::Error) -> StateFileError {
-        StateFileError::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
+        let advice = raftmap_storage::advice_unless_explained(error, "");
+        StateFileError::Failed(format!("cannot write {}: {error}{advice}", self.dir.join(name).display()))
     }
 
     /// Records why this data directory has lost state that peers remember, so that the next start treats it as damaged.

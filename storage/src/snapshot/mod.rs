@@ -227,9 +227,8 @@ impl SnapshotError {
 
 /// Returns the advice for the operator that ends the message of an I/O error.
 fn advice_for_io_error(source: &io::Error) -> &'static str {
-    let is_transient_shortage =
-        is_out_of_file_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
-    let advice = if is_transient_shortage { "; fix the cause and try again" } else { "; check the disk" };
+    let lacks_memory = source.kind() == io::ErrorKind::OutOfMemory;
+    let advice = if lacks_memory { "; fix the cause and try again" } else { "; check the disk" };
     advice_unless_explained(source, advice)
 }
 

@@ -191,7 +191,7 @@ fn a_damaged_snapshot_file_is_overwritten_by_a_new_write() {
 fn the_advice_for_a_shortage_is_a_retry_and_for_other_errors_a_check_of_the_disk() {
     const EMFILE: i32 = 24;
     for (source, advice) in [
-        (std::io::Error::from_raw_os_error(EMFILE), "fix the cause and try again"),
+        (std::io::Error::from_raw_os_error(EMFILE), "raise `ulimit -n`, or close files, and try again"),
         (std::io::ErrorKind::OutOfMemory.into(), "fix the cause and try again"),
         (std::io::ErrorKind::Other.into(), "check the disk"),
     ] {
