@@ -366,6 +366,12 @@ impl ClientMachine {
         self.servers.are_all_gone() && !self.is_guest()
     }
 
+    /// Returns whether the latest refusal of `call` was that the node has no free file descriptor.
+    pub fn was_refused_for_descriptors(&self, call: CallId) -> bool {
+        let refused = Some(CallOutcome::NotDone(Refusal::NoDescriptors));
+        self.calls.get(call).is_some_and(|call| call.fallback == refused)
+    }
+
     /// Returns whether every server is ruled out by this client's identity, its cluster or what it has seen.
     pub fn is_refused_by_all(&self) -> bool {
         self.is_refused_by_all || self.has_lost_history()

@@ -41,6 +41,8 @@ pub struct Pending {
 pub(super) enum UnknownOutcomeCause {
     /// The deadline passed after the write was sent.
     Deadline,
+    /// The write is in the log of a node that has run out of file descriptors.
+    NoDescriptors,
     /// The client is closed; or the in-process node has stopped, and the client knows no other server.
     Stopped,
     /// The client's tokio runtime has shut down.
@@ -55,6 +57,10 @@ impl UnknownOutcomeCause {
         match self {
             UnknownOutcomeCause::Deadline => {
                 "the deadline passed after the write had been sent; resolve its Pending to learn the outcome"
+            }
+            UnknownOutcomeCause::NoDescriptors => {
+                "the node's process is at its limit of open files, and the write may be applied later: raise `ulimit -n`, or \
+                 close files, and then read the data"
             }
             UnknownOutcomeCause::Stopped => {
                 "the map was closed, or its node stopped, before the answer came; open it again and read the data"
@@ -81,6 +87,12 @@ impl Pending {
             }
             (doubt, _) => doubt.message().into(),
         }
+    }
+
+    /// Returns whether the outcome is unknown because the node has run out of file descriptors.
+    #[doc(hidden)]
+    pub fn lacks_descriptors(&self) -> bool {
+        matches!(self.doubt, UnknownOutcomeCause::NoDescriptors)
     }
 
     /// Retries the write with the same sequence number, for at most `deadline`. This executes the write only if it was
@@ -231,6 +243,9 @@ impl Clerk {
         let doubt = match outcome {
             Ok(CallOutcome::Unknown) if self.shared.has_lost_history() => UnknownOutcomeCause::HistoryLost,
             Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownOutcomeCause::Stopped,
+            Ok(CallOutcome::Unknown) if self.shared.was_refused_for_descriptors(id) => {
+                UnknownOutcomeCause::NoDescriptors
+            }
             Ok(CallOutcome::Unknown) => UnknownOutcomeCause::Deadline,
             Ok(outcome) => {
                 return outcome.into_result(self.deadline).map_err(|error| self.explain_stop(error));

@@ -158,6 +158,9 @@ impl CliFailure {
 impl From<raftmap::Error> for CliFailure {
     fn from(error: raftmap::Error) -> Self {
         match error {
+            raftmap::Error::Unknown(ref pending) if pending.lacks_descriptors() => {
+                Self::new(CliExitCode::Unknown, chain(&error))
+            }
             // The request id is lost when this process exits, so the user can learn the outcome only by reading the key.
             raftmap::Error::Unknown(_) => Self::new(
                 CliExitCode::Unknown,

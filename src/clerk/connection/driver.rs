@@ -443,6 +443,11 @@ impl ClientCore {
         self.lock().machine.is_refused_by_all()
     }
 
+    /// Returns whether the latest refusal of `call` was that the node has no free file descriptor.
+    pub(in crate::clerk) fn was_refused_for_descriptors(&self, call: CallId) -> bool {
+        self.lock().machine.was_refused_for_descriptors(call)
+    }
+
     /// Returns whether the servers lack what the client has seen.
     pub(in crate::clerk) fn has_lost_history(&self) -> bool {
         self.lock().machine.has_lost_history()
