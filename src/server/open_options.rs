@@ -80,9 +80,11 @@ impl OpenOptions {
     ///
     /// The [board](Self::shared) of a shared map takes one file descriptor in the host, and two in a guest.
     ///
-    /// Each table holds a file descriptor, and a map holds about twelve more. The maps divide a quarter of the
-    /// open-file limit among their tables, from 8 to 96 for each map, and a map with few descriptors merges its tables
-    /// sooner. After ten seconds without a free descriptor, writes fail with `Error::Busy`, whose limit is
+    /// Each table holds a file descriptor, and a private map holds six more. The maps divide up to a quarter of the
+    /// open-file limit among their tables, from 1 to 96 for each map. A map with more tables than its part merges them,
+    /// even in a run that only reads, and an open may wait for that.
+    ///
+    /// After ten seconds without a free descriptor, writes fail with `Error::Busy`, whose limit is
     /// `Limit::Descriptors`, and writes that are in the log already end as `Error::Unknown`. Writes resume by
     /// themselves.
     #[must_use]

@@ -5,12 +5,17 @@
 use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::{Barrier, Mutex};
 use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::errors::{Limit, StartError};
+use raftmap::kv::{
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
+};
 use raftmap::{Error, Node, OpenOptions, Transaction};
 use raftmap_storage::model::ModelFs;
+use raftmap_storage::types::Position;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use support::{eventually_blocking, noise};
 
@@ -100,6 +105,43 @@ fn maps_divide_the_open_file_limit_among_their_tables() {
 }
 
 #[test]
+fn maps_with_more_tables_than_their_process_has_descriptors_open_and_go_through_short_runs() {
+    const MAPS: u32 = 6;
+    const LIMIT: u64 = 80;
+    run_in_own_process(|home| {
+        let open = |map: u32| Map::open_with(home.join(map.to_string()), OpenOptions::new().memory(2 << 20));
+        let tables = |map: u32| {
+            let names = std::fs::read_dir(home.join(map.to_string())).unwrap();
+            names
+                .filter(|file| file.as_ref().unwrap().file_name().to_str().unwrap().starts_with("table-"))
+                .count()
+        };
+
+        // Alone in the process, a map keeps each table of a load in key order.
+        let map = open(0).unwrap();
+        for round in 0..16 {
+            load(&map, round * 150..(round + 1) * 150).unwrap();
+        }
+        map.close().unwrap();
+        assert!(tables(0) as u64 * u64::from(MAPS) > LIMIT - 30, "{} tables", tables(0));
+        for map in 1..MAPS {
+            support::copy_dir(&home.join("0"), &home.join(map.to_string()));
+        }
+
+        set_limit(Resource::Nofile, LIMIT);
+        for run in 0..4 {
+            let maps: Vec<Map> = (0..MAPS).map(|map| open(map).unwrap()).collect();
+            for map in maps {
+                // The first run only reads.
+                load(&map, 0..run.min(1) * 140).unwrap();
+                assert_eq!(map.len().unwrap(), 2_400);
+                map.close().unwrap();
+            }
+        }
+    });
+}
+
+#[test]
 fn without_a_descriptor_writes_fail_with_the_limit_and_resume_by_themselves() {
     run_in_own_process(|home| {
         set_limit(Resource::Nofile, 128);
@@ -107,10 +149,63 @@ fn without_a_descriptor_writes_fail_with_the_limit_and_resume_by_themselves() {
         let taken: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
         let put = |row: u32| map.put(format!("key/{row}"), noise(row, 10_000)).map(drop);
         let mut errors = (0..).filter_map(|row| put(row).err());
-        let refusal = errors.find(|error| !matches!(error, Error::Unknown(_))).unwrap();
+        let mut next_error = || errors.next().unwrap();
+        let mut refusal = next_error();
+        while matches!(refusal, Error::Unknown(_)) {
+            assert!(refusal.to_string().contains("raise `ulimit -n`"), "{refusal}");
+            refusal = next_error();
+        }
+        let compaction = map.compact().unwrap_err();
+        assert_eq!(compaction.limit(), Some(Limit::Descriptors), "{compaction}");
         assert_eq!(refusal.limit(), Some(Limit::Descriptors), "{refusal}");
         drop(taken);
         eventually_blocking("writes resume", || put(0).ok());
+    });
+}
+
+/// Each thread stays alive, and so keeps its own arena in glibc's allocator.
+#[test]
+fn maps_that_are_filled_by_one_thread_after_another_reuse_the_same_memory() {
+    const MAP_BYTES: u64 = 4 << 20;
+    let mapped_bytes = || {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let field = status.lines().find_map(|line| line.strip_prefix("VmData:")).unwrap();
+        field.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10
+    };
+    let fill_and_drop = || {
+        let mut map = StateMachine::new(Limits::default());
+        let owner = SessionOwner([1; 16]);
+        let writes = (1..=MAP_BYTES / 16_000).map(|sequence| {
+            let command = Command::Put { key: sequence.to_string().into(), value: vec![7; 16_000].into() };
+            let id = RequestId { session: SessionId(1), sequence, acked_below: sequence };
+            Request::Write { owner, write: Write { id, command } }
+        });
+        for (index, request) in (1..).zip([Request::Open { owner }].into_iter().chain(writes)) {
+            map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap();
+        }
+        assert!(map.data_bytes() > MAP_BYTES / 10 * 9);
+    };
+
+    run_in_own_process(|_| {
+        let turn = Mutex::new(());
+        let step = Barrier::new(7);
+        let grown = std::thread::scope(|scope| {
+            for _ in 0..6 {
+                scope.spawn(|| {
+                    step.wait();
+                    step.wait();
+                    let filled = turn.lock().map(|_turn| std::panic::catch_unwind(fill_and_drop));
+                    step.wait();
+                    filled.unwrap().unwrap();
+                });
+            }
+            step.wait();
+            let before = mapped_bytes();
+            step.wait();
+            step.wait();
+            mapped_bytes().saturating_sub(before)
+        });
+        assert!(grown < 2 * MAP_BYTES, "{grown} bytes after six maps of {MAP_BYTES}");
     });
 }
 

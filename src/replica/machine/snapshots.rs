@@ -64,11 +64,12 @@ impl Replica {
         self.advance_space_reclaiming_compaction(effects);
 
         // A private map (one without a network) does no background work until its first write since it was opened,
-        // unless it cannot go on without a snapshot. It does write the snapshot of a compaction.
+        // unless it cannot go on without a snapshot, or other maps need its descriptors. It does write the snapshot of a
+        // compaction.
         if self.tables.is_deferring_work() {
             let is_compacting = self.compaction.awaited_snapshot_index().is_some();
             let awaits_merge = is_compacting && self.tables.flush_awaits_merges(&self.map, self.view());
-            if self.is_blocked_on_snapshot() || awaits_merge {
+            if self.is_blocked_on_snapshot() || awaits_merge || self.tables.must_free_descriptors(&self.map) {
                 self.tables.allow_work();
             } else if !is_compacting {
                 return;

@@ -24,8 +24,8 @@
 //! to 30 MiB, the first moves, because it has more than 50 MiB. The second rule alone would move a large map for good
 //! as soon as a tiny map is opened.
 //!
-//! Each map counts with its peak size. An allocator keeps the memory that a map has freed for that map's thread, where
-//! no other map can use it.
+//! Each map counts with its peak size, because the memory that it has freed may lie in gaps that are too small for
+//! another map.
 //!
 //! Caches, write buffers and queues can grow back, so each map simply gets an equal part of those.
 
@@ -41,9 +41,10 @@ const USAGE_STEP_BYTES: u64 = 64 << 10;
 const BUFFER_BYTES_PER_MAP: u64 = 4 << 20;
 /// The tables of all maps may take a quarter of the process's limit on open files.
 const OPEN_FILES_TO_TABLES_RATIO: u64 = 4;
-/// The number of tables that a map may have however few descriptors are left. With fewer, a merge would follow every
-/// flush.
-const TABLES_MIN: usize = 8;
+/// However many maps are open, their tables leave an eighth of that limit to flushes, merges and the program.
+const SPARE_OPEN_FILES_DIVISOR: u64 = 8;
+/// The descriptors of a private map besides its tables: its directory, two locks, its snapshot and two log files.
+const DESCRIPTORS_PER_MAP: u64 = 6;
 /// At least a quarter of the memory is left for the maps' data, however much their stacks and buffers take.
 const SHARED_MEMORY_MIN_DIVISOR: u64 = 4;
 /// A map that stays in memory needs an eighth of its size in addition, for the rest of the node.
@@ -74,6 +75,8 @@ pub struct MapUsage {
     pub bytes: u64,
     /// Whether the map has tables.
     pub has_tables: bool,
+    /// The number of its tables, or 0 if the map is read-only and cannot merge them.
+    pub mergeable_tables: usize,
     /// The size of the whole map, in memory or in tables.
     pub map_bytes: u64,
     /// The largest size that the map has had in memory since it was opened.
@@ -106,7 +109,7 @@ pub struct ProcessShare {
     /// The intermediate result of [`ProcessUsage::common_share`] belongs to no map yet, so there every map counts as
     /// another map.
     pub others_ttl_bytes: u64,
-    /// The number of tables for which the map has file descriptors.
+    /// The number of tables at which the map must merge some, because it may keep file descriptors only for fewer.
     pub tables_max: usize,
 }
 
@@ -128,11 +131,14 @@ pub struct ProcessUsage {
     sharing: Vec<(MemorySource, MapUsage)>,
     /// The number of maps that have tables, wherever their memory comes from.
     maps_with_tables: u64,
+    /// The [`MapUsage::mergeable_tables`] of all maps, wherever their memory comes from.
+    table_counts: Vec<usize>,
 }
 
 impl ProcessUsage {
     /// Counts one more map.
     pub fn add(&mut self, source: MemorySource, usage: MapUsage) {
+        self.table_counts.push(usage.mergeable_tables);
         self.maps_with_tables += u64::from(usage.has_tables);
         if source != MemorySource::Own {
             self.sharing.push((source, usage));
@@ -193,17 +199,39 @@ impl ProcessUsage {
             }
         });
 
-        // File descriptors. The maps with tables divide them equally.
-        let descriptors_for_tables = limits.open_files.unwrap_or(u64::MAX) / OPEN_FILES_TO_TABLES_RATIO;
-        let descriptors_per_map = descriptors_for_tables / self.maps_with_tables.max(1);
-
         ProcessShare {
             maps,
             memory_bytes,
             is_crowded: total_bytes > move_threshold,
             others_ttl_bytes: self.sum(|_, map| map.ttl_bytes()),
-            tables_max: descriptors_per_map.clamp(TABLES_MIN as u64, TABLES_MAX as u64) as usize,
+            tables_max: self.tables_max(limits.open_files.unwrap_or(u64::MAX)),
         }
+    }
+
+    /// Returns [`ProcessShare::tables_max`] under a limit of `open_files`. The maps with tables divide the descriptors
+    /// equally, and each keeps at least one table.
+    fn tables_max(&self, open_files: u64) -> usize {
+        let for_tables =
+            self.descriptors_beside_maps(open_files).min(open_files / OPEN_FILES_TO_TABLES_RATIO);
+        let kept = (for_tables / self.maps_with_tables.max(1)).max(1);
+        (kept + 1).min(TABLES_MAX as u64) as usize
+    }
+
+    /// Returns the descriptors that are left after the spare ones, and those that the maps need besides their tables.
+    fn descriptors_beside_maps(&self, open_files: u64) -> u64 {
+        let usable = open_files - open_files / SPARE_OPEN_FILES_DIVISOR;
+        usable.saturating_sub(self.table_counts.len() as u64 * DESCRIPTORS_PER_MAP)
+    }
+
+    /// Returns whether the tables leave no descriptors for a further map, and merges are due that will free some.
+    pub fn awaits_descriptors_from_merges(&self, open_files: u64) -> bool {
+        let tables_max = self.tables_max(open_files);
+        let merges = self.table_counts.iter().filter(|count| **count >= tables_max).count();
+        let tables: usize = self.table_counts.iter().sum();
+
+        // Each merge has its output open too.
+        merges > 0
+            && (tables + merges) as u64 + DESCRIPTORS_PER_MAP > self.descriptors_beside_maps(open_files)
     }
 }
 
@@ -323,6 +351,7 @@ impl Tables {
         MapUsage {
             bytes,
             has_tables: map.has_tables(),
+            mergeable_tables: if self.sizes().merges_enabled { map.tables().len() } else { 0 },
             map_bytes: size,
             peak_bytes: if is_in_memory { peak_bytes.max(size) } else { peak_bytes },
             memory_bytes: self.config.sizes.memory_bytes,

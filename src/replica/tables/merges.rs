@@ -278,6 +278,17 @@ impl Tables {
         map.tables().len() >= tables_max
     }
 
+    /// Returns whether the map has more tables than it may keep file descriptors for, and is able to merge them.
+    pub fn must_free_descriptors(&self, map: &StateMachine) -> bool {
+        map.tables().len() >= self.process_share.tables_max && self.sizes().merges_enabled
+    }
+
+    /// Returns whether a running merge frees descriptors that the tables of earlier runs take beyond the map's share.
+    pub fn is_freeing_inherited_descriptors(&self, map: &StateMachine) -> bool {
+        map.tables().len() > self.process_share.tables_max
+            && self.merges.running.iter().any(|merge| self.run.has_inherited(merge.name.through))
+    }
+
     /// Returns whether a merge may begin. None does in a read-only map, in a damaged map, or in a private map that has
     /// not been written to since it was opened.
     pub(super) fn may_merge(&self) -> bool {
@@ -427,12 +438,19 @@ impl Tables {
         let table_count = map.tables().len();
         let tables_max = self.sizes().tables_max;
         let is_crowded = table_count >= tables_max / 4 * CROWDED_QUARTERS;
-        if let Some(due) = due_tiers(idle, is_crowded).find(fits) {
-            return Some(due);
+        let due = due_tiers(idle, is_crowded).find(fits);
+
+        // Tables beyond the map's descriptors go in one merge. Merging them in pairs would rewrite each many times.
+        let excess = table_count.saturating_sub(self.process_share.tables_max);
+        if excess > 0
+            && let Some(newest) = idle.windows(excess + 2).next_back().filter(fits)
+        {
+            return due.filter(|due| due.len() > newest.len()).or(Some(newest));
         }
 
         // At the limit, merge the two newest tables even though they are not due.
-        if table_count >= tables_max { idle.windows(2).next_back().filter(fits) } else { None }
+        let is_at_limit = table_count >= tables_max;
+        due.or_else(|| idle.windows(2).next_back().filter(|pair| is_at_limit && fits(pair)))
     }
 
     /// Counts a merge of `inputs` as running, and returns its job, or `None` if there are no inputs. The output will

@@ -59,7 +59,7 @@ impl Tables {
             Run { is_deferring: true, opened_at: self.snapshots.recorded().index, hands_over_at: None };
     }
 
-    /// Allows snapshots and merges, because the run has written, or cannot continue without a snapshot.
+    /// Allows snapshots and merges, because the run has written, or cannot continue without them.
     #[inline]
     pub fn allow_work(&mut self) {
         self.run.is_deferring = false;

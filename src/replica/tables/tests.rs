@@ -485,7 +485,7 @@ fn sizes_among(maps: &[(MemorySource, u64, bool)]) -> TableSizeLimits {
     let usage = |mebibytes: u64, has_tables: bool| {
         let bytes = mebibytes << 20;
         let (map_bytes, peak_bytes) = if has_tables { (10 * bytes, 0) } else { (bytes, bytes) };
-        MapUsage { bytes, has_tables, map_bytes, peak_bytes, memory_bytes }
+        MapUsage { bytes, has_tables, mergeable_tables: 0, map_bytes, peak_bytes, memory_bytes }
     };
     let mut total = ProcessUsage::default();
     for &(source, mebibytes, has_tables) in maps {
@@ -514,7 +514,46 @@ fn a_private_map_moves_at_its_part_of_the_memory_only_if_the_sum_exceeds_the_who
 fn maps_divide_their_caches_and_descriptors() {
     use MemorySource::{Own, Shared};
     let sizes = sizes_among(&[(Shared, 0, true), (Shared, 10, true), (Own, 10, true)]);
-    assert_eq!((sizes.cache_bytes >> 20, sizes.tables_max), (49, 21));
+    assert_eq!((sizes.cache_bytes >> 20, sizes.tables_max), (49, 22));
+}
+
+#[test]
+fn many_maps_keep_only_the_tables_for_which_their_process_has_descriptors() {
+    let kept = |maps: usize, without_tables: usize| {
+        let mut all = vec![(MemorySource::Own, 10, true); maps];
+        all.extend(vec![(MemorySource::Own, 1, false); without_tables]);
+        sizes_among(&all).tables_max - 1
+    };
+    assert_eq!([1, 10, 25, 30, 100].map(|maps| kept(maps, 0)), [64, 6, 2, 1, 1]);
+    assert_eq!(kept(2, 33), 7);
+}
+
+#[test]
+fn an_open_waits_only_if_tables_take_its_descriptors_and_merges_will_free_them() {
+    let waits = |maps: usize, mergeable_tables: usize| {
+        let mut total = ProcessUsage::default();
+        for _ in 0..maps {
+            total.add(
+                MemorySource::Own,
+                MapUsage { has_tables: true, mergeable_tables, ..MapUsage::default() },
+            );
+        }
+        total.awaits_descriptors_from_merges(256)
+    };
+    assert!(waits(25, 3) && waits(30, 2));
+    assert!(!waits(10, 8) && !waits(25, 2) && !waits(40, 1));
+}
+
+#[test]
+fn tables_beyond_the_descriptors_of_a_map_go_in_one_merge() {
+    let mut member = Member::new();
+    for table in 1..7 {
+        member.put_table(table * 100..table * 100 + 1);
+    }
+    assert_eq!(member.run_jobs(), [0; 0]);
+
+    member.tables.set_process_share(ProcessShare { tables_max: 2, ..ProcessShare::WHOLE });
+    assert_eq!(member.run_jobs(), [7]);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use rustix::process::{Resource, getrlimit};
@@ -18,6 +19,11 @@ use crate::replica::tables::memory::{
 };
 use crate::server::io::memory;
 use crate::server::io::node_state::{SharedNodeState, lock};
+
+/// The pause between two checks of an open that waits for descriptors.
+const DESCRIPTOR_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The most such pauses, which amount to ten seconds. A merge may be long, or may never succeed.
+const DESCRIPTOR_POLLS_MAX: u32 = 1_000;
 
 /// One map's entry in the list.
 struct OpenMap {
@@ -167,6 +173,20 @@ fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<S
 fn wake_up(nodes: Vec<Weak<SharedNodeState>>) {
     for node in nodes.iter().filter_map(Weak::upgrade) {
         let _stopping = node.inbox.push(InboxLane::Internal, ReplicaInput::ProcessShareChanged);
+    }
+}
+
+/// Waits before an open, while the other maps hold the descriptors that it needs, and merge their tables to free them.
+/// Each open lowers the shares of the others, so a program that opens many maps would otherwise outrun those merges.
+pub(crate) async fn wait_for_merges_to_free_descriptors() {
+    let Some(open_files) = getrlimit(Resource::Nofile).current else { return };
+    let maps = OpenMaps::of_this_process();
+
+    for _ in 0..DESCRIPTOR_POLLS_MAX {
+        if !total_usage(&lock(&maps.list)).awaits_descriptors_from_merges(open_files) {
+            return;
+        }
+        tokio::time::sleep(DESCRIPTOR_POLL_INTERVAL).await;
     }
 }
 

@@ -28,6 +28,7 @@ use crate::replica::machine::{LogGrowthPolicy, ReplicaInput};
 use crate::replica::stop::{StopReason, chain};
 use crate::server::directory_use::PRIVATE_NODE_ID;
 use crate::server::error::StartError;
+use crate::server::io::process;
 use crate::server::open_options::OpenOptions;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
@@ -125,6 +126,7 @@ pub(crate) async fn recover_private_map<F: Fs>(
     Handle::try_current().map_err(|_| StartError::NoRuntime)?;
     // If the runtime has no time driver, panic here, before anything is touched.
     drop(tokio::time::sleep(Duration::ZERO));
+    process::wait_for_merges_to_free_descriptors().await;
 
     // A new log gets a random cluster name, like the name that a certificate authority gives. If the map later grows
     // into a cluster, `authority_for` creates an authority with this name.

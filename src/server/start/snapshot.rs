@@ -244,6 +244,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         self.report_usage(MapUsage {
             bytes,
             has_tables: false,
+            mergeable_tables: 0,
             map_bytes: bytes,
             peak_bytes: bytes,
             memory_bytes,

@@ -106,6 +106,11 @@ impl CompactionState {
     }
 }
 
+/// Returns the refusal of a compaction that has failed: `usual`, unless the process has no free file descriptor.
+fn unless_descriptors_lack(usual: Refusal, effects: &impl ReplicaEnvironment) -> Refusal {
+    if effects.lacks_descriptors() { Refusal::NoDescriptors } else { usual }
+}
+
 impl Replica {
     /// Queues a request for the next compaction, or refuses it if too many are queued.
     pub(in crate::replica::machine) fn queue_compaction_request(
@@ -178,6 +183,12 @@ impl Replica {
     fn maybe_begin_compaction(&mut self, effects: &mut impl ReplicaEnvironment) {
         let requests = &self.compaction.queued_requests;
         let is_forced = requests.iter().any(|(_, condition)| *condition == CompactCondition::Always);
+
+        // An open waits for its request. It must not end before the next map's open can have its descriptors.
+        if !requests.is_empty() && !is_forced && self.tables.is_freeing_inherited_descriptors(&self.map) {
+            return;
+        }
+
         let mut is_worthwhile =
             (!requests.is_empty() && self.is_directory_wasteful()) || self.has_map_shrunk();
 
@@ -239,11 +250,11 @@ impl Replica {
             CompactionStage::Purging => {
                 let response = match outcome {
                     _ if self.compaction.merges_all_tables && self.tables.has_full_merge_failed() => {
-                        Err(Refusal::NoSpace)
+                        Err(unless_descriptors_lack(Refusal::NoSpace, effects))
                     }
                     SpaceReclaimOutcome::Done => Ok(ResponseBody::Status(self.status().into())),
                     SpaceReclaimOutcome::NoSpace => Err(Refusal::NoSpace),
-                    _ => Err(Refusal::Busy),
+                    _ => Err(unless_descriptors_lack(Refusal::Busy, effects)),
                 };
                 self.compaction.finish(&response, effects);
             }
@@ -276,7 +287,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         if self.compaction.awaited_snapshot_index().is_some() {
-            self.compaction.finish(&Err(refusal), effects);
+            self.compaction.finish(&Err(unless_descriptors_lack(refusal, effects)), effects);
         }
     }
 
