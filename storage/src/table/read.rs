@@ -389,6 +389,11 @@ impl Table {
         self.0.hints.add((self.name(), space), range);
     }
 
+    /// Forgets the hints of all tables in the directory that depend on an entry after the log index `index`.
+    pub fn forget_scan_skip_hints_after(&self, index: u64) {
+        self.0.hints.forget_after(index);
+    }
+
     /// Returns a range of removed records that contains `key`, if one is known whose removals all happened before log
     /// index `index`.
     pub fn scan_skip_hint_containing(&self, space: KeySpace, key: &[u8], index: u64) -> Option<ScanSkipHint> {

@@ -164,6 +164,17 @@ impl ScanSkipHints {
         }
     }
 
+    /// Forgets the ranges that an entry after the log index `index` has extended.
+    pub(super) fn forget_after(&self, index: u64) {
+        let mut map = self.lock();
+        let is_later = |(subject, first): &&(HintSubject, Bytes)| {
+            map.range_at_or_before(*subject, first).is_some_and(|range| range.whole.index > index)
+        };
+        for (subject, first) in map.by_age.values().filter(is_later).cloned().collect::<Vec<_>>() {
+            map.remove(subject, &first);
+        }
+    }
+
     /// Selects the hints for the footer of the new table `name`: the most recently changed hints that it may store, up
     /// to a total size of `bytes`. Returns them oldest first, so that loading them restores their order of age.
     pub(super) fn to_store_in(&self, name: TableName, mut bytes: usize) -> Vec<StoredHint> {
