@@ -547,6 +547,15 @@ impl StateMachine {
         SnapshotImage::new(self.clone().without_resident_copy())
     }
 
+    /// Returns an image for a backup. It reads the resident copy if there is one, and so does not depend on the tables.
+    pub(crate) fn backup_image(&self) -> SnapshotImage {
+        SnapshotImage::new(if self.has_resident_copy() {
+            self.clone()
+        } else {
+            self.clone().without_resident_copy()
+        })
+    }
+
     /// Returns the BLAKE3 hash of the whole state, which is equal on all members that have applied the same entries.
     /// This reads every pair, so a large map is better hashed through a [`SnapshotImage`] on another thread.
     ///

@@ -79,7 +79,7 @@ pub(super) struct RaftCore {
     pub(super) log: RaftLog,
     /// Tracks which changes have been submitted to the disk, and which are durable.
     pub(super) disk: DurabilityTracker,
-    /// The highest index known to be durable on a quorum. It never decreases, and
+    /// The highest index known to be durable on a quorum. Only a [retraction](super::Raft::retract_unapplied) lowers it, and
     /// `applied <= delivered <= committed <= last`.
     pub(super) committed: Index,
     /// The highest index that has been delivered to the driver to be applied.

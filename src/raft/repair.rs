@@ -103,6 +103,31 @@ impl Raft {
         }
     }
 
+    /// Replaces the unapplied entries by one no-op, because the driver cannot apply them, and returns the no-op's index.
+    /// The driver must drop the entries that it holds. No [`Ready`](super::Ready) reports the truncation.
+    ///
+    /// Only the leader of a cluster without other members may take back committed entries, and only its own commands.
+    /// Otherwise another member or an earlier run may have applied them, so this returns `None`, and changes nothing.
+    pub fn retract_unapplied(&mut self) -> Option<Index> {
+        let RaftRole::Leader(leader) = &mut self.role else { return None };
+        let core = &mut self.core;
+        let applied = core.log.position_at(core.applied)?;
+        let is_alone = core.other_members().is_empty() && core.configurations.newest().0 <= applied.index;
+        if !is_alone || applied.term != core.term() {
+            return None;
+        }
+
+        core.committed = applied.index;
+        core.delivered = applied.index;
+        core.awaits_evicted = None;
+        core.truncate(applied);
+        core.ready.truncated_from = None;
+
+        leader.on_retracted(core);
+        leader.append(core, entry::no_op_payload());
+        Some(core.log.last().index)
+    }
+
     /// Reports that the driver is sending a follower the snapshot at `index`, although no [`Ready`](super::Ready) has
     /// asked for it. The leader then accepts the follower's acknowledgement of that snapshot.
     pub fn on_unrequested_snapshot_sent(&mut self, to: NodeId, index: Index) {

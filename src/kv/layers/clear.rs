@@ -34,8 +34,8 @@ impl PairStore {
     /// Returns `None`, and changes nothing, if the map has no tables or the range spans internal keys or has more than
     /// `PAIRS_COUNTED_OR_CLEARED_MAX` pairs. The caller then removes the keys one by one, or aborts the transaction.
     ///
-    /// Call this only for a committed entry, never for a trial run on a clone: all clones of the map share the tables,
-    /// and so see the hints.
+    /// All clones of the map share the tables, and so see the hints. After a trial run on a clone, the caller must call
+    /// `StateMachine::forget_later_scan_hints`.
     pub(in crate::kv) fn clear_through_layers(
         &mut self,
         keys: &Keys,

@@ -3,7 +3,9 @@
 //! An ordinary flush writes the frozen tree as one more table. A *merging flush* writes the live records of that tree
 //! and of all tables, and so needs only as much space as the map has left.
 
-use raftmap_storage::table::{KeySpace, MergedTableView, Table, TableRecord, TombstonePolicy};
+use raftmap_storage::table::{
+    KeySpace, MergedTableView, Table, TableName, TablePart, TableRecord, TombstonePolicy,
+};
 
 use super::{FrozenTree, ImmutableLayers, ReadResult};
 use crate::kv::machine::StateMachine;
@@ -44,6 +46,19 @@ impl StateMachine {
             frozen.absorb(&earlier);
             self.set_frozen(Some(frozen));
         }
+    }
+
+    /// Lets the merging flush of the tree that was just frozen write the resident copy, and so read no table. Does nothing
+    /// if the map has no such copy.
+    pub fn freeze_resident_copy(&mut self) {
+        let Some((resident, frozen)) = self.pairs.resident().zip(self.frozen()) else { return };
+
+        let trees = TablePart::ALL.map(|part| {
+            if part.is_tombstones() { PairTree::default() } else { resident.tree(part.space()).clone() }
+        });
+        let name = TableName { after: 0, ..frozen.name };
+        let whole = FrozenTree { name, trees, bytes: 0, ttls: frozen.ttls.clone(), whole: None };
+        self.set_frozen(Some(FrozenTree { whole: Some(whole.into()), ..frozen.clone() }));
     }
 
     fn set_frozen(&mut self, frozen: Option<FrozenTree>) {
@@ -88,6 +103,10 @@ impl FrozenTree {
         tables: &[Table],
         mut take: impl FnMut(TableRecord<'_>) -> ReadResult<()>,
     ) -> ReadResult<()> {
+        if let Some(whole) = &self.whole {
+            return whole.records().try_for_each(take);
+        }
+
         let mut newer =
             self.records().filter(|record| record.part == record.part.space().records()).peekable();
 

@@ -73,11 +73,12 @@ pub use self::resident::ResidentCopy;
 use self::resident::ResidentTrees;
 pub(super) use self::scan::{LayeredSpace, MergedScan};
 use self::searches::TableSearches;
+use super::command::LogTime;
 use super::machine::StateMachine;
 use super::read_ahead::KeyLookup;
 use super::store::pairs::PairStore;
 use super::store::tree::PairTree;
-use super::store::ttl::{FLOOR_OF_EMPTY_QUEUE, TtlLayer};
+use super::store::ttl::{FLOOR_OF_EMPTY_QUEUE, KEYS_EXPIRED_PER_TICK_MAX, TtlLayer};
 
 /// The result of anything that may read a table.
 pub type ReadResult<T> = Result<T, TableError>;
@@ -98,6 +99,8 @@ pub(super) struct StorageLayers {
     older: Arc<ImmutableLayers>,
     /// What a read does if it needs a block that is not in the cache.
     access: DiskWaitPolicy,
+    /// Whether an expired key whose pair is in a damaged block gets a new TTL, instead of failing the entry.
+    pub(super) postpones_unreadable: bool,
     /// The index of the entry that is being applied, or was applied last.
     pub(super) index: u64,
     /// The live records of all layers, if they are kept in memory too.
@@ -131,6 +134,8 @@ pub struct FrozenTree {
     bytes: u64,
     /// The state of the TTLs, or `None` if they stay in memory and are not part of this tree.
     ttls: Option<FrozenTtls>,
+    /// All live records of the map at the freeze, if a merging flush is to take them from memory.
+    whole: Option<Arc<FrozenTree>>,
 }
 
 /// What a frozen tree that holds TTLs must know to write them to a table.
@@ -172,6 +177,7 @@ impl StorageLayers {
             replay_cost: 0,
             older,
             access: DiskWaitPolicy::Cached,
+            postpones_unreadable: false,
             index,
             resident: None,
             allowance: ReadAllowance::default(),
@@ -356,6 +362,27 @@ impl StateMachine {
         }
     }
 
+    /// Lets entries postpone the removal of an expired key whose pair is in a damaged block. Reads of that key fail
+    /// anyway. This makes the map differ from an intact one, so only a node without other members may call it.
+    pub(crate) fn postpone_unreadable_expiries(&mut self) {
+        if let Some(layers) = &mut self.pairs.layers {
+            layers.postpones_unreadable = true;
+        }
+    }
+
+    /// Forgets the hints that entries have left in the tables while they were applied to a clone of this map. Call this if
+    /// those entries may never be applied to this map.
+    pub(crate) fn forget_later_scan_hints(&self) {
+        if let Some(table) = self.tables().first() {
+            table.forget_scan_skip_hints_after(self.applied.index.0);
+        }
+    }
+
+    /// Checks that the keys which an entry with the log time `at` would remove as expired can be listed.
+    pub(crate) fn check_expiry_queue(&self, at: LogTime) -> ReadResult<()> {
+        self.pairs.expired_keys(at, KEYS_EXPIRED_PER_TICK_MAX).map(drop)
+    }
+
     /// Asks the disk to begin reading the blocks that `lookup` will need, without waiting for them. The map must have
     /// [`DiskWaitPolicy::Announcing`]. Succeeds if all blocks are in the block cache afterwards.
     ///
@@ -416,7 +443,7 @@ impl StateMachine {
         // space, first the records and then the tombstones.
         let trees =
             [pairs, tombstones, expiries.records, expiries.tombstones, queue.records, queue.tombstones];
-        let older = ImmutableLayers::new(Some(FrozenTree { name, trees, bytes, ttls }), tables);
+        let older = ImmutableLayers::new(Some(FrozenTree { name, trees, bytes, ttls, whole: None }), tables);
         self.pairs.layers =
             Some(StorageLayers { resident, allowance, ..StorageLayers::new(older, name.through) });
     }
@@ -509,6 +536,7 @@ impl StateMachine {
         {
             later.older = own.older.clone();
             later.access = own.access;
+            later.postpones_unreadable = own.postpones_unreadable;
         }
         std::mem::replace(self, later)
     }

@@ -260,7 +260,7 @@ impl StateMachine {
         Some(ResidentCopy { trees, index: self.applied_index().0 })
     }
 
-    /// Returns this map for a reader that holds it for long, such as a backup. The result reads the layers, because
+    /// Returns this map for a reader that holds it for long, such as a snapshot. The result reads the layers, because
     /// each write would otherwise have to copy a page of the resident copy. Its reads spend no allowance.
     #[must_use]
     pub fn without_resident_copy(mut self) -> Self {

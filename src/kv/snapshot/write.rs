@@ -7,7 +7,7 @@
 //! The pairs come from one of three places:
 //!
 //! - A map in memory stores them in *pages*, the leaves of its B+tree. These already have the snapshot's format, so
-//!   they are simply copied.
+//!   they are simply copied. So are those of a resident copy, for a backup.
 //! - A larger map keeps them in LSM tables, which are scanned. That reads the disk, and is done for backups, digests
 //!   and transfers to other members.
 //! - A map with tables that only compacts its log leaves the pairs out, because they are already on disk.
@@ -138,8 +138,15 @@ impl SnapshotImage {
 
     /// Returns the same content as [`chunks`](Self::chunks), and releases each page once it is read. The map then need
     /// not copy that page for a later write.
-    pub fn into_chunks(self) -> SnapshotChunks {
+    pub fn into_chunks(mut self) -> SnapshotChunks {
         let start = self.encoded_head();
+
+        // The pages of a resident copy are taken out of the image, so that the reader of the TTLs does not hold them.
+        if self.machine.has_resident_copy() {
+            let pages = std::mem::take(self.machine.pairs.first_tree_mut()).into_pages();
+            let ttls = Some(self.ttl_reader());
+            return SnapshotChunks { pages, ttls, ..SnapshotChunks::new(start, self.machine) };
+        }
 
         // A map with tables is scanned. For a map in memory, `SnapshotChunks::new` takes the pages instead.
         let scan = if self.has_tables() {
@@ -235,7 +242,7 @@ pub struct SnapshotChunks {
     /// The bytes with which the next chunk begins: the version and the head at first, and later the completed part of a
     /// chunk that has failed.
     start: Vec<u8>,
-    /// The pages of a map in memory that have not been begun. Empty for a map with tables.
+    /// The pages of a map in memory that or of a resident copy that have not been begun.
     pages: IntoPages,
     /// The page that is being copied.
     page: LeafPage,

@@ -115,6 +115,13 @@ impl Leader {
         leader
     }
 
+    /// Forgets the entries that a [retraction](crate::raft::Raft::retract_unapplied) has removed.
+    pub(in crate::raft) fn on_retracted(&mut self, core: &RaftCore) {
+        self.uncommitted_bytes = 0;
+        self.commit_at_last_tick = self.commit_at_last_tick.min(core.committed);
+        self.commit_at_quorum_check = self.commit_at_quorum_check.min(core.committed);
+    }
+
     /// Advances the leader's timers by one tick, and returns whether the node stays leader or steps down.
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         // A leader whose disk hangs cannot count its own replica, or cannot apply entries.
