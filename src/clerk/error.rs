@@ -293,7 +293,7 @@ pub enum Error {
     /// variant arises only when `?` converts that type.
     #[error(transparent)]
     Other(Box<dyn std::error::Error + Send + Sync>),
-    /// The in-process node has stopped by itself, for example after damage or a failed sync. Do what the message says.
+    /// The in-process node has stopped by itself, for example after a failed sync. Do what the message says.
     /// [`Node::stop_reason`](crate::Node::stop_reason) returns the same reason as a value.
     #[error("the map has stopped: {why}")]
     #[non_exhaustive]
@@ -326,6 +326,14 @@ pub enum Error {
     #[non_exhaustive]
     HistoryLost {
         /// The evidence, and the remedy.
+        why: String,
+    },
+    /// The call needs a damaged block of a map that has no other member to repair it. The call had no effect, and calls
+    /// that need other blocks still work. Do what the message says.
+    #[error("the map is damaged: {why}")]
+    #[non_exhaustive]
+    Damaged {
+        /// The file, and the remedy.
         why: String,
     },
 }
@@ -433,6 +441,7 @@ impl Error {
             | Self::Unfinished(_)
             | Self::Other(_)
             | Self::NodeFailed { .. }
+            | Self::Damaged { .. }
             | Self::OtherMap
             | Self::HistoryLost { .. }
             | Self::ClusterChanged => false,
@@ -537,6 +546,10 @@ fn limit_from_message(text: &str) -> Option<Limit> {
 
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
+        if let Some(why) = refusal.damage() {
+            return Self::Damaged { why: why.into() };
+        }
+
         match refusal {
             Refusal::NotLeader { .. } | Refusal::Leaderless { .. } | Refusal::Lost => Self::NoLeader,
             Refusal::NotServing { why, .. } => Self::NotReady { why },

@@ -22,10 +22,11 @@ use raftmap_storage::types::Index;
 use tokio::task::coop::consume_budget;
 
 use super::connection::shelf::Loan;
-use super::error::Result;
+use super::error::{Error, Result};
 use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
 use crate::kv::{
-    KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSelection, Scan, StateMachine, Versioned,
+    ConditionalSelect, KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSelection, Scan,
+    SelectTarget, StateMachine, Versioned,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -201,16 +202,27 @@ impl Clerk {
     /// As [`get`](Self::get).
     pub async fn read_index(&self) -> Result<u64> {
         // `Len` is a cheap query that names no key. Only the index in its response matters.
-        match self.ask_server(Query::Len, Reads::Newest).await? {
-            ResponseBody::Len { index, .. } => Ok(index.0),
-            other => Err(unexpected_response(&other)),
-        }
+        self.index_of(self.ask_server(Query::Len, Reads::Newest).await).await
     }
 
     /// Returns the log index of a state that is as fresh as `reads` requires.
     pub(super) async fn applied_index_for_consistency(&self, reads: Reads) -> Result<u64> {
-        match self.run_query(Query::Len, reads).await? {
-            ResponseBody::Len { index, .. } => Ok(index.0),
+        self.index_of(self.run_query(Query::Len, reads).await).await
+    }
+
+    /// Returns the log index in the response to a `Len`. A map that is too damaged to count its keys is asked again, by a
+    /// read of no keys.
+    async fn index_of(&self, response: Result<ResponseBody>) -> Result<u64> {
+        let response = match response {
+            Err(Error::Damaged { .. }) => {
+                let nothing =
+                    ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Keys(Vec::new()) };
+                self.ask_server(Query::Select(nothing.into()), Reads::Newest).await?
+            }
+            response => response?,
+        };
+        match response {
+            ResponseBody::Len { index, .. } | ResponseBody::Selected { index, .. } => Ok(index.0),
             other => Err(unexpected_response(&other)),
         }
     }

@@ -30,6 +30,7 @@
 
 mod apply;
 mod cluster_time;
+mod damage;
 pub(crate) mod descriptors;
 mod disks;
 mod earlier_runs;
@@ -104,6 +105,7 @@ use crate::replica::membership::Membership;
 use crate::replica::stop::StopReason;
 pub use crate::replica::tables::apply::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use crate::replica::tables::sizes::TableSizeLimits;
+use crate::replica::tables::trial::Trials;
 use crate::replica::tables::{Tables, TablesConfig};
 use crate::replica::transfers::Transfers;
 pub use crate::replica::wall_clock::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
@@ -160,6 +162,8 @@ pub struct Replica {
     backlog: ApplyBacklog,
     /// Decides on flushes, merges and repairs, for a map that is larger than memory.
     tables: Tables,
+    /// Keeps the entries that need a damaged block out of the log.
+    trials: Trials,
     /// Tracks the snapshots that are being sent to other members.
     transfers: Transfers,
     /// The reads that background jobs serve from the disk.
@@ -302,6 +306,7 @@ impl Replica {
             raft,
             backlog: ApplyBacklog::default(),
             tables: Tables::new(tables, &map),
+            trials: Trials::default(),
             transfers: Transfers::default(),
             cold_reads: ColdReads::default(),
             map,

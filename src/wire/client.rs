@@ -626,6 +626,23 @@ pub enum Refusal {
     },
 }
 
+impl Refusal {
+    /// How the text of a refusal for damage begins.
+    const DAMAGE_PREFIX: &str = "the map is damaged: ";
+
+    /// Returns the refusal of a request that needs a damaged table. It is a [`BadRequest`](Self::BadRequest), which
+    /// clients of every release take as final.
+    pub(crate) fn for_damage(why: &str) -> Self {
+        Self::BadRequest { what: format!("{}{why}", Self::DAMAGE_PREFIX) }
+    }
+
+    /// Returns the reason, if this is a refusal [for damage](Self::for_damage).
+    pub(crate) fn damage(&self) -> Option<&str> {
+        let Self::BadRequest { what } = self else { return None };
+        what.strip_prefix(Self::DAMAGE_PREFIX)
+    }
+}
+
 /// Converts the outcome of applying a log entry into the response for the client.
 pub fn response_for_outcome(outcome: ApplyOutcome) -> Result<ResponseBody, Refusal> {
     match outcome {

@@ -120,3 +120,31 @@ fn a_single_server_that_keeps_its_whole_log_stays_within_its_memory() {
     let quota = alone.call(&["quota", "--json"]).expect_code(0).json();
     assert!(quota["set_by"].as_str().unwrap().contains("memory"), "{quota}");
 }
+
+#[test]
+fn commands_name_the_damaged_table_of_a_private_map_and_serve_its_other_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().join("map");
+    let map = Map::open_with(&dir, OpenOptions::new().memory(2 << 20)).unwrap();
+    map.load((0..500_u32).map(|number| (format!("{number:03}"), support::noise(number, 1_500)))).unwrap();
+    map.compact().unwrap();
+    map.close().unwrap();
+    let table = files_with_prefix(&dir, "table-").into_iter().min().unwrap();
+    let mut bytes = fs::read(&table).unwrap();
+    bytes[100] ^= 1;
+    fs::write(&table, bytes).unwrap();
+
+    let run = |args: &str| {
+        CommandOutput::run(raftmap_command(&args.split(' ').collect::<Vec<_>>()).arg("--dir").arg(&dir))
+    };
+    let names_remedy = |text: &str| {
+        text.contains(table.file_name().unwrap().to_str().unwrap()) && text.contains("raftmap restore --from")
+    };
+    for command in ["get 000", "put 000 new"] {
+        let ended = run(command).expect_code(4);
+        assert!(names_remedy(&ended.stderr) && !ended.stderr.contains("timeout"), "{ended:?}");
+    }
+    run("put 199 new").expect_code(0);
+    let ended = run("status").expect_code(0);
+    assert!(names_remedy(&String::from_utf8_lossy(&ended.stdout)), "{ended:?}");
+}

@@ -83,7 +83,7 @@ fn a_restored_map_keeps_its_state_files_when_they_are_deleted_under_it() {
 }
 
 #[test]
-fn every_call_names_the_damage_that_has_stopped_the_map() {
+fn every_call_that_needs_a_damaged_block_names_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let map = open_with_tables(dir.path());
     map.compact().unwrap();
@@ -94,14 +94,20 @@ fn every_call_names_the_damage_that_has_stopped_the_map() {
     let name = table.file_name().unwrap().to_str().unwrap();
 
     let map = open(dir.path());
-    let first = (0..PAIRS).find_map(|number| map.get(key(number)).err()).unwrap();
-    let later =
-        [map.put("a", "b").map(drop), map.len().map(drop), map.compact().map(drop)].map(Result::unwrap_err);
-    for error in later.into_iter().chain([first]) {
-        assert!(matches!(&error, Error::NodeFailed { why, .. } if why.contains(name)), "{error:?}");
+    let (bad, first) = (0..PAIRS).find_map(|number| Some((number, map.get(key(number)).err()?))).unwrap();
+    let backup = tempfile::tempdir().unwrap();
+    let later = [
+        map.append(key(bad), "more").map(drop),
+        map.range(Keys::all()).try_for_each(|pair| pair.map(drop)),
+        map.compact().map(drop),
+    ];
+    for error in later.map(Result::unwrap_err).into_iter().chain([first]) {
+        assert!(matches!(&error, Error::Damaged { why, .. } if why.contains(name)), "{error:?}");
         assert!(!error.is_retryable() && !error.is_in_doubt());
     }
-    let _failed = map.close();
+    let refused = format!("{:?}", map.backup(backup.path().join("backup")).unwrap_err());
+    assert!(refused.contains(name) && refused.contains("raftmap::restore"), "{refused}");
+    map.close().unwrap();
 
     let refused = restore::look(&[dir.path().into()]).unwrap_err().to_string();
     assert!(refused.contains(name) && refused.contains("look_past_damage"), "{refused}");

@@ -43,6 +43,7 @@ mod read_only;
 mod read_snapshots;
 mod reads;
 mod restored_leases;
+mod rot;
 mod runs;
 mod shared_guests;
 mod shared_maps;

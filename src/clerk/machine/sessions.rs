@@ -79,6 +79,7 @@ impl ClientMachine {
             }
             // The client has the certificate of a removed member.
             Err(refusal @ Refusal::NotAllowed) => self.fail_blocked_writes(&refusal),
+            Err(refusal) if refusal.damage().is_some() => self.fail_blocked_writes(&refusal),
             // Retry at the leader, or at the next server.
             Err(refusal) => {
                 let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);

@@ -17,7 +17,10 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
          rebuilt from them; for a private map or without a quorum, see raftmap restore --help",
     ),
     ("give the map a third of it with `Clerk::set_quota`", "give its size as --disk-quota"),
-    ("with `restore::look_past_damage`", "with raftmap export --skip-damaged"),
+    (
+        "with `raftmap::restore` or the command `restore`, from that directory and any backup",
+        "with raftmap restore --from DIR [--from BACKUP] --dir NEW --accept-lost-writes",
+    ),
     ("`NodeConfig::peers`", "--peers"),
     ("address with `NodeOptions::advertise`", "address with --advertise HOST:PORT"),
     ("`NodeOptions::advertise`", "--advertise"),

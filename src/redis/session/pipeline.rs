@@ -189,5 +189,6 @@ fn is_worth_running_one_by_one(error: &Error) -> bool {
             | Error::Unsupported(_)
             | Error::QuotaExceeded { .. }
             | Error::NoSpace
+            | Error::Damaged { .. }
     )
 }

@@ -61,7 +61,7 @@ use crate::replica::tables::apply::{
 };
 use crate::replica::tables::damage::TableDamage;
 use crate::replica::tables::jobs::{TableJob, storage_stop_reason};
-use crate::wire::client::response_for_outcome;
+use crate::wire::client::{Refusal, response_for_outcome};
 
 /// The number of writes after which the collected responses are sent, so that in-process callers can run while further
 /// writes are applied.
@@ -107,6 +107,12 @@ impl ApplyBacklog {
     /// Drops all entries, because a snapshot that covers them has replaced the map.
     pub(super) fn clear(&mut self) {
         self.entries.clear();
+    }
+
+    /// Drops all entries and ends the pause after a failed read, because the entries have been retracted.
+    pub(super) fn abandon(&mut self) {
+        self.entries.clear();
+        self.retry_ticks = 0;
     }
 
     pub(super) fn tick_read_retry_delay(&mut self) {
@@ -239,7 +245,11 @@ impl Replica {
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
             Err(ApplyBatchError::Table(_)) => {
                 sometimes!("a batch of entries was applied by a background job");
-                let map = self.map.clone_allowing_blocking_reads();
+                let mut map = self.map.clone_allowing_blocking_reads();
+                // In a run that knows of no damage, the failure of this batch makes it known.
+                if self.needs_trials() || (!self.has_replayed_log() && self.is_sole_member()) {
+                    map.postpone_unreadable_expiries();
+                }
                 let entries = commands.cloned().collect();
                 let keys_max = self.tables.sizes().batch_keys;
                 let batch = ApplyBatch { map, entries, tree_bytes_max, keys_max };
@@ -272,7 +282,13 @@ impl Replica {
                 self.backlog.retry_ticks = APPLY_READ_RETRY_TICKS;
                 if let Some(damage) = TableDamage::from_read_error(&error) {
                     sometimes!("applying a batch of entries hit a damaged table");
-                    self.on_needed_block_damaged(damage, effects);
+                    if self.on_needed_block_damaged(damage.clone(), effects) {
+                        self.retract_entries(&damage);
+                        // These reads may wait for an index that the log no longer has.
+                        if self.trials.is_retracting() {
+                            self.pending.fail_unapplied_reads(&Refusal::Busy, effects);
+                        }
+                    }
                     return self.check_fault();
                 }
 

@@ -227,7 +227,12 @@ impl Replica {
             && (ages_sessions || self.map.has_leased_keys())
         {
             self.propose_open_span(effects);
-            self.append_proposal(Proposal { at, request: self.map.resume_request() })?;
+            // If their TTLs lie in a damaged block, the leases expire in real time.
+            if let Err(refusal) = self.append_proposal(Proposal { at, request: self.map.resume_request() })
+                && refusal.damage().is_none()
+            {
+                return Err(refusal);
+            }
             sometimes!("an entry postponed leases and sessions over an outage");
         }
 

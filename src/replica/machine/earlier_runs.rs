@@ -59,6 +59,8 @@ pub(super) struct StartupCleanup {
     spares_leases: bool,
     /// Whether the map has already served requests in this run, and is only catching up after a pause.
     is_mid_run: bool,
+    /// Whether a leased key lies in a damaged block. The leased keys that remain are then left to their TTLs.
+    has_met_damage: bool,
 }
 
 impl StartupCleanup {
@@ -169,7 +171,8 @@ impl Replica {
         // A round that finds nothing to remove ends the cleanup.
         let result = self.propose_cleanup_round(now, log_time, cleanup);
         let has_proposed = self.raft.last_index() > last_before;
-        if result.is_ok() && !has_proposed {
+        // So does damage that keeps all entries out of the log. Reads then hide the expired keys.
+        if (result.is_ok() && !has_proposed) || self.trials.expiry_refusal().is_some() {
             self.cleanup = None;
             return true;
         }
@@ -178,7 +181,13 @@ impl Replica {
         // first, in which a snapshot may shorten it.
         let is_stalled = !has_proposed
             && (self.raft.can_hold_more_entries() || now >= began_at + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
-        self.cleanup = Some(StartupCleanup { started_at: Some((began_at, log_time)), is_stalled, ..cleanup });
+        let has_met_damage = self.cleanup.is_some_and(|cleanup| cleanup.has_met_damage);
+        self.cleanup = Some(StartupCleanup {
+            started_at: Some((began_at, log_time)),
+            is_stalled,
+            has_met_damage,
+            ..cleanup
+        });
 
         // A new stall is work too, because the waiting reads can now be answered.
         let has_just_stalled = is_stalled && !cleanup.is_stalled;
@@ -199,7 +208,7 @@ impl Replica {
 
         // Iterate over a clone, because proposing borrows the whole replica.
         let map = self.map.clone();
-        let has_leased_keys = map.leased_keys(LeaseKind::Private).next().is_some();
+        let has_leased_keys = !cleanup.has_met_damage && map.leased_keys(LeaseKind::Private).next().is_some();
         let writes_leased_keys = has_leased_keys && (cleanup.spares_leases || !cleanup.keeps_clients);
 
         // The writes to leased keys need a session, which must fit within the limit on sessions.
@@ -249,7 +258,12 @@ impl Replica {
             } else {
                 Request::Write { owner, write: Write { id, command: Command::Delete { key } } }
             };
-            self.propose_cleanup_entry(at, request)?;
+            match self.propose_cleanup_entry(at, request) {
+                Err(refusal) if refusal.damage().is_some() => {
+                    self.cleanup = Some(StartupCleanup { has_met_damage: true, ..cleanup });
+                }
+                result => _ = result?,
+            }
         }
 
         self.propose_cleanup_entry(at, Request::Close { owner, session })?;

@@ -219,6 +219,12 @@ impl PendingRequests {
         self.refuse_writes(lost, &Refusal::Lost, effects);
     }
 
+    /// Tells all writes to try again, because their entries have been [retracted](crate::replica::tables::trial).
+    pub fn refuse_retracted_writes(&mut self, effects: &mut impl ReplicaEnvironment) {
+        let retracted = std::mem::take(&mut self.writes);
+        self.refuse_writes(retracted, &Refusal::Busy, effects);
+    }
+
     /// Refuses the writes up to index `through` as lost. A snapshot has replaced their entries, so their outcome is
     /// unknown.
     pub fn fail_writes_through(&mut self, through: Index, effects: &mut impl ReplicaEnvironment) {

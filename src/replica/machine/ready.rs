@@ -162,13 +162,14 @@ impl Replica {
 
         // In this order: entries can be applied; a compaction can leave its merging stage; reads can be answered; a
         // watch has changes to report; a compaction's snapshot can be recorded in the log; a new leader can ask for
-        // the time.
+        // the time; damage has led to a no-op.
         self.raft.has_entries_to_apply()
             || self.has_merged_for_compaction()
             || (has_reads && !self.holds_back_reads())
             || self.watches.has_woken()
             || self.is_compaction_snapshot_unrecorded()
             || self.may_ask_for_time()
+            || (self.tables.damage().is_some() && self.is_sole_member() && self.raft.has_ready())
     }
 
     /// Carries out one `Ready`, in an order that safety depends on:

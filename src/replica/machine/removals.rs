@@ -171,6 +171,9 @@ impl Replica {
         if !self.is_leader() || self.tables.awaits_repair() || self.raft.is_disk_full() {
             return false;
         }
+        if self.trials.expiry_refusal().is_some() {
+            return false;
+        }
         let is_log_stuck = self.snapshot.lacked_space() && !self.raft.can_hold_more_entries();
         !is_log_stuck && self.change_outlook() != ChangeOutlook::Refused
     }

@@ -236,7 +236,8 @@ impl Replica {
         let own = if self.is_leader() { None } else { self.read_own_time(effects) };
         let present = own.unwrap_or(self.log_time_for_ttls());
 
-        let (image, mut configuration) = self.image_with_configuration();
+        let (_, mut configuration) = self.image_with_configuration();
+        let image = self.map.backup_image();
         if self.map.keys_with_ttl_count() > 0
             && let Some(wall_ms) = effects.wall_clock_ms()
         {

@@ -267,6 +267,7 @@ impl Replica {
             // A file system without a limit reports `u64::MAX`, which is left out.
             .chain(disk.free_bytes().filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)))
             .chain(tables.counters())
+            .chain(self.tables.damaged_table_gauges(&self.map))
             .chain(self.stall_gauges())
             .chain(self.write_latencies.stage_counters());
         let mut metrics: Metrics = own.chain(self.disk.counters.named()).chain(effects.counters()).collect();

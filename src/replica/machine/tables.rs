@@ -6,7 +6,8 @@
 //! it a [`ReplicaView`] to decide by, starts the jobs that it returns, and passes their results back.
 //!
 //! It also acts on damage. A member with a damaged table *awaits repair*: it redirects its clients and applies nothing
-//! until a leader has sent it a new map. A node that cannot be repaired stops once it needs the lost bytes.
+//! until a leader has sent it a new map. A node without other members [goes on](super::damage), and any other
+//! node that cannot be repaired stops once it needs the lost bytes.
 //!
 //! `self.map.tables()` is the list of table files that the map reads, while `self.tables` is the `Tables` that manages
 //! them.
@@ -137,6 +138,7 @@ impl Replica {
             return;
         }
         self.update_repair(effects);
+        self.advance_past_damage(effects);
         self.maintain_resident_copy(effects);
 
         // A *late* table came with a leader's snapshot that was never installed. Say that it covers the indexes 1 to
@@ -331,16 +333,22 @@ impl Replica {
         }
     }
 
-    /// Handles damage in a block that some work needed. Stops the node unless a repair can replace the block.
+    /// Handles damage in a block that some work needed. Stops a node that has other members, unless a repair can replace
+    /// the block. Returns whether the damage is a sole member's, and its table is still part of the map.
     pub(super) fn on_needed_block_damaged(
         &mut self,
         damage: TableDamage,
         effects: &mut impl ReplicaEnvironment,
-    ) {
+    ) -> bool {
         let is_in_map = self.record_damage(damage, effects);
+        if self.is_sole_member() {
+            return is_in_map;
+        }
+
         if is_in_map && !self.tables.awaits_repair() {
             self.fault = self.tables.damage_message(self.view()).map(StopReason::Storage);
         }
+        false
     }
 
     /// Records damage to a table, and begins a repair if possible. Returns whether the table is still part of the map.

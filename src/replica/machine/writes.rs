@@ -188,8 +188,9 @@ impl Replica {
             && !self.apply_awaits_retry()
     }
 
-    /// Checks that descriptors, disk space and the limit on pending writes allow one more write.
+    /// Checks that the tables, descriptors, disk space and the limit on pending writes allow one more write.
     fn check_resources_for_write(&self) -> Result<(), Refusal> {
+        self.check_damage_allows_writes()?;
         if self.descriptors.has_timed_out() {
             return Err(Refusal::NoDescriptors);
         }
@@ -369,8 +370,14 @@ impl Replica {
         }
     }
 
-    /// Proposes an encoded entry to the Raft core, and turns a failure into the refusal for a client.
+    /// Appends an encoded entry, unless it needs a [damaged](super::damage) block.
+    #[inline]
     pub(super) fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {
+        if self.needs_trials() { self.append_after_trial(payload) } else { self.propose_payload(payload) }
+    }
+
+    /// Proposes an encoded entry to the Raft core, and turns a failure into the refusal for a client.
+    pub(super) fn propose_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {
         self.raft.propose(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::LogFull { .. } if self.snapshot.lacked_space() => {

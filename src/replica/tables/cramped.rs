@@ -96,14 +96,19 @@ impl Tables {
 
     /// Returns whether the next snapshot should be a merging flush, and can begin now.
     pub fn is_merging_flush_due(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        if !map.has_tables() || self.is_disk_ample(map) {
+        // A merging flush also repairs a map that has a resident copy, because it then reads no table.
+        let repairs = view.is_sole_member && self.may_rewrite_from_copy(map);
+        if !repairs && (!map.has_tables() || self.is_disk_ample(map) || self.unmergeable_count(map, view) > 0)
+        {
             return false;
         }
         let has_changes =
             map.tables().last().is_none_or(|newest| newest.name().through < map.applied_index().0);
         let is_busy =
             self.frees_space_soon() || self.sweeps.has_unlisted_tables() || view.is_writing_snapshot;
-        if !has_changes || is_busy || !self.may_merge() {
+        // A repair need not wait for the pause after the merge that has found the damage.
+        let is_allowed = self.may_merge() || (repairs && !self.merges.keep_failing());
+        if !has_changes || is_busy || !is_allowed {
             return false;
         }
 
@@ -111,6 +116,10 @@ impl Tables {
         let output = merged_bytes(map);
         if output + self.snapshot_file_bytes(map) > budget.free() {
             return false;
+        }
+
+        if repairs {
+            return true;
         }
 
         // A flush has not fitted, and the whole map is smaller.
@@ -140,6 +149,9 @@ impl Tables {
     pub fn begin_merging_flush(&mut self, map: &mut StateMachine) {
         sometimes!("a flush merged all tables");
         map.freeze_all();
+        if self.is_damaged() {
+            map.freeze_resident_copy();
+        }
         self.merges.on_merging_flush_begun(merged_bytes(map));
     }
 

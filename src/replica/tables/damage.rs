@@ -8,6 +8,12 @@
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{TableError, TableName};
 
+use crate::wire::client::Refusal;
+
+/// What to do about a damaged table that no other member can replace.
+const SALVAGE_ADVICE: &str = "keep the directory; once the map is closed, save its intact pairs \
+    with `raftmap::restore` or the command `restore`, from that directory and any backup";
+
 /// A position in a table's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableFileOffset {
@@ -81,6 +87,21 @@ impl TableDamage {
             TableError::File(error) => Self::from_error(error),
             TableError::NotCached | TableError::Announced => None,
         }
+    }
+
+    /// Describes the damage and its `effect`, for a map that no other member can repair.
+    pub fn with_salvage_advice(&self, effect: &str) -> String {
+        format!("{}; {effect}; {SALVAGE_ADVICE}", self.description)
+    }
+
+    /// Returns a refusal with that description.
+    pub fn refusal(&self, effect: &str) -> Refusal {
+        Refusal::for_damage(&self.with_salvage_advice(effect))
+    }
+
+    /// Returns the refusal for a call that needs the damaged block.
+    pub fn refusal_of_call(&self) -> Refusal {
+        self.refusal("this call needs that block, and other keys still work")
     }
 
     /// Returns whether the damage affects the table called `name`.

@@ -11,6 +11,8 @@
 //! Only tables up to the *recorded* snapshot, from which a restart would begin, are merged. A second merge may run
 //! beside a long merge, on newer tables. If merges still fall behind, flushes wait for them, which slows the writers.
 //!
+//! A node without other members leaves a damaged table and the older tables as they are, and merges only the newer ones.
+//!
 //! # Terms
 //!
 //! - *Live* records are those that are still part of the map.
@@ -114,6 +116,11 @@ impl Merges {
         self.failures.is_pausing()
     }
 
+    /// Returns whether merges have failed twice in a row.
+    pub(super) fn keep_failing(&self) -> bool {
+        self.failures.has_retried()
+    }
+
     pub(super) fn is_running(&self) -> bool {
         !self.running.is_empty()
     }
@@ -175,7 +182,8 @@ impl Tables {
         let sizes = self.sizes();
         let slack_bytes =
             if sizes.quick_open.is_some() { PRIVATE_BLOAT_SLACK_BYTES } else { sizes.slack_bytes };
-        unpacked_bytes(map.tables()) > BLOATED_TABLES_TO_MAP_RATIO * map_bytes + slack_bytes
+        let is_mergeable = self.damage().is_none_or(|damage| damage.is_missing);
+        is_mergeable && unpacked_bytes(map.tables()) > BLOATED_TABLES_TO_MAP_RATIO * map_bytes + slack_bytes
     }
 
     /// Requests a merge of all tables, once a snapshot at `index` is recorded. Does nothing for a map in memory.
@@ -216,7 +224,9 @@ impl Tables {
         // `settled` assumes that no merge is running and that all replaced tables are closed. But replaced tables that
         // a reader has held for seconds (*pinned* tables) may stay open, so their space remains taken.
         let replaced = if self.sweeps.is_pinned() { budget.replaced } else { 0 };
-        DiskBudget { replaced, ..budget.settled() }.plan_full_merge(self.contents(map), urgency, view)
+        let merge =
+            DiskBudget { replaced, ..budget.settled() }.plan_full_merge(self.contents(map), urgency, view);
+        FullMerge { is_due: merge.is_due && self.unmergeable_count(map, view) == 0, ..merge }
     }
 
     /// Returns the bytes of records that a full merge would drop if the disk were low on space. Returns 0 if that merge
@@ -289,7 +299,13 @@ impl Tables {
             && self.merges.running.iter().any(|merge| self.run.has_inherited(merge.name.through))
     }
 
-    /// Returns whether a merge may begin. None does in a read-only map, in a damaged map, or in a private map that has
+    /// Returns whether so many tables lie below a damaged one that the newer tables have no place to be merged in.
+    pub fn is_crowded_by_damage(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        let unmergeable = self.unmergeable_count(map, view);
+        unmergeable > 0 && unmergeable + 1 >= TABLES_WITHOUT_MERGE_RATIO * self.sizes().tables_max
+    }
+
+    /// Returns whether a merge may begin. None does in a read-only map, in one that awaits repair, or in a private map that has
     /// not been written to since it was opened.
     pub(super) fn may_merge(&self) -> bool {
         let is_paused = self.merges.has_retry_pending() || self.merges.merging_flush_bytes.is_some();
@@ -356,10 +372,10 @@ impl Tables {
                 return Vec::from_iter(self.begin_full_merge(map, view, full));
             }
 
-            // Step 2. A requested merge counts as failed only if it was due, and so did not fit.
+            // Step 2. A requested merge counts as failed only if it was due and did not fit, or if a table is damaged.
             if urgency == Urgency::Requested {
                 self.merges.full_merge_through = None;
-                self.merges.full_merge_failed = full.is_due;
+                self.merges.full_merge_failed = full.is_due || self.unmergeable_count(map, view) > 0;
             }
         }
 
@@ -380,7 +396,7 @@ impl Tables {
     /// another program has freed disk space, or that a member has caught up, so the node has to poll.
     fn schedule_next_plan(&mut self, map: &StateMachine, view: ReplicaView, full: FullMerge) {
         let needs_merge = full.is_due || self.recorded_tables(map).len() >= self.sizes().tables_max;
-        if needs_merge && !self.merges.is_running() {
+        if needs_merge && !self.merges.is_running() && self.unmergeable_count(map, view) == 0 {
             // The disk may have space again later.
             sometimes!("a merge found no room on the disk");
             self.sweeps.schedule();
@@ -423,11 +439,11 @@ impl Tables {
 
     /// Returns the inputs of the next merge by size, or `None` if no tier is both due and fits on the disk.
     fn next_tier<'a>(&self, map: &'a StateMachine, view: ReplicaView) -> Option<&'a [Table]> {
-        // A tier begins after the inputs of the running merges.
+        // A tier begins after the inputs of the running merges, and after a damaged table.
         let tables = self.recorded_tables(map);
         let busy_through = self.merges.running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
         let first_idle = tables.partition_point(|table| table.name().through <= busy_through);
-        let idle = &tables[first_idle..];
+        let idle = tables.get(first_idle.max(self.unmergeable_count(map, view))..)?;
 
         // The output must fit on the disk, and a second merge must be short.
         let bound = if self.merges.is_running() { SECOND_CONCURRENT_MERGE_BYTES_MAX } else { u64::MAX };

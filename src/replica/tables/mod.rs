@@ -50,7 +50,7 @@
 //! | `status`  | what operators and other members are told                        |
 //!
 //! [`jobs`], [`reads`] and `apply` have the work that waits for the disk, and [`damage`] describes the damage that this
-//! work may find.
+//! work may find. [`trial`] keeps the writes that need a damaged block out of the log.
 
 pub(super) mod apply;
 pub mod budget;
@@ -74,6 +74,7 @@ mod sweeps;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tiers;
+pub mod trial;
 
 use std::time::Duration;
 

@@ -16,12 +16,14 @@
 //! time to time (a *recheck*), and the damage is cleared if the block is intact. A block that then fails again has
 //! *relapsed*.
 //!
-//! A member that is [too full to merge](super::intake) awaits repair in the same way. A node that cannot be repaired,
-//! such as a sole voter, keeps running until it needs the lost bytes, and then stops.
+//! A member that is [too full to merge](super::intake) awaits repair in the same way.
+//!
+//! A node without other members refuses only what needs the lost bytes (`replica/machine/damage.rs`). Any other node that
+//! cannot be repaired keeps running until it needs those bytes, and then stops.
 
 use std::time::Duration;
 
-use raftmap_storage::table::Table;
+use raftmap_storage::table::{Table, TableName};
 
 use super::damage::{TableDamage, TableFileOffset};
 use super::{ReplicaView, Tables, is_in_map};
@@ -46,7 +48,7 @@ pub(super) struct KnownDamage {
 /// The known damage of the map's tables, and the state of its repair.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
-    /// The first damage that was found in a table which the map still has.
+    /// The first damage that was found in a table which the map still has. A sole member keeps that of the newest table.
     damage: Option<KnownDamage>,
     /// Whether the node awaits repair.
     is_awaited: bool,
@@ -133,6 +135,35 @@ impl Tables {
         self.repair.damage.as_ref().is_some_and(|known| !known.is_dropped)
     }
 
+    /// Returns the table of `map` in which this run or an earlier one has found a block that cannot be read.
+    #[inline]
+    pub fn suspect_table(&self, map: &StateMachine) -> Option<TableName> {
+        let name = self.scrub.suspect_block()?.table;
+        let is_only_missing = self.damage().is_some_and(|damage| damage.is_missing);
+        (!is_only_missing && map.tables().iter().any(|table| table.name() == name)).then_some(name)
+    }
+
+    /// Returns how many of the oldest tables a sole member cannot merge, because the last of them is damaged.
+    pub(super) fn unmergeable_count(&self, map: &StateMachine, view: ReplicaView) -> usize {
+        match &self.repair.damage {
+            Some(known) if view.is_sole_member && !known.damage.is_missing => {
+                map.tables().iter().position(|table| table.is(&known.table)).map_or(0, |place| place + 1)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Returns whether a table is damaged, and the map has an intact copy in memory from which a sole member can rewrite it.
+    #[inline]
+    pub fn may_rewrite_from_copy(&self, map: &StateMachine) -> bool {
+        self.is_damaged() && map.has_resident_copy() && self.sizes().merges_enabled
+    }
+
+    /// Returns whether the next open may need a damaged block for the unflushed writes, which may have found it in a cache.
+    pub fn may_replay_meet_damage(&self, map: &StateMachine) -> bool {
+        self.is_damaged() && self.sizes().merges_enabled && map.active_tree_memory_bytes() > 0
+    }
+
     /// Returns whether the node serves nothing and applies nothing until a leader has replaced its map.
     #[inline]
     pub fn awaits_repair(&self) -> bool {
@@ -162,9 +193,10 @@ impl Tables {
                 "a repair needs cluster version 4: keep the directory, and replace this member"
             }
             (true, false) => "repair is turned off: keep the directory, and replace this member",
-            (false, _) => {
-                "keep the directory: save the intact pairs with `restore::look_past_damage`, or restore the map from a backup"
+            (false, _) if damage.is_missing => {
+                return Some(damage.with_salvage_advice("take a backup while the map is still open"));
             }
+            (false, _) => return Some(damage.with_salvage_advice("calls that need that block fail")),
         };
 
         Some(format!("{}; {remedy}", damage.description))
@@ -178,8 +210,12 @@ impl Tables {
         };
 
         // Only the first damage is kept, because a repair replaces all tables. Further reports lengthen the pause
-        // between rechecks.
-        if self.repair.damage.is_some() {
+        // between rechecks. But a sole member must know the newest table that it cannot merge.
+        let is_newer = |known: &KnownDamage| {
+            !damage.is_missing
+                && (known.damage.is_missing || known.table.name().through < table.name().through)
+        };
+        if self.repair.damage.as_ref().is_some_and(|known| !(view.is_sole_member && is_newer(known))) {
             self.repair.rechecks = self.repair.rechecks.saturating_add(1);
             return true;
         }
@@ -187,11 +223,18 @@ impl Tables {
         self.counters.damage_found += 1;
         self.scrub.suspect(TableFileOffset { table: table.name(), ..damage.location });
         self.repair.set_damage(Some(KnownDamage { table: table.clone(), damage, is_dropped: false }));
-        tracing::error!(
-            target: "raftmap::node::core::tables::repair",
-            "{}",
-            self.damage_message(view).unwrap_or_default()
-        );
+        self.merges.invalidate_plan();
+
+        let message = match self.damage() {
+            Some(damage) if view.is_sole_member && self.may_rewrite_from_copy(map) => {
+                format!(
+                    "{}; the map is intact in memory, and rewrites its tables; check the disk",
+                    damage.description
+                )
+            }
+            _ => self.damage_message(view).unwrap_or_default(),
+        };
+        tracing::error!(target: "raftmap::node::core::tables::repair", "{message}");
         true
     }
 

@@ -99,6 +99,12 @@ impl Tables {
             return true;
         }
 
+        // This run has the last intact copy of a damaged table.
+        let can_rewrite = self.may_rewrite_from_copy(map) && self.config.max_raft_state.is_some();
+        if can_rewrite && self.is_disk_ample(map) && !self.merges.keep_failing() {
+            return true;
+        }
+
         if self.merges.promised_sizes().any(|(through, bytes)| self.run.awaits_merge(through, bytes)) {
             return true;
         }

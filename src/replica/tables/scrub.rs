@@ -139,6 +139,12 @@ impl ScrubResumeMark {
 }
 
 impl Scrub {
+    /// Returns the block that was damaged when it was last read, in this run or an earlier one.
+    #[inline]
+    pub(super) fn suspect_block(&self) -> Option<TableFileOffset> {
+        self.mark.suspect
+    }
+
     /// Makes `block` the suspect, which the next step reads first, even after a restart.
     pub(super) fn suspect(&mut self, block: TableFileOffset) {
         self.mark.suspect = Some(block);
@@ -344,6 +350,7 @@ impl Tables {
 
             self.scrub.mark.suspect = None;
             let is_healed = self.repair.on_block_intact();
+            self.merges.invalidate_plan();
             return is_healed.then_some(ScrubFinding::Healed);
         }
 

@@ -70,6 +70,15 @@ impl Tables {
         }
     }
 
+    /// Returns the two log indexes that name the file of a damaged table, or nothing if no table is known to be damaged.
+    pub fn damaged_table_gauges(&self, map: &StateMachine) -> impl Iterator<Item = (&'static str, u64)> {
+        let known = self.damage().filter(|_| self.is_damaged()).map(|damage| damage.location.table);
+        let gauges = known.or(self.suspect_table(map)).map(|name| {
+            [("tables_damaged_after_now", name.after), ("tables_damaged_through_now", name.through)]
+        });
+        gauges.into_iter().flatten()
+    }
+
     /// Returns the metrics of the tables, except the count of reads that needed the disk, which the replica keeps.
     ///
     /// For a map in memory all sizes are 0. Its counters may be higher, if it had tables before a leader's snapshot
@@ -123,7 +132,7 @@ impl Tables {
             scrub_total_bytes: scrub.total_bytes,
             scrub_period_s: scrub.period.as_secs(),
             scrub_age_s: scrub.age.as_secs(),
-            damaged: self.is_damaged().into(),
+            damaged: (self.is_damaged() || (view.is_sole_member && self.suspect_table(map).is_some())).into(),
             awaits_repair: self.awaits_repair().into(),
             ..counted
         }

@@ -5,6 +5,7 @@
 mod applying;
 mod cold_reads;
 mod cramped;
+mod damage;
 mod flushing;
 mod measuring;
 mod merging;

@@ -313,7 +313,7 @@ impl<F: Fs> JobRunner<F> {
             Ok(None) => Err(Refusal::Stopping),
             Err(error) => {
                 // A table could not be read. The client may try again.
-                report_if_damage(&error, &self.resources.shared);
+                let _damage = report_if_damage(&error, &self.resources.shared);
                 Err(Refusal::Busy)
             }
         }

@@ -12,6 +12,7 @@ use raftmap::storage::os::lock_holder;
 use serde_json::json;
 
 use super::StatusArgs;
+use super::tables::damaged_table;
 use crate::cli::args::map::MapUse;
 use crate::cli::args::size::format_bytes;
 use crate::cli::commands::quota::quota_usage_text;
@@ -20,6 +21,9 @@ use crate::cli::terminal::output::{self, OutputStyle};
 
 /// The placeholder for the address in the JSON object, since a private map has none.
 const NO_ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
+
+const SALVAGE_ADVICE: &str = "keep the directory, close the map, and save its intact pairs with raftmap restore \
+    --from DIR --dir NEW --accept-lost-writes";
 
 /// Prints the status of the private map in `dir`. With `--ready`, exits with 1 if no process hosts the map.
 pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> CliCommandResult {
@@ -40,14 +44,20 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
         None => "no process hosts it".into(),
     };
 
+    let damaged = damaged_table(&row).map(|name| dir.join(name.to_string()));
+
     let text = || {
         let full = match (status.no_space, row.lacks_inodes()) {
             (true, true) => "\nthe disk has no free inodes: writes are refused",
             (true, false) => "\nthe disk is full: writes are refused",
             (false, _) => "",
         };
+        let damage = damaged.as_ref().map_or(String::new(), |file| {
+            let file = output::escape_for_terminal(file.as_os_str().as_encoded_bytes());
+            format!("\n{file} is damaged, and calls that need the bad block fail: {SALVAGE_ADVICE}")
+        });
         format!(
-            "{}: {host}\n{} pairs, {} sessions, log index {}, {} on disk\n{}{full}",
+            "{}: {host}\n{} pairs, {} sessions, log index {}, {} on disk\n{}{full}{damage}",
             output::escape_for_terminal(dir.as_os_str().as_encoded_bytes()),
             status.pairs,
             status.sessions,

@@ -15,6 +15,7 @@
 
 use raftmap::cluster::{Metrics, TableStatus};
 use raftmap::status::NodeStatusRow;
+use raftmap::storage::table::TableName;
 
 use crate::cli::args::size::format_bytes;
 use crate::cli::terminal::output;
@@ -60,6 +61,15 @@ pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     }
     lines.extend(notes);
     lines
+}
+
+/// Returns the name of the file that the member has reported as damaged, if any.
+pub(super) fn damaged_table(row: &NodeStatusRow) -> Option<TableName> {
+    let gauge = |name| row.counters.iter().find(|(other, _)| *other == name).map(|(_, value)| *value);
+    Some(TableName {
+        after: gauge("tables_damaged_after_now")?,
+        through: gauge("tables_damaged_through_now")?,
+    })
 }
 
 /// Returns the warnings about one member's tables.

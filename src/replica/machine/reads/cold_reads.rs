@@ -284,16 +284,18 @@ impl Replica {
         }
     }
 
-    /// Handles a failed read of a table, and returns the refusal for its client. A damaged table also starts a repair,
-    /// or stops the node.
+    /// Handles a failed read of a table, and returns the refusal for its client. In a cluster, a damaged table also
+    /// starts a repair, or stops the node.
     fn refusal_for_table_error(
         &mut self,
         error: &TableError,
         effects: &mut impl ReplicaEnvironment,
     ) -> Refusal {
         if let Some(damage) = TableDamage::from_read_error(error) {
-            self.on_needed_block_damaged(damage, effects);
             sometimes!("a cold read hit a damaged table");
+            if self.on_needed_block_damaged(damage.clone(), effects) {
+                return damage.refusal_of_call();
+            }
             return match &self.fault {
                 Some(fault) => Refusal::NotServing { leader: None, why: format!("the node stops: {fault}") },
                 None if self.tables.awaits_repair() => self.not_serving_refusal(),

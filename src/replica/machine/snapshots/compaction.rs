@@ -200,7 +200,8 @@ impl Replica {
         }
 
         let speeds_up_open = !self.compaction.queued_requests.is_empty()
-            && self.tables.would_flush_speed_up_open(&self.map, self.disk.log_bytes);
+            && (self.tables.would_flush_speed_up_open(&self.map, self.disk.log_bytes)
+                || self.tables.may_replay_meet_damage(&self.map));
 
         let (stage, step) = if is_forced || is_worthwhile || speeds_up_open {
             sometimes!("a compaction began before the log reached its bound");
@@ -250,7 +251,10 @@ impl Replica {
             CompactionStage::Purging => {
                 let response = match outcome {
                     _ if self.compaction.merges_all_tables && self.tables.has_full_merge_failed() => {
-                        Err(unless_descriptors_lack(Refusal::NoSpace, effects))
+                        let damage =
+                            self.tables.damage().filter(|damage| !damage.is_missing && self.is_sole_member());
+                        let refusal = damage.map(|damage| damage.refusal_of_call());
+                        Err(refusal.unwrap_or_else(|| unless_descriptors_lack(Refusal::NoSpace, effects)))
                     }
                     SpaceReclaimOutcome::Done => Ok(ResponseBody::Status(self.status().into())),
                     SpaceReclaimOutcome::NoSpace => Err(Refusal::NoSpace),

@@ -201,6 +201,7 @@ impl Replica {
     ) -> Result<Position, Refusal> {
         if self.cancellations_on_full_disk >= WRITE_CANCELLATIONS_ON_FULL_DISK_MAX
             || self.pending.is_full_of_writes()
+            || self.needs_trials()
         {
             return Err(Refusal::NoSpace);
         }

@@ -59,7 +59,8 @@ impl Replica {
             self.open_span.amplifying_writes_left = self.bounds.amplifying_writes_max();
         }
 
-        if !self.open_span.fits(write.operation) {
+        // Beside a damaged table, each write is tried alone.
+        if !self.open_span.fits(write.operation) || self.needs_trials() {
             return self.append_entry(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), effects);
         }
 

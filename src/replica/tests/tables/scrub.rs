@@ -5,7 +5,6 @@ use std::ops::Range;
 use raftmap_storage::table::TableError;
 
 use super::*;
-use crate::replica::stop::StopReason;
 
 /// In ticks.
 const PERIOD_TICKS: u32 = 2_000;
@@ -161,7 +160,7 @@ fn after_a_restart_the_scrub_rereads_a_damaged_block_first() {
 }
 
 #[test]
-fn a_sole_node_reports_a_damaged_block_and_stops_only_when_a_read_needs_the_block() {
+fn a_sole_node_reports_a_damaged_block_and_refuses_only_the_read_that_needs_it() {
     let mut cluster = node_with_two_tables();
     cluster.flip_value_bit(0, UNCACHED_KEY);
     cluster.run_ticks_and_jobs(PERIOD_TICKS);
@@ -176,20 +175,10 @@ fn a_sole_node_reports_a_damaged_block_and_stops_only_when_a_read_needs_the_bloc
     assert_eq!([cluster.read(CACHED_KEY), cluster.read("zz")], [OLD_VALUE, "new"]);
 
     let read = cluster.send_get(UNCACHED_KEY);
-    let Some(BackgroundJob::Tables(job)) = cluster.take_job(0, is_read_job) else {
-        panic!("the value is in the cache")
-    };
-    let ((replica, effects), now) = (&mut cluster.cluster.nodes[0], cluster.cluster.now);
-    replica.step(now, job.run(&cluster.disks[0].1, &NoReadAhead).unwrap(), effects);
-    let Err(StopReason::Storage(why)) = replica.advance(now, effects) else {
-        panic!("the node still serves")
-    };
-    assert!(why.starts_with("/d/table-") && why.ends_with("restore the map from a backup"), "{why}");
-    let refusal = cluster.take_response(read);
-    assert!(
-        matches!(&refusal, Some(Err(Refusal::NotServing { why: told, .. })) if told.ends_with(&why)),
-        "{refusal:?}"
-    );
+    cluster.run_all_jobs();
+    let refusal = cluster.take_response(read).unwrap().unwrap_err();
+    assert!(refusal.damage().is_some_and(|why| why.starts_with("/d/table-")), "{refusal:?}");
+    assert_eq!(cluster.read(CACHED_KEY), OLD_VALUE);
 }
 
 #[test]

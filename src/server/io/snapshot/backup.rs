@@ -92,6 +92,7 @@ impl BackupImages {
     ) -> Result<ResponseBody, Refusal> {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
+        let is_alone = configuration.members.len() == 1;
         let mut configuration = configuration.clone();
         LeaseMarks::add_to(&mut configuration, image.keys_held_by_leases(crate::kv::LeaseKind::Private));
         let configuration = encode_configuration(&configuration).map_err(bad_request)?;
@@ -101,7 +102,12 @@ impl BackupImages {
         let shared = self.shared.clone();
         let (part_requests, requests) = channel();
         let thread = raftmap_process::threads::spawn("raftmap-backup", move || {
-            serve_image_parts(client, image, &requests, &shared)
+            serve_image_parts(
+                client,
+                BackupImageParts::new(image.into_chunks(), is_alone),
+                &requests,
+                &shared,
+            )
         })
         .map_err(|_| Refusal::Busy)?;
 
@@ -130,14 +136,13 @@ impl BackupImages {
     }
 }
 
-/// Serves the parts of `image` until the client `holder` disconnects or stops asking, or the node stops.
+/// Serves the `parts` of an image until the client `holder` disconnects or stops asking, or the node stops.
 fn serve_image_parts(
     holder: ClientId,
-    image: SnapshotImage,
+    mut parts: BackupImageParts,
     requests: &Receiver<(Requester, u64)>,
     shared: &SharedNodeState,
 ) {
-    let mut parts = BackupImageParts::new(image.into_chunks());
     let mut last_request_at = Instant::now();
 
     while shared.clients.is_connected(holder) && last_request_at.elapsed() < parts.timeout() {
@@ -155,12 +160,13 @@ fn serve_image_parts(
 
 /// Returns the refusal for a part whose table could not be read. Damage is reported to the replica and ends the backup,
 /// because no retry can succeed. After any other error the client may retry.
-fn refusal_for_table_error(error: &TableError, shared: &SharedNodeState) -> Refusal {
-    let is_damage = report_if_damage(error, shared);
-    if is_damage {
-        Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
-    } else {
-        Refusal::Busy
+fn refusal_for_table_error(error: &TableError, is_alone: bool, shared: &SharedNodeState) -> Refusal {
+    match report_if_damage(error, shared) {
+        Some(damage) if is_alone => damage.refusal("a backup needs every block"),
+        Some(_) => {
+            Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
+        }
+        None => Refusal::Busy,
     }
 }
 
@@ -175,11 +181,20 @@ struct BackupImageParts {
     is_last: bool,
     /// The beginning of the next part. It is kept when reading a table fails, so that a retry continues from there.
     unfinished: Vec<u8>,
+    /// Whether the map has no other member.
+    is_alone: bool,
 }
 
 impl BackupImageParts {
-    fn new(chunks: SnapshotChunks) -> Self {
-        Self { chunks, offset: 0, latest_part: Bytes::new(), is_last: false, unfinished: Vec::new() }
+    fn new(chunks: SnapshotChunks, is_alone: bool) -> Self {
+        Self {
+            chunks,
+            offset: 0,
+            latest_part: Bytes::new(),
+            is_last: false,
+            unfinished: Vec::new(),
+            is_alone,
+        }
     }
 
     /// Returns how long to wait for the client's next request.
@@ -191,7 +206,8 @@ impl BackupImageParts {
     fn part_at(&mut self, offset: u64, shared: &SharedNodeState) -> Result<ResponseBody, Refusal> {
         let next_offset = self.offset + self.latest_part.len() as u64;
         if offset == next_offset && !self.is_last {
-            self.latest_part = self.next_part().map_err(|error| refusal_for_table_error(&error, shared))?;
+            self.latest_part =
+                self.next_part().map_err(|error| refusal_for_table_error(&error, self.is_alone, shared))?;
             self.offset = offset;
         }
 
@@ -219,13 +235,13 @@ impl BackupImageParts {
     }
 }
 
-/// Tells the replica if `error`, which a digest or a backup has met, means that a table is damaged. Returns whether it
-/// does.
-pub(crate) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> bool {
-    let Some(damage) = TableDamage::from_read_error(error) else { return false };
-    let input = ReplicaInput::Tables(TableEvent::Damaged(damage, None));
+/// Tells the replica if `error`, which a digest or a backup has met, means that a table is damaged. Returns that
+/// damage.
+pub(crate) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> Option<TableDamage> {
+    let damage = TableDamage::from_read_error(error)?;
+    let input = ReplicaInput::Tables(TableEvent::Damaged(damage.clone(), None));
     let _stopping = shared.inbox.push(InboxLane::Internal, input);
-    true
+    Some(damage)
 }
 
 #[cfg(test)]
@@ -260,7 +276,7 @@ mod tests {
     #[test]
     fn the_parts_of_a_backup_add_up_to_the_image_and_the_latest_part_can_be_retried() {
         let image = sample_map().snapshot_image();
-        let mut parts = BackupImageParts::new(image.chunks());
+        let mut parts = BackupImageParts::new(image.chunks(), true);
         let shared = SharedNodeState::default();
         let mut content = Vec::new();
         loop {
