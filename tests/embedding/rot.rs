@@ -125,14 +125,19 @@ fn other_keys_expire_and_writes_go_on_after_the_ttl_of_a_damaged_pair_has_ended(
 
 #[test]
 fn a_map_that_cannot_list_its_expired_keys_serves_reads_without_them_and_refuses_writes() {
-    let dir = create(|_| {});
-    let map = open(dir.path());
-    let names = [1_u32, 2, 3].map(|number| format!("{number}/{}", noise(PAIRS + number, 40)));
-    let ttls = names
-        .iter()
-        .fold(Transaction::new(), |all, name| all.put(name, "token").touch(name, Duration::from_millis(300)));
-    map.apply(ttls.put("long", noise(0_u32, 140_000))).unwrap();
-    map.close().unwrap();
+    let names = [1, 2, 3].map(|number| format!("{number}/{}", noise(PAIRS + number, 40)));
+    // The keys must outlive the close, which takes long on a busy machine.
+    let create_with_ttls = |millis| {
+        let dir = create(|_| {});
+        let map = open(dir.path());
+        let ttl = Duration::from_millis(millis);
+        let ttls = names.iter().fold(Transaction::new(), |all, name| all.put_for(name, "token", ttl));
+        map.apply(ttls.put("long", noise(0_u32, 140_000))).unwrap();
+        map.close().unwrap();
+        let reader = Map::open_with(dir.path(), OpenOptions::new().read_only()).unwrap();
+        reader.get(&names[0]).unwrap().map(|_| dir)
+    };
+    let dir = [500, 5_000, 50_000].into_iter().find_map(create_with_ttls).unwrap();
     // The key is stored with its value, with its TTL, and in the queue.
     rot(dir.path(), &names[1][10..], 2);
 
