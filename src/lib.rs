@@ -264,5 +264,6 @@ pub mod settings {
 #[doc = include_str!("../docs/tutorial.md")]
 #[doc = include_str!("../docs/reads.md")]
 #[doc = include_str!("../docs/operations/backup-and-restore.md")]
+#[doc = include_str!("../docs/operations/salvage.md")]
 #[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
 struct ManualDoctests;

@@ -18,6 +18,7 @@ const PAGES: &[&str] = &[
     include_str!("../../docs/operations/replace-a-member.md"),
     include_str!("../../docs/operations/change-members.md"),
     include_str!("../../docs/operations/backup-and-restore.md"),
+    include_str!("../../docs/operations/salvage.md"),
     include_str!("../../docs/operations/upgrade.md"),
     include_str!("../../docs/operations/quota.md"),
     include_str!("../../docs/operations/monitoring.md"),

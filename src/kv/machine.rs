@@ -433,11 +433,6 @@ impl StateMachine {
         self.pairs.get(key)
     }
 
-    /// Returns a clone with the sessions and the log time, but without any pair.
-    pub(crate) fn without_pairs(&self) -> Self {
-        Self { pairs: PairStore::default(), ..self.clone() }
-    }
-
     /// Returns a clone without sessions, for readers. The two maps share their pairs, so a later write to either map
     /// copies the pages that it changes.
     #[must_use]

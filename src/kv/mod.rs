@@ -44,6 +44,7 @@ mod plain;
 mod prefix;
 mod query;
 mod read_ahead;
+mod salvage;
 mod session;
 mod short_tick;
 mod snapshot;
@@ -86,15 +87,17 @@ pub(crate) use self::query::visit::{Visit, VisitEnd};
 pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
 pub use self::read_ahead::KeyLookup;
 pub(crate) use self::read_ahead::ReadAheadKeys;
+pub(crate) use self::salvage::RecordCounts;
 pub(crate) use self::snapshot::outline::SnapshotWithoutPairs;
 pub use self::snapshot::read::{SnapshotDecodeError, SnapshotDecoder};
+pub(crate) use self::snapshot::salvage::{ContentSalvage, SalvagedRecord};
 pub use self::snapshot::write::{SnapshotChunks, SnapshotImage};
 pub(crate) use self::span::SpanBuilder;
 pub use self::span::{MalformedSpan, MultiWriteSpan};
 pub use self::store::footprint::{FootprintGrowth, WriteConditionState};
 pub use self::store::pairs::Versioned;
 pub use self::store::tree::KEYS_PER_PREFETCH_MAX;
-pub(crate) use self::store::ttl::{EXPIRY_TIME_BYTES, map_key_length, queue_key_of};
+pub(crate) use self::store::ttl::{EXPIRY_TIME_BYTES, map_key_length, queue_key_of, split_queue_key};
 pub(crate) use self::transaction::PartsOwner;
 pub use self::transaction::{
     AbortReason, Aborted, CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX,

@@ -6,7 +6,8 @@
 //! 1. Put a marker file into the directory, and create an empty log.
 //! 2. Write the state files `CLUSTER`, with a new random cluster id, and `LINEAGE`, which records what was restored. A
 //!    node that has `CLUSTER` never bootstraps, so the marker can then be removed.
-//! 3. Write the map as a snapshot, with a configuration in which this node is the only voter.
+//! 3. Write the map as a snapshot, with a configuration in which this node is the only voter. The pairs go to a table
+//!    instead if the node would keep them there.
 //! 4. Record the snapshot in the log, and sync. Only this step makes the directory valid.
 //!
 //! For example, if the sources end at index 500 and have seen term 7, the new log starts at index 500 + 2^32 in term 8.
@@ -15,28 +16,37 @@
 use std::io;
 use std::path::Path;
 
+use bytes::Bytes;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::{RESTORE_MARKER_FILE, is_data_dir_file_name};
 use raftmap_storage::os::absolute_path_if_accessible;
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::{BlockCache, TableDir, TableFormat};
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
 use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
 
 use super::recovered::RecoveredState;
-use super::{Found, RestoreError, Restored, target};
-use crate::config::NodeConfig;
-use crate::kv::LeaseKind;
+use super::snapshot::fits_in_memory;
+use super::target::{Target, check_target_directory};
+use super::{Found, RestoreError, Restored};
+use crate::kv::{LeaseKind, SnapshotChunks, StateMachine};
 use crate::progress::Step;
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
-use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
+use crate::raft::membership::configuration::{ClusterUuid, Configuration, Member, Role};
 use crate::replica::membership::files::{ClusterRecord, StateFileError, StateFileWrite};
 use crate::replica::membership::lineage::RestoreLineage;
 use crate::replica::sizes;
+use crate::replica::stop::chain;
+use crate::replica::tables::QuickOpenLimits;
 use crate::replica::wall_clock::WallClockAnchor;
+use crate::server::StartError;
+use crate::server::io::snapshot::load::SnapshotLoadError;
 use crate::server::io::snapshot::save;
+use crate::server::io::snapshot::tables::TableConverter;
 use crate::server::io::state_files::StateFiles;
 use crate::server::start::open;
-use crate::server::{NodeOptions, OptionsError, StartError};
+use crate::server::start::sizes::FIRST_SEGMENT_BYTES;
 
 /// The number of log indexes that the new cluster skips. Key versions and session ids are log indexes. The lost members
 /// may have assigned further indexes after the end of the sources, and those must never be reused.
@@ -58,17 +68,20 @@ fn first_index_by_clock(now_ms: u64, source_era: u32) -> Option<Index> {
 }
 
 impl<F: Fs> Found<F> {
-    /// Creates the data directory of `config` from the recovered state. `address` is where peers will reach the new
-    /// member.
-    pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
+    /// Creates the data directory of `target` from the recovered state.
+    pub(super) fn create(self, target: &Target) -> Result<Restored, RestoreError> {
+        if let Some(Ok(first)) = self.losses().next() {
+            tracing::warn!(target: "raftmap::restore", %first, "damage has made keys uncertain: `Found::losses` lists them");
+        }
+
         let Self(state, fs) = self;
-        let dir = &absolute_path_if_accessible(&config.dir);
-        target::check_target_directory(&fs, &state, dir)?;
+        let dir = &absolute_path_if_accessible(&target.config.dir);
+        check_target_directory(&fs, &state, dir)?;
 
         // A pinned directory also notices if another writer takes over during a pause of this process.
         match fs.pinned_to(dir) {
-            Some(pinned) => Self::write_directory(state, pinned, dir, config, address),
-            None => Self::write_directory(state, fs, dir, config, address),
+            Some(pinned) => Self::write_directory(state, pinned, dir, target),
+            None => Self::write_directory(state, fs, dir, target),
         }
     }
 
@@ -77,13 +90,16 @@ impl<F: Fs> Found<F> {
         state: RecoveredState<F>,
         fs: impl Fs,
         dir: &Path,
-        config: &NodeConfig,
-        address: Address,
+        target: &Target,
     ) -> Result<Restored, RestoreError> {
+        let config = &target.config;
         let node = NodeId(config.id);
         let identity = DataDirIdentity { cluster: state.cluster, node };
         let payload_max = u32::try_from(sizes::entry_payload_max(state.map.limits())).unwrap_or(u32::MAX);
-        let log_options = WalOptions::new(config.max_raft_state, payload_max);
+        let mut log_options = WalOptions::new(config.max_raft_state, payload_max);
+        if target.is_private {
+            log_options = log_options.with_initial_segment_bytes(FIRST_SEGMENT_BYTES);
+        }
         let not_empty = || RestoreError::NotEmpty { dir: dir.into() };
 
         // Step 1: create an empty log, and refuse a directory that already has a log.
@@ -109,7 +125,7 @@ impl<F: Fs> Found<F> {
         map.jump_to_position(Position { index, term });
 
         // The configuration's origin holds the new cluster id, followed by the id of the sources' cluster.
-        let member = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
+        let member = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(target.address.clone()) };
         let configuration = restored_cluster_configuration(&fs, configuration, node, member, dir)?;
         let cluster_id = ClusterUuid::from_origin(&configuration.origin);
         let source_cluster_id = state.cluster_id;
@@ -141,29 +157,27 @@ impl<F: Fs> Found<F> {
             }
         }
 
-        // Step 3: write the map as a snapshot. The pairs of a large backup were never loaded, and are streamed from its
-        // file.
+        // Step 3: write the map. An interrupted restore may have left a table.
         let guard = wal.guard();
-        let target =
-            save::SnapshotWriteDestination { fs: &fs, dir, cluster: identity.cluster, guard: Some(&guard) };
-        let position = map.applied();
-        let writing = |bytes| progress.byte_counter(Step::Writing, bytes);
-        let written = match &in_file {
-            Some(file) => save::write_chunks(
-                target,
-                position,
-                &configuration,
-                file.content_with_replaced_head(&map),
-                writing(file.content_bytes()),
-            ),
-            None => save::write_chunks(
-                target,
-                position,
-                &configuration,
-                map.snapshot_image().into_chunks(),
-                writing(map.pair_records_bytes()),
-            ),
+        let tables = TableDir::new(fs.clone(), dir, wal.disk_id(), BlockCache::new(0)).guarded(guard.clone());
+        tables.recover(0).map_err(RestoreError::Snapshot)?;
+
+        // The pairs of a large backup were never loaded, and are streamed from its file.
+        let (content, bytes): (Content<'_>, _) = match &in_file {
+            Some(file) => (Box::new(file.content_with_replaced_head(&map)), file.content_bytes()),
+            None => (content_of(map.snapshot_image().into_chunks()), map.pair_records_bytes()),
         };
+        let mut wrote = progress.byte_counter(Step::Writing, bytes);
+        let mut content: Content<'_> =
+            Box::new(content.inspect(|chunk| wrote(chunk.as_ref().map_or(0, Bytes::len))));
+        if configuration.cluster_version.allows_ttls_in_tables() && target.keeps_in_tables(&map, &tables) {
+            let in_table = write_table(&tables, map.applied(), content)?;
+            content = content_of(in_table.snapshot_image().into_chunks_without_pairs());
+        }
+
+        let destination =
+            save::SnapshotWriteDestination { fs: &fs, dir, cluster: identity.cluster, guard: Some(&guard) };
+        let written = save::write_chunks(destination, map.applied(), &configuration, content, drop);
 
         // Step 4: recording the snapshot in the log completes the restore. It is the first batch that this log writes.
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
@@ -180,6 +194,41 @@ impl<F: Fs> Found<F> {
             source_cluster_id,
         })
     }
+}
+
+/// The content of a snapshot, in chunks.
+type Content<'a> = Box<dyn Iterator<Item = Result<Bytes, SnapshotError>> + 'a>;
+
+fn content_of(chunks: SnapshotChunks) -> Content<'static> {
+    Box::new(chunks.map(|chunk| Ok(chunk?.into())))
+}
+
+impl Target {
+    /// Returns whether the node would move `map` to tables. A directory that has them from the start opens at once.
+    fn keeps_in_tables<F: Fs>(&self, map: &StateMachine, tables: &TableDir<F>) -> bool {
+        let QuickOpenLimits { map_bytes, disk_bytes, .. } = QuickOpenLimits::PRIVATE_MAP;
+        let opens_slowly = self.is_private
+            && map.footprint() > map_bytes
+            && tables.capacity_bytes_for_tables().is_some_and(|capacity| capacity >= disk_bytes);
+        opens_slowly || (self.config.max_raft_state.is_some() && !fits_in_memory(map.footprint()))
+    }
+}
+
+/// Writes the pairs and TTLs in the `content` of the snapshot at `position` as one table, and returns the map on it.
+fn write_table<F: Fs>(
+    tables: &TableDir<F>,
+    position: Position,
+    content: Content<'_>,
+) -> Result<StateMachine, RestoreError> {
+    let mut converter = TableConverter::new(tables, position.index.0, TableFormat::Second);
+    for chunk in content {
+        converter.feed(&chunk.map_err(RestoreError::Snapshot)?);
+    }
+
+    converter.finish_at(position).map_err(|error| match error {
+        SnapshotLoadError::File(error) => RestoreError::Snapshot(error),
+        error => StartError::Snapshot(chain(&error)).into(),
+    })
 }
 
 /// Creates `dir`, and puts the marker of an unfinished restore into it unless it already has a node's files. The marker
@@ -221,21 +270,6 @@ fn record_cluster_id<F: Fs>(
     }
 
     Ok(())
-}
-
-/// Returns the address at which peers will reach the new member. Fails if the options are invalid, or if no peer could
-/// dial the address.
-pub(super) fn advertised_address(options: &NodeOptions) -> Result<Address, StartError> {
-    options.validate()?;
-    let address = options.advertised_address();
-
-    if let Some(socket) = address.socket()
-        && (socket.ip().is_unspecified() || socket.port() == 0)
-    {
-        return Err(OptionsError::Unreachable { address: socket }.into());
-    }
-
-    Ok(address)
 }
 
 /// Builds the first configuration of the new cluster from the old configuration `before`. It has a new cluster id, and

@@ -130,16 +130,12 @@ pub enum RestoreError {
     },
     /// Because of damage, no source has a whole snapshot, and no log goes back to its first entry.
     #[error(
-        "{what}; no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories{}",
-        if *is_in_tables { "; `restore::look_past_damage` tells whether the tables have anything left" } else { "" }
+        "{what}; no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories"
     )]
     #[non_exhaustive]
     Damaged {
         /// The damage of each source, with the name of the file.
         what: String,
-        /// Whether a table is damaged or missing. [`look_past_damage`](super::look_past_damage) can then read what is
-        /// left in that directory.
-        is_in_tables: bool,
     },
 }
 

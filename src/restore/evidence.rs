@@ -154,7 +154,7 @@ impl RestoreSourceFacts {
             claim: None,
             earlier_id: None,
             has_configuration: bootstrap_name.is_some() || !source.headers.is_empty() || !logged.is_empty(),
-            has_data: source.snapshot.is_some(),
+            has_data: source.snapshot.is_some() || source.damaged.is_some(),
             disks: known_disk_ids(source, &logged),
             entries: BTreeMap::new(),
             histories: snapshot_histories(source),
@@ -162,6 +162,7 @@ impl RestoreSourceFacts {
             acknowledged: Index(0),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
+        facts.committed.extend(source.damaged.as_ref().map(|damaged| damaged.position));
 
         // Only a data directory has a log and state files.
         let mut cluster_file_id = None;

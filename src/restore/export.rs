@@ -1,19 +1,17 @@
 //! Lists the recovered pairs in key order, as an alternative to restoring them into a new data directory.
 //!
-//! An export can also read a data directory that a restore refuses, because some of its *tables* are damaged or
-//! missing. Tables are the sorted files that hold a map which is larger than memory. [`look_past_damage`] opens such a
-//! directory. Its export then yields the pairs that are still certain, and names the keys and key ranges that may be
-//! lost.
+//! An export has only pairs that are certain. It leaves out those that damage may have made outdated, which a restore
+//! keeps, and names the keys and key ranges that it may lack.
 
 use std::path::Path;
 use std::time::Duration;
 
 use raftmap_storage::table::TableRecord;
 
-use super::snapshot::{SourceReadOptions, table_read_error};
-use super::{Found, RestoreError};
-use crate::kv::{Limits, Pair, Scan, is_internal};
-use crate::progress::{Progress, ProgressReporter};
+use super::snapshot::table_read_error;
+use super::{Found, Loss, RestoreError};
+use crate::kv::{Pair, Scan, is_internal};
+use crate::progress::Progress;
 
 /// One item of an export: a pair, or keys that damage has made uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,16 +42,9 @@ pub enum ExportedItem<'a> {
     },
 }
 
-impl<'a> ExportedItem<'a> {
-    /// Returns the item for a lost range of keys. A bound that is longer than any key or its successor means that the
-    /// range has no end.
-    pub(super) fn lost_keys(from: &'a [u8], below: &'a [u8]) -> Self {
-        let has_end = below.len() <= Limits::WIDEST.key_bytes as usize + 1;
-        Self::LostKeys { from, below: has_end.then_some(below) }
-    }
-
+impl ExportedItem<'_> {
     /// Returns whether the item covers any key that starts with `prefix`. Only an internal prefix has internal keys.
-    pub(super) fn may_have_prefix(self, prefix: &[u8]) -> bool {
+    fn may_have_prefix(self, prefix: &[u8]) -> bool {
         match self {
             Self::Pair { key, .. } | Self::LostKey(key) => {
                 key.starts_with(prefix) && is_internal(key) == is_internal(prefix)
@@ -65,12 +56,13 @@ impl<'a> ExportedItem<'a> {
     }
 }
 
-/// What is left of a data directory with damaged or missing tables. The directory stays locked until this value is
+/// The certain pairs of a damaged data directory. The directory stays locked until this value is
 /// dropped.
 #[derive(Debug)]
 pub struct Remains(Found);
 
-/// Reads a stopped node's data directory whose tables [`look`](super::look) refuses. Changes nothing.
+/// Reads a stopped node's data directory as [`look`](super::look) does, in order to list its certain pairs. Changes
+/// nothing.
 ///
 /// ```
 /// # fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
@@ -106,22 +98,11 @@ pub fn look_past_damage_with_progress(
     dir: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Remains, RestoreError> {
-    let reading = SourceReadOptions {
-        passes_damage: true,
-        ..SourceReadOptions::new(ProgressReporter::from_callback(progress))
-    };
-    super::read_sources(&[dir.into()], &reading).map(Remains)
+    super::look_with_progress(&[dir.into()], progress).map(Remains)
 }
 
 impl Remains {
-    /// Releases the lock on the directory, like [`Found::unlocked`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unlocked(self) -> Self {
-        Self(self.0.unlocked())
-    }
-
-    /// Passes the pairs with this prefix to `visit` in key order, along with the keys that may be missing. Every pair
+    /// Passes the pairs with this prefix to `visit` in key order, after the keys that may be missing. Every pair
     /// that is passed has its latest value, and no deleted pair comes back.
     ///
     /// # Errors
@@ -139,10 +120,9 @@ impl Remains {
         self.0.index()
     }
 
-    /// Describes the damage outside the tables, such as in the log, if there is any. The pairs may then be older than
-    /// those that the node had.
+    /// Describes the damage if it has cost the end of the log. The pairs may then be older than those that the node had.
     pub fn other_damage(&self) -> Option<&str> {
-        self.0.sources().iter().find_map(|source| source.damage.as_deref())
+        self.0.damage_of_lost_end()
     }
 }
 
@@ -155,8 +135,19 @@ impl Found {
         self
     }
 
-    /// Passes the pairs with this prefix to `visit` in key order, but for those that have expired by now. The outer error
-    /// means that a source can no longer be read, and the inner error is the first error of `visit`.
+    /// Describes the damage if the result ends too early because of it, or if a source is known to be a stale copy. No pair
+    /// is certain then.
+    #[doc(hidden)]
+    pub fn damage_of_lost_end(&self) -> Option<&str> {
+        let ends_early =
+            self.missing().is_some_and(|entry| entry > self.index()) || !self.ends_below().is_empty();
+        let damage = self.sources().iter().find_map(|source| source.damage.as_deref());
+        self.0.staleness.as_deref().or(damage.filter(|_| ends_early))
+    }
+
+    /// Passes the keys that may be missing to `visit`, and then the certain pairs in key order, but for those that have
+    /// expired by now. Both are limited to `prefix`. The outer error means that a source can no longer be read, and the
+    /// inner error is the first error of `visit`.
     #[doc(hidden)]
     pub fn for_each<E>(
         &self,
@@ -181,11 +172,15 @@ impl Found {
             });
         }
 
-        // Tables that may be damaged need a merge that tolerates gaps.
-        if let Some(past_damage) = state.past_damage.as_ref()
-            && state.map.has_tables()
-        {
-            return past_damage.for_each(&state.map, visit);
+        for loss in self.losses() {
+            let visited = match &loss? {
+                Loss::Keys { from, below } => visit(ExportedItem::LostKeys { from, below: below.as_deref() }),
+                Loss::Key(key) if state.doubts.is_in_reported_range(key) => Ok(()),
+                Loss::Key(key) => visit(ExportedItem::LostKey(key)),
+            };
+            if visited.is_err() {
+                return Ok(visited);
+            }
         }
 
         // Any other map is scanned page by page.
@@ -193,6 +188,9 @@ impl Found {
         while let Some(scan) = rest {
             let page = self.scan(&scan)?;
             for Pair { key, value, version } in &page.pairs {
+                if !state.doubts.is_certain(key).map_err(table_read_error)? {
+                    continue;
+                }
                 let ttl = state.map.remaining_ttl(key).map_err(table_read_error)?;
                 if let Err(error) = visit(ExportedItem::Pair { key, value, version: *version, ttl }) {
                     return Ok(Err(error));

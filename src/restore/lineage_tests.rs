@@ -211,7 +211,7 @@ impl Sources {
             DumpLine::Segment { .. } | DumpLine::Frame { .. } | DumpLine::End { .. } => {}
         })
         .unwrap();
-        edit(&file, |bytes| bytes[offset + 45] ^= 1);
+        edit(&file, |bytes| spoil(&mut bytes[offset + 45..]));
     }
 
     fn look(&self, names: &[&str]) -> Result<Found, RestoreError> {
@@ -259,7 +259,13 @@ fn truncate_file(file: &Path) {
 }
 
 fn destroy_header(file: &Path) {
-    edit(file, |bytes| bytes[20] ^= 1);
+    edit(file, |bytes| spoil(&mut bytes[20..]));
+}
+
+/// Changes the first two bytes, which is one more than a restore can mend.
+fn spoil(bytes: &mut [u8]) {
+    bytes[0] ^= 1;
+    bytes[1] ^= 1;
 }
 
 #[test]
@@ -294,7 +300,7 @@ fn a_corrupt_or_truncated_snapshot_still_identifies_its_cluster() {
     let sources = Sources::new();
     sources.backup("x", &Log::new(2).id(X).puts("x", 15));
     let y = Log::new(2).id(Y).puts("y", 30);
-    edit(&sources.compacted("corrupt", &y, 12), |bytes| bytes[400] ^= 1);
+    edit(&sources.compacted("corrupt", &y, 12), |bytes| spoil(&mut bytes[400..]));
     truncate_file(&sources.backup("cut", &y));
     sources.check(&["x", "corrupt"], OtherCluster);
     sources.check(&["x", "cut"], OtherCluster);

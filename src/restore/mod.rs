@@ -57,26 +57,27 @@
 // | `evidence`    | collects what one source shows about the cluster that it belongs to    |
 // | `lineage`     | checks that the sources hold one history, and picks the sources to use |
 // | `recovered`   | replays the logs on top of the newest snapshot                         |
+// | `damaged`     | holds the intact parts of a damaged snapshot                           |
+// | `salvage`     | rebuilds a snapshot from such parts                                    |
+// | `doubts`      | tracks the keys that damage has made uncertain                         |
 // | `in_file`     | streams a large snapshot that needs no replay                          |
 // | `target`      | checks that the new data directory may be created                      |
 // | `create`      | writes the data directory of the new cluster                           |
 // | `export`      | lists the recovered pairs, as an alternative to creating a directory   |
-// | `past_damage` | lists the pairs that are still certain if tables have damaged blocks   |
-// | `later_writes`| follows the log entries that cannot be applied to such tables          |
 mod create;
+mod damaged;
+mod doubts;
 mod error;
 mod evidence;
 mod export;
 mod in_file;
-mod later_writes;
 mod lineage;
-mod past_damage;
 mod recovered;
+mod salvage;
 mod snapshot;
 mod source;
 mod target;
 
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -85,18 +86,19 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::names::is_data_dir_file_name;
 use raftmap_storage::os::OsFs;
 
+pub use self::doubts::Loss;
 pub use self::error::RestoreError;
 pub use self::export::{ExportedItem, Remains, look_past_damage, look_past_damage_with_progress};
 use self::recovered::RecoveredState;
 use self::snapshot::SourceReadOptions;
-use crate::config::NodeConfig;
+use self::target::Target;
 use crate::kv::{Page, Scan};
 use crate::progress::{Progress, ProgressReporter};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::server::NodeOptions;
 
 /// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by
-/// members that are not among the sources, are lost.
+/// members that are not among the sources, are lost. So are writes that are damaged in every source: see [`Found::losses`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcceptLostWrites;
 
@@ -150,15 +152,17 @@ pub struct Restored {
     pub source_cluster_id: Option<ClusterUuid>,
 }
 
-/// Reads `sources`: backups and the data directories of stopped members, including damaged ones. An entry that is damaged in one
+/// Reads `sources`: backups and the data directories of stopped members, including damaged ones. What is damaged in one
 /// source is taken from another. A backup may be gzipped or a pipe, and must then be whole. A source that is named twice counts
 /// once. Changes nothing.
 ///
 /// All tables of a data directory are read and verified. Memory holds the sessions, the TTLs and what the logs change, but no
-/// other pairs: a large snapshot that a log continues is copied to an unnamed file in the directory for temporary files.
+/// other pairs: a large snapshot that a log continues is copied to an unnamed file in the directory for temporary files. So are
+/// the intact pairs of damaged tables.
 ///
 /// # Errors
-/// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
+/// See [`RestoreError`]. Damage is not an error as long as a state can be recovered. [`Found::missing`] and [`Found::losses`]
+/// tell what it has cost.
 pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
     read_sources(sources, &SourceReadOptions::new(ProgressReporter::default()))
 }
@@ -268,8 +272,19 @@ impl<F: Fs> Found<F> {
         Ok(ttl.map_err(snapshot::table_read_error)?.map(|ttl| ttl.saturating_sub(self.0.age())))
     }
 
-    /// Returns the index of the entry after [`index`](Self::index), if the result ends there because of damage. That
-    /// entry and all later entries are lost.
+    /// Returns the keys that damage has made uncertain. Every other key is as it was after the entry at
+    /// [`index`](Self::index), unless an earlier entry is [`missing`](Self::missing).
+    ///
+    /// A restore keeps the newest value of such a key that any source has. An item is an error if a temporary file cannot
+    /// be read.
+    pub fn losses(&self) -> impl Iterator<Item = Result<Loss, RestoreError>> {
+        self.0.doubts.losses().map(|loss| loss.map_err(snapshot::table_read_error))
+    }
+
+    /// Returns the index of the first entry that is damaged in every source, if there is one. Any key may then be missing
+    /// or outdated.
+    ///
+    /// The result ends before that entry. Only for a private map or a single node does it have the later entries too.
     pub fn missing(&self) -> Option<u64> {
         self.0.missing.map(|index| index.0)
     }
@@ -295,7 +310,7 @@ impl<F: Fs> Found<F> {
         options: &NodeOptions,
         _consent: AcceptLostWrites,
     ) -> Result<Restored, RestoreError> {
-        self.create(&options.config, create::advertised_address(options)?)
+        self.create(&Target::member(options)?)
     }
 
     /// Creates the data directory of a private map, which [`Node::open`](crate::Node::open) and
@@ -316,7 +331,10 @@ impl<F: Fs> Found<F> {
     /// # Map::open(home.join("damaged"))?.put("color", "green")?;
     /// let found = restore::look(&[home.join("damaged")])?;
     /// if let Some(version) = found.missing() {
-    ///     eprintln!("the writes from version {version} on are lost");
+    ///     eprintln!("the write of version {version} is lost, and perhaps later ones");
+    /// }
+    /// for loss in found.losses() {
+    ///     eprintln!("{}", loss?);
     /// }
     /// found.restore_alone(home.join("salvaged"), AcceptLostWrites)?;
     /// assert!(Map::open(home.join("salvaged"))?.get("color")?.is_some());
@@ -331,14 +349,14 @@ impl<F: Fs> Found<F> {
         dir: impl AsRef<Path>,
         _consent: AcceptLostWrites,
     ) -> Result<Restored, RestoreError> {
-        // The id and the address that a private map has in its configuration.
-        let config = NodeConfig::new(1, dir.as_ref(), (Ipv4Addr::LOCALHOST, 0).into());
-        self.create(&config, config.listen.into())
+        self.create(&Target::private(dir.as_ref()))
     }
 }
 
 #[cfg(test)]
 mod lineage_tests;
+#[cfg(test)]
+mod salvage_tests;
 #[cfg(test)]
 mod table_tests;
 #[cfg(test)]

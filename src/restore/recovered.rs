@@ -5,6 +5,9 @@
 //! 3. Find the log entries that belong to the history.
 //! 4. Apply those entries in order, taking each from any source that has it intact. Stop at the first entry that no
 //!    source has.
+//! 5. If that ends before a newer snapshot that is damaged, [salvage](super::salvage) that snapshot, and replay
+//!    the logs on it instead.
+//! 6. If the log is that of a cluster's only member, go on past its gaps. Such a log has no overwritten entries.
 //!
 //! Step 3 is needed because a log may hold entries that a later leader has overwritten, and because damage splits a log
 //! into *pieces*, each without gaps. The most up-to-date log defines the history. Two logs that share an entry agree on
@@ -26,15 +29,17 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{ContiguousLogRun, SalvagedLog};
 
+use super::doubts::Doubts;
 use super::evidence::{RestoreSourceFacts, logged_configurations};
 use super::in_file::FileBackedSnapshot;
 use super::lineage::RestoreSourceComparison;
-use super::past_damage::DamageTolerantReplay;
+use super::salvage::{self, Salvaged};
 use super::snapshot::{SourceReadOptions, SourceSnapshot};
 use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::{LeaseKind, StateMachine};
 use crate::progress::ProgressReporter;
+use crate::raft::entry::first_index;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::replica::wall_clock::{take_clock_mark, time_since};
 use crate::server::io::clock_file::read_clock_offset;
@@ -52,11 +57,14 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) cluster_id: Option<ClusterUuid>,
     /// The recovered map. If `in_file` is set, the map lacks its pairs.
     pub(super) map: StateMachine,
+    /// The position of the snapshot from which the replay has started.
+    start: Position,
     /// The snapshot file that holds the pairs, if the snapshot is large and no entry follows it.
     pub(super) in_file: Option<FileBackedSnapshot>,
-    /// The keys that damage has made uncertain. Set only for an export from tables (the files of a map that is larger
-    /// than memory) that may be damaged.
-    pub(super) past_damage: Option<DamageTolerantReplay>,
+    /// The keys that damage has made uncertain.
+    pub(super) doubts: Doubts,
+    /// Why a node would refuse a source as a stale copy, if it would.
+    pub(super) staleness: Option<String>,
     /// Receives the progress of writing the restored directory.
     pub(super) progress: ProgressReporter,
     /// The newest configuration among the applied entries.
@@ -65,7 +73,7 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) clock_offset_ms: Option<i64>,
     /// The highest term in any source.
     pub(super) term: Term,
-    /// The index after the map's last entry, if the replay ended because of damage. See `replay` for the three cases.
+    /// The index of the first entry that is lost to damage. See `replay` for the three cases.
     pub(super) missing: Option<Index>,
     /// The Unix time at which the sources were read, or `None` in a simulation.
     pub(super) read_at_ms: Option<u64>,
@@ -124,51 +132,74 @@ fn merge_restore_sources<F: Fs>(
     let facts =
         opened.iter_mut().map(|source| RestoreSourceFacts::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
     let comparison = RestoreSourceComparison::of(&facts, opened)?;
-    let sources =
+    let mut sources: Vec<Source> =
         opened.iter().enumerate().map(|(at, source)| comparison.summarize_source(at, source)).collect();
     let term = opened.iter().map(OpenedSource::highest_term_seen).max().unwrap_or_default();
 
-    // Step 2: load the starting state from the sources that belong to the history.
+    // Steps 2 to 4, with the sources that belong to the history.
     let used = opened.iter_mut().enumerate().filter(|(at, _)| comparison.is_source_used(*at));
     let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
-    let Some(StartingState { cluster, mut configuration, map, in_file }) =
-        starting_state_for_replay(&mut used)?
-    else {
+    let start = starting_state_for_replay(&mut used)?;
+    let mut state = start.map(|start| RecoveredState::replayed(start, &mut used, reading)).transpose()?;
+    let mut proof = state.as_ref().map_or(Ok(()), |state| comparison.check_replaced_sources(state.start));
+
+    // Step 5. A source that cannot be compared with the snapshot may still fill its holes, but with doubtful pairs.
+    if let Some((own, position)) = salvage::newest_damaged(&used)
+        && state.as_ref().is_none_or(|state| !state.has_reached(position))
+    {
+        let unproven = comparison.check_replaced_sources(position).err();
+        let salvaged = salvage::salvage(&mut used, own, unproven.is_none(), &reading.progress)?;
+        if let Some(Salvaged { cluster, configuration, map, doubts }) = salvaged {
+            let is_whole = doubts.is_empty();
+            let start = StartingState { cluster, configuration, map, in_file: None, doubts };
+            describe_salvage(&mut sources, used[own], unproven.as_ref());
+            state = Some(RecoveredState::replayed(start, &mut used, reading)?);
+            proof = unproven.filter(|_| is_whole).map_or(Ok(()), Err);
+        }
+    }
+
+    let Some(mut state) = state else {
         comparison.check_ignored_sources(Position::ZERO)?;
         return Err(no_beginning_error(&used));
     };
-    comparison.check_replaced_sources(map.applied())?;
-
-    let backup_offset_ms = take_clock_mark(&mut configuration);
-
-    // The replay sets `missing`, the lines after it `cluster_id` and `clock_offset_ms`, and the caller `_held`.
-    let mut state = RecoveredState {
-        sources,
-        cluster,
-        cluster_id: None,
-        term,
-        map,
-        in_file,
-        past_damage: reading.passes_damage.then(DamageTolerantReplay::default),
-        progress: reading.progress.clone(),
-        configuration,
-        clock_offset_ms: None,
-        missing: None,
-        read_at_ms: None,
-        _held: Vec::new(),
-    };
-
-    // Steps 3 and 4: replay the logs.
-    state.replay(&mut used)?;
-    state.adopt_later_bans(&used);
+    proof?;
     comparison.check_ignored_sources(state.map.applied())?;
+
+    state.replay_past_gaps(&mut used)?;
+    state.adopt_later_bans(&used);
     state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
 
     // The highest offset gives the lowest age, so that one wrong clock expires nothing early.
     let (logged, version) = (state.map.applied().term, state.configuration.cluster_version);
     let offsets = used.iter().filter_map(|source| read_clock_offset(fs, &source.path, logged, version));
-    state.clock_offset_ms = offsets.chain(backup_offset_ms).max();
-    Ok(state)
+    let clock_offset_ms = offsets.chain(state.clock_offset_ms).max();
+    Ok(RecoveredState { sources, term, clock_offset_ms, ..state })
+}
+
+/// Adds to the damage of the salvaged source what its doubtful keys do not show. `unproven` is the result of comparing
+/// the other sources with it.
+fn describe_salvage<F: Fs>(
+    sources: &mut [Source],
+    salvaged: &OpenedSource<F>,
+    unproven: Option<&RestoreError>,
+) {
+    let described = sources.iter_mut().find(|source| source.path == salvaged.path);
+    let Some(damage) = described.and_then(|source| source.damage.as_mut()) else { return };
+
+    let has_header = |position| salvaged.headers.iter().any(|header| header.position == position);
+    if salvaged
+        .damaged
+        .as_ref()
+        .is_some_and(|snapshot| !snapshot.has_head() || !has_header(snapshot.position))
+    {
+        damage.push_str("; the map's limits, its quota and its revoked keys may be outdated or reset");
+    }
+    if let Some(RestoreError::Incomparable { older, .. }) = unproven {
+        let older = older.display();
+        damage.push_str(&format!(
+            "; nothing shows that it contains the writes of {older}, which only fills its holes"
+        ));
+    }
 }
 
 /// Returns the error for sources that have no state to start from, with their damage if they have any.
@@ -178,8 +209,7 @@ fn no_beginning_error<F: Fs>(sources: &[&mut OpenedSource<F>]) -> RestoreError {
         return RestoreError::NoBeginning;
     }
 
-    let is_in_tables = sources.iter().any(|source| source.has_damaged_table);
-    RestoreError::Damaged { what: damage.join("; "), is_in_tables }
+    RestoreError::Damaged { what: damage.join("; ") }
 }
 
 /// The state from which the replay starts. The fields mean the same as in [`RecoveredState`].
@@ -188,6 +218,7 @@ struct StartingState {
     configuration: Configuration,
     map: StateMachine,
     in_file: Option<FileBackedSnapshot>,
+    doubts: Doubts,
 }
 
 /// Returns the state from which the replay starts: the newest intact snapshot, or else an empty map if a log has its
@@ -228,7 +259,13 @@ fn starting_state_for_replay<F: Fs>(
 
             let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline, leased));
             let cluster = snapshot.reader.header().cluster;
-            return Ok(Some(StartingState { cluster, configuration, map, in_file }));
+            return Ok(Some(StartingState {
+                cluster,
+                configuration,
+                map,
+                in_file,
+                doubts: Doubts::default(),
+            }));
         }
     }
 
@@ -237,7 +274,13 @@ fn starting_state_for_replay<F: Fs>(
         return Ok(None);
     };
     let configuration = Configuration::from_bootstrap_voters(&bootstrap.voters);
-    Ok(Some(StartingState { cluster: bootstrap.cluster, configuration, map, in_file: None }))
+    Ok(Some(StartingState {
+        cluster: bootstrap.cluster,
+        configuration,
+        map,
+        in_file: None,
+        doubts: Doubts::default(),
+    }))
 }
 
 /// The log pieces that belong to the recovered history. The key is the log's number and the piece, and the value is the
@@ -248,13 +291,46 @@ type PieceLimits = BTreeMap<(usize, ContiguousLogRun), Index>;
 struct UnclearIndex(Index);
 
 impl<F: Fs> RecoveredState<F> {
+    /// Replays the logs of `opened` on `start`. The caller fills in what concerns all sources, and holds their locks.
+    fn replayed(
+        start: StartingState,
+        opened: &mut [&mut OpenedSource<F>],
+        reading: &SourceReadOptions,
+    ) -> Result<Self, RestoreError> {
+        let StartingState { cluster, mut configuration, map, in_file, doubts } = start;
+        let mut state = Self {
+            sources: Vec::new(),
+            cluster,
+            cluster_id: None,
+            term: Term(0),
+            start: map.applied(),
+            map,
+            in_file,
+            doubts,
+            staleness: opened.iter().find_map(|source| source.outdated.clone()),
+            progress: reading.progress.clone(),
+            clock_offset_ms: take_clock_mark(&mut configuration),
+            configuration,
+            missing: None,
+            read_at_ms: None,
+            _held: Vec::new(),
+        };
+        state.replay(opened)?;
+        Ok(state)
+    }
+
+    /// Returns whether the map has the committed entry at `position`.
+    fn has_reached(&self, position: Position) -> bool {
+        self.map.applied().index >= position.index && self.map.applied().term >= position.term
+    }
+
     /// Applies the entries after the map's position, stopping at the first entry that no source has intact.
     ///
     /// Sets `missing` if damage has cut the history short, which happens in three ways:
     ///
     /// 1. A gap that no log bridges separates the newest entries from the older ones.
     /// 2. An entry of the history is known to exist, but no log has a usable copy.
-    /// 3. Every log that ends at the last applied entry may have lost further entries without a trace.
+    /// 3. A log may have lost its end without a trace, and no other is known to end at the last applied entry.
     fn replay(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
         let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
@@ -274,27 +350,72 @@ impl<F: Fs> RecoveredState<F> {
             }
         };
 
-        // Apply the entries, watching for case 2. Terms never decrease, so an entry of an earlier term does not
-        // continue this history.
+        // Apply the entries, watching for case 2.
         while self.map.applied().index < last {
             let index = self.map.applied().index.next();
-            match read_entry_of_history(&mut logs, &piece_limits, index, last) {
-                Some(entry) if entry.position.term >= self.map.applied().term => self.execute(&entry)?,
-                Some(_) | None => {
-                    is_cut_short = true;
-                    break;
-                }
+            let is_in_history = |log_number, log: &SalvagedLog<F>| {
+                let highest = log.place(index).and_then(|(_, piece)| piece_limits.get(&(log_number, piece)));
+                highest.is_some_and(|highest| index <= *highest)
+            };
+
+            let read =
+                read_entry(&mut logs, index, is_in_history).filter(|read| read.entry.position.index <= last);
+            if !read.map_or(Ok(false), |read| self.execute(&read))? {
+                is_cut_short = true;
+                break;
             }
         }
 
         // Case 3: nothing is missing as long as one log is known to really end here.
         let end = self.map.applied();
-        let ending_here: Vec<_> = logs.iter().filter(|log| log.last(Index(u64::MAX)) == end).collect();
-        if !ending_here.is_empty() && ending_here.iter().all(|log| log.may_have_lost_tail_entries()) {
+        let ends_here =
+            |log: &&mut SalvagedLog<F>| log.last(Index(u64::MAX)) == end && !log.may_have_lost_tail_entries();
+        if !logs.iter().any(ends_here) && logs.iter().any(|log| log.may_have_lost_tail_entries()) {
             is_cut_short = true;
         }
 
         self.missing = is_cut_short.then(|| end.index.next());
+        Ok(())
+    }
+
+    /// Applies the readable entries after the first lost one, if the only log is that of a cluster's only member.
+    fn replay_past_gaps(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
+        let is_alone =
+            |configuration: &Configuration| configuration.members_and_leaving_voters().count() == 1;
+        let mut logged = opened.iter().flat_map(|source| logged_configurations(source));
+        if self.missing.is_none() || !is_alone(&self.configuration) || !logged.all(|(_, it)| is_alone(&it)) {
+            return Ok(());
+        }
+        let mut logs: Vec<_> = opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
+        let [log] = &logs[..] else { return Ok(()) };
+        let last = log.last(Index(u64::MAX)).index;
+        let has_lost_tail = log.may_have_lost_tail_entries();
+
+        // Damage to other frames splits a log too, but loses no entry.
+        self.missing = None;
+        for index in log.indexes() {
+            let applied = self.map.applied();
+            if index <= applied.index {
+                continue;
+            }
+            let Some(read) = read_entry(&mut logs, index, |_, _| true) else { continue };
+
+            if first_index(&read.entry) > applied.index.next() {
+                self.missing.get_or_insert(applied.index.next());
+                self.doubts.lose_entries_before(index);
+                self.map.jump_to_position(Position { index: index.prev(), ..applied });
+            }
+            self.execute(&read)?;
+        }
+
+        // If the end is lost too, even the writes after a gap may be outdated.
+        let next = self.map.applied().index.next();
+        if next <= last || has_lost_tail {
+            if self.missing.is_some() {
+                self.doubts.lose_entries_before(next);
+            }
+            self.missing.get_or_insert(next);
+        }
         Ok(())
     }
 
@@ -316,39 +437,44 @@ impl<F: Fs> RecoveredState<F> {
         }
     }
 
-    /// Applies the next entry to the map, and keeps track of the newest configuration.
-    fn execute(&mut self, entry: &Entry) -> Result<(), RestoreError> {
-        if let Some(past_damage) = &mut self.past_damage {
-            return past_damage.apply_or_skip_entry(&mut self.map, entry);
+    /// Applies the next entry to the map, and keeps track of the newest configuration. Returns `false` if the entry does
+    /// not continue this history: it is of an earlier term, or was mended and makes no sense.
+    fn execute(&mut self, &ReadEntry { ref entry, is_mended }: &ReadEntry) -> Result<bool, RestoreError> {
+        if entry.position.term < self.map.applied().term {
+            return Ok(false);
         }
 
-        if let Some(configuration) = source::apply_entry(&mut self.map, entry)? {
-            self.configuration = configuration;
+        let doubts = &mut self.doubts;
+        let apply = |map: &mut _, position, proposal| doubts.apply(map, position, proposal, is_mended);
+        match source::apply_entry_with(&mut self.map, entry, apply) {
+            Ok(Some(configuration)) => self.configuration = configuration,
+            Ok(None) => {}
+            Err(RestoreError::Entry { .. }) if is_mended => return Ok(false),
+            Err(error) => return Err(error),
         }
-        Ok(())
+        Ok(true)
     }
 }
 
-/// Reads the entry at `index` from the first log that has it intact, within the `piece_limits` of the history. An entry
-/// that spans several indexes must end at or below `last`.
-fn read_entry_of_history<F: Fs>(
-    logs: &mut [&mut SalvagedLog<F>],
-    piece_limits: &PieceLimits,
-    index: Index,
-    last: Index,
-) -> Option<Entry> {
-    for (log_number, log) in logs.iter_mut().enumerate() {
-        let Some((_, piece)) = log.place(index) else { continue };
-        let Some(highest) = piece_limits.get(&(log_number, piece)) else { continue };
+/// An entry of a log, and whether a byte of it had to be mended.
+struct ReadEntry {
+    entry: Entry,
+    is_mended: bool,
+}
 
-        if index <= *highest
-            && let Some(entry) = log.entry(index)
-            && entry.position.index <= last
-        {
-            return Some(entry);
-        }
-    }
-    None
+/// Reads the entry at `index` from the first usable log that has it intact, or else from the first that has it mended.
+/// `is_usable` takes a log and its number.
+fn read_entry<F: Fs>(
+    logs: &mut [&mut SalvagedLog<F>],
+    index: Index,
+    is_usable: impl Fn(usize, &SalvagedLog<F>) -> bool,
+) -> Option<ReadEntry> {
+    [false, true].into_iter().find_map(|is_mended| {
+        let mut usable = logs.iter_mut().enumerate().filter(|(log_number, log)| is_usable(*log_number, log));
+        let entry =
+            usable.find_map(|(_, log)| if is_mended { log.mended_entry(index) } else { log.entry(index) })?;
+        Some(ReadEntry { entry, is_mended })
+    })
 }
 
 /// Finds the log pieces that belong to the history, walking from the most up-to-date entry at or below `limit` down to

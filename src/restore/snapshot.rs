@@ -65,24 +65,21 @@ pub(super) struct SourceReadOptions {
     /// The policy that decides, from a snapshot's size in bytes, whether to load it into memory. Tests replace this
     /// function.
     pub(super) is_loaded: fn(u64) -> bool,
-    /// Whether tables are used without being verified, to export what is left of them. See
-    /// [`past_damage`](super::past_damage).
-    pub(super) passes_damage: bool,
     /// Receives the progress of reading and verifying.
     pub(super) progress: ProgressReporter,
 }
 
 impl SourceReadOptions {
-    /// Returns the options of an ordinary restore, which verifies all tables.
+    /// Returns the options for this process.
     pub(super) fn new(progress: ProgressReporter) -> Self {
         let is_loaded = |bytes| bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX && fits_in_memory(bytes);
-        Self { is_loaded, passes_damage: false, progress }
+        Self { is_loaded, progress }
     }
 }
 
 /// Returns whether a node in this process would keep a map of this size in memory. This is the hard limit. Below it, a
 /// table is still preferred for a snapshot above `IN_MEMORY_SNAPSHOT_BYTES_MAX`.
-fn fits_in_memory(bytes: u64) -> bool {
+pub(super) fn fits_in_memory(bytes: u64) -> bool {
     bytes <= SMALL_SNAPSHOT_BYTES
         || bytes <= TableSizeLimits::for_memory(memory::usable_memory(None)).map_bytes
 }
@@ -139,7 +136,7 @@ impl SourceSnapshot {
     }
 
     /// Wraps a snapshot file in the data directory `dir`. `disk` is the directory's id, or `None` if damage has
-    /// destroyed the id. If the snapshot has tables, every byte of them is verified, unless `options` tolerates damage.
+    /// destroyed the id. If the snapshot has tables, every byte of them is verified.
     pub(super) fn in_directory<F: Fs>(
         reader: SnapshotFileReader,
         fs: &F,
@@ -147,23 +144,14 @@ impl SourceSnapshot {
         disk: Option<DiskId>,
         options: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
-        let leased = disk.and_then(|disk| read_leased_keys(fs, dir, disk, reader.id().position.index));
-        let leased = leased.unwrap_or_default();
+        let leased = leased_keys_of(fs, dir, disk, reader.id().position);
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Ok(Self { leased, ..Self::from_backup(reader, dir, options)? });
         }
 
-        // Open the tables that hold the map up to the snapshot's index. An export of damaged tables accepts missing
-        // files.
-        let table_dir = table_dir(fs, dir, disk);
-        let index = reader.id().position.index.0;
-        let tables = if options.passes_damage {
-            table_dir.open_tables_or_placeholders(index).map_err(RestoreError::Snapshot)?
-        } else {
-            let tables = table_dir.open_snapshot_tables(index).map_err(RestoreError::Snapshot)?;
-            verify_source_tables(&tables, &options.progress).map_err(RestoreError::Snapshot)?;
-            tables
-        };
+        let tables = table_dir(fs, dir, disk).open_snapshot_tables(reader.id().position.index.0);
+        let tables = tables.map_err(RestoreError::Snapshot)?;
+        verify_source_tables(&tables, &options.progress).map_err(RestoreError::Snapshot)?;
 
         Ok(Self {
             reader,
@@ -273,30 +261,53 @@ impl SourceSnapshot {
     /// - `Err(RestoreError::Source(_))`: the temporary file could not be written. The snapshot may well be intact.
     /// - `Err(RestoreError::Snapshot(_))`: finishing the table has met any other error of a file.
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
-        // The table has no file name, so it disappears with the process.
-        let dir = std::env::temp_dir();
-        let tables =
-            TableDir::new(UnnamedFileFs, &dir, UNKNOWN_DISK_ID, BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
-
-        let mut converter = TableConverter::new(&tables, self.position().index.0, TableFormat::Second);
+        let mut converter =
+            TableConverter::new(&scratch_tables(), self.position().index.0, TableFormat::Second);
         if let Err(error) = self.read(|chunk| converter.feed(chunk)) {
             return Ok(Err(error.into()));
         }
 
         // `read` has just read the snapshot, so a failure of the disk here concerns the temporary file.
         match converter.finish(&self.reader) {
-            Err(SnapshotLoadError::File(
-                SnapshotError::NoSpace { source, .. } | SnapshotError::Io { source, .. },
-            )) => Err(RestoreError::Source(SourceError::Spool { path: self.source.clone(), dir, source })),
-            Err(SnapshotLoadError::File(error)) => Err(RestoreError::Snapshot(error)),
+            Err(SnapshotLoadError::File(error)) => Err(scratch_error(&self.source, error)),
             loaded => Ok(loaded),
         }
     }
 }
 
+/// Returns a place for temporary tables. They have no file names, and so disappear with the process.
+pub(super) fn scratch_tables() -> TableDir<UnnamedFileFs> {
+    TableDir::new(
+        UnnamedFileFs,
+        &std::env::temp_dir(),
+        UNKNOWN_DISK_ID,
+        BlockCache::new(RESTORE_BLOCK_CACHE_BYTES),
+    )
+}
+
+/// Converts the failure to write a temporary table for the source at `path` into an error of the restore.
+pub(super) fn scratch_error(path: &Path, error: SnapshotError) -> RestoreError {
+    match error {
+        SnapshotError::NoSpace { source, .. } | SnapshotError::Io { source, .. } => {
+            RestoreError::Source(SourceError::Spool { path: path.into(), dir: std::env::temp_dir(), source })
+        }
+        error => RestoreError::Snapshot(error),
+    }
+}
+
+/// Returns the leased keys that the data directory `dir` lists for its snapshot at `position`.
+pub(super) fn leased_keys_of<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    disk: Option<DiskId>,
+    position: Position,
+) -> Vec<LeasedKeyExpiry> {
+    disk.and_then(|disk| read_leased_keys(fs, dir, disk, position.index)).unwrap_or_default()
+}
+
 /// Opens the tables' directory of a source. Tables carry the id of their data directory, and `disk` is that id if it is
 /// known.
-fn table_dir<F: Fs>(fs: &F, dir: &Path, disk: Option<DiskId>) -> TableDir<F> {
+pub(super) fn table_dir<F: Fs>(fs: &F, dir: &Path, disk: Option<DiskId>) -> TableDir<F> {
     let cache = BlockCache::new(RESTORE_BLOCK_CACHE_BYTES);
 
     // If damage has destroyed the directory's id, the tables can only be checked against each other.

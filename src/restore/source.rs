@@ -9,30 +9,32 @@
 //! and the piece of an index, even if the entry there cannot be read.
 //!
 //! A snapshot of a map that is larger than memory keeps its pairs in separate files, the *tables*. It is intact only if
-//! its tables are.
+//! its tables are. Otherwise its parts are kept for a [salvage](super::salvage).
 //!
 //! The module also applies log entries to a map, as a running node would. An entry holds *proposals*, the commands for
 //! the map: none if it is one of Raft's own entries, and several if it is a *span*.
 
+use std::cmp::Reverse;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::FENCED;
 use raftmap_storage::snapshot::{
-    SnapshotError, SnapshotFileHeader, SnapshotFileReader, file_name, read_header,
+    SalvagedSnapshotFile, SnapshotError, SnapshotFileHeader, SnapshotFileReader, file_name, parse_file_name,
+    read_header,
 };
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{SalvagedLog, salvage};
 
 use super::RestoreError;
-use super::snapshot::{SourceReadOptions, SourceSnapshot, table_read_error};
-use crate::kv::{self, Limits, MultiWriteSpan, Proposal, StateMachine};
+use super::damaged::{DamagedContent, DamagedSnapshot};
+use super::snapshot::{SourceReadOptions, SourceSnapshot, leased_keys_of, table_dir, table_read_error};
+use crate::kv::{self, Limits, MultiWriteSpan, Proposal, ReadResult, StateMachine};
 use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::replica::stop::chain;
-use crate::replica::tables::damage::TableDamage;
 use crate::server::io::snapshot::load;
 use crate::server::start::state::check_not_restoring;
 use crate::source::{self, SourceKind};
@@ -48,8 +50,8 @@ pub(super) struct OpenedSource<F: Fs> {
     pub(super) log: Option<SalvagedLog<F>>,
     /// A description of the first damage that was found, if any.
     pub(super) damage: Option<String>,
-    /// Whether a snapshot was skipped because one of its tables is damaged or missing.
-    pub(super) has_damaged_table: bool,
+    /// What is left of a damaged snapshot that is newer than `snapshot`.
+    pub(super) damaged: Option<DamagedSnapshot>,
     /// The reason why a node would refuse to start from this source as a stale copy, if it would. The content is still
     /// intact.
     pub(super) outdated: Option<String>,
@@ -93,7 +95,7 @@ impl<F: Fs> OpenedSource<F> {
             headers,
             log: None,
             damage: None,
-            has_damaged_table: false,
+            damaged: None,
             outdated: None,
         })
     }
@@ -128,38 +130,131 @@ impl<F: Fs> OpenedSource<F> {
             (Some(log), files)
         };
 
-        let mut damage = log.as_ref().and_then(SalvagedLog::damage).map(ToString::to_string);
-        let mut snapshot = None;
-        let mut has_damaged_table = false;
-
-        // Take the newest intact snapshot, and note the damage of the newer snapshots.
-        for file in &files {
-            match open_snapshot(fs, file, path, log.as_ref(), reading) {
-                Ok(opened) => {
-                    snapshot = Some(opened);
-                    break;
-                }
-                Err(RestoreError::Snapshot(
-                    error @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
-                )) => {
-                    has_damaged_table |= TableDamage::from_error(&error).is_some();
-                    damage.get_or_insert_with(|| chain(&error));
-                }
-                // The snapshot file is there, so the missing file is one of its tables.
-                Err(RestoreError::Snapshot(SnapshotError::Missing { path: table })) if table != *file => {
-                    has_damaged_table = true;
-                    damage.get_or_insert_with(|| {
-                        format!("the tables for the log indexes of {} are missing", table.display())
-                    });
-                }
-                Err(error) => return Err(error),
-            }
-        }
-
-        let headers = files.into_iter().filter_map(|file| SnapshotHeader::read(fs, file)).collect();
         // A node leaves a marker in its directory once its peers have shown that the directory was rolled back.
         let outdated = raftmap_storage::forgot::read_stale_marker_reason(fs, path).ok().flatten();
-        Ok(Self { path: path.into(), snapshot, headers, log, damage, has_damaged_table, outdated })
+        let damage = log.as_ref().and_then(SalvagedLog::damage).map(ToString::to_string);
+        let headers = files.iter().filter_map(|file| SnapshotHeader::read(fs, file.clone())).collect();
+        let mut source =
+            Self { path: path.into(), snapshot: None, headers, log, damage, damaged: None, outdated };
+        source.open_newest_snapshot(fs, &files, reading)?;
+        Ok(source)
+    }
+
+    /// Takes the newest intact snapshot among `files`, and notes the damage of the newer ones.
+    fn open_newest_snapshot(
+        &mut self,
+        fs: &F,
+        files: &[PathBuf],
+        reading: &SourceReadOptions,
+    ) -> Result<(), RestoreError> {
+        // The log still names a snapshot whose file was deleted.
+        let named = |file: &PathBuf| parse_file_name(file.file_name()?.to_str()?);
+        if let Some(recorded) = self.log.as_ref().and_then(SalvagedLog::recorded_snapshot)
+            && files.first().and_then(named).is_none_or(|newest| newest.index < recorded.index)
+        {
+            self.damage.get_or_insert_with(|| {
+                format!("{} is missing", self.path.join(file_name(recorded)).display())
+            });
+            self.keep_damaged_snapshot(fs, recorded, None)?;
+        }
+
+        for file in files {
+            let reader = self.open_snapshot_file(fs, file, reading)?;
+            if let Some(reader) = &reader {
+                self.snapshot = self.open_snapshot(fs, reader.clone(), reading)?;
+            }
+            if self.snapshot.is_some() {
+                break;
+            }
+            if let Some(position) = named(file).filter(|_| self.damaged.is_none()) {
+                self.keep_damaged_snapshot(fs, position, reader)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies a snapshot file, and reads past a single wrong byte. Returns `None` after any wider damage.
+    fn open_snapshot_file(
+        &mut self,
+        fs: &F,
+        file: &Path,
+        reading: &SourceReadOptions,
+    ) -> Result<Option<SnapshotFileReader>, RestoreError> {
+        let progress = reading.progress.verification_callback();
+        let reader = match SnapshotFileReader::open_file_with_progress(fs, file, progress) {
+            Ok(reader) => Some(reader),
+            Err(error @ SnapshotError::Damaged { offset, .. }) => {
+                let mended =
+                    SnapshotFileReader::open_mended(fs, file, offset).map_err(RestoreError::Snapshot)?;
+                let remark = if mended.is_some() { ", in one byte that the checksums correct" } else { "" };
+                self.damage.get_or_insert_with(|| chain(&error) + remark);
+                mended
+            }
+            Err(error @ SnapshotError::Unreadable { .. }) => {
+                self.damage.get_or_insert_with(|| chain(&error));
+                None
+            }
+            Err(error) => return Err(RestoreError::Snapshot(error)),
+        };
+
+        let Some(reader) = reader else { return Ok(None) };
+        reject_later_format(&reader, &self.path)?;
+
+        // The wrong byte may have been in the header.
+        if self.headers.iter().all(|header| header.path != file) {
+            self.headers.extend(SnapshotHeader::new(file.into(), reader.header(), reader.roster()));
+            self.headers.sort_by_key(|header| Reverse(header.position.index));
+        }
+        Ok(Some(reader))
+    }
+
+    /// Completes an intact snapshot file with its tables, if it has any. Returns `None` if one is damaged or missing.
+    fn open_snapshot(
+        &mut self,
+        fs: &F,
+        reader: SnapshotFileReader,
+        reading: &SourceReadOptions,
+    ) -> Result<Option<SourceSnapshot>, RestoreError> {
+        let Some(log) = &self.log else {
+            return SourceSnapshot::from_backup(reader, &self.path, reading).map(Some);
+        };
+        let damage = match SourceSnapshot::in_directory(reader, fs, &self.path, log.disk(), reading) {
+            Err(RestoreError::Snapshot(
+                error @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
+            )) => chain(&error),
+            Err(RestoreError::Snapshot(SnapshotError::Missing { path })) => {
+                format!("the tables for the log indexes of {} are missing", path.display())
+            }
+            opened => return opened.map(Some),
+        };
+
+        self.damage.get_or_insert(damage);
+        Ok(None)
+    }
+
+    /// Keeps what is left of the snapshot at `position`, if the source is a directory with any pair of it. `file` is
+    /// `None` if the snapshot file is damaged or missing.
+    fn keep_damaged_snapshot(
+        &mut self,
+        fs: &F,
+        position: Position,
+        file: Option<SnapshotFileReader>,
+    ) -> Result<(), RestoreError> {
+        let Some(disk) = self.log.as_ref().map(SalvagedLog::disk) else { return Ok(()) };
+        let tables = table_dir(fs, &self.path, disk)
+            .salvage_tables(position.index.0)
+            .map_err(RestoreError::Snapshot)?;
+        let damaged_file = match SalvagedSnapshotFile::open(fs, &self.path.join(file_name(position))) {
+            Err(SnapshotError::Missing { .. }) => None,
+            opened => opened.map_err(RestoreError::Snapshot)?.filter(|_| file.is_none()),
+        };
+        let content = damaged_file.map_or(Ok(None), |file| DamagedContent::survey(file, position.index.0))?;
+
+        if !tables.is_empty() || content.is_some() {
+            let leased = leased_keys_of(fs, &self.path, disk, position);
+            self.damaged = Some(DamagedSnapshot { position, file, content, tables, leased });
+        }
+        Ok(())
     }
 
     /// Returns the position of the last entry that the source has, or had before it was damaged.
@@ -263,25 +358,6 @@ impl SnapshotHeader {
     }
 }
 
-/// Opens and verifies the snapshot `file` of the source at `source_path`. `log` is `None` if the source is a backup.
-fn open_snapshot<F: Fs>(
-    fs: &F,
-    file: &Path,
-    source_path: &Path,
-    log: Option<&SalvagedLog<F>>,
-    reading: &SourceReadOptions,
-) -> Result<SourceSnapshot, RestoreError> {
-    let reader =
-        SnapshotFileReader::open_file_with_progress(fs, file, reading.progress.verification_callback())
-            .map_err(RestoreError::Snapshot)?;
-    reject_later_format(&reader, source_path)?;
-
-    match log {
-        Some(log) => SourceSnapshot::in_directory(reader, fs, source_path, log.disk(), reading),
-        None => SourceSnapshot::from_backup(reader, source_path, reading),
-    }
-}
-
 /// Fails if a snapshot has a format from a later release. Such a snapshot is intact, and must not be skipped as if it
 /// were damaged.
 fn reject_later_format(snapshot: &SnapshotFileReader, path: &Path) -> Result<(), RestoreError> {
@@ -303,31 +379,33 @@ pub(super) fn apply_entry(
     map: &mut StateMachine,
     entry: &Entry,
 ) -> Result<Option<Configuration>, RestoreError> {
+    apply_entry_with(map, entry, |map, position, proposal| map.apply(position, proposal).map(drop))
+}
+
+/// Like [`apply_entry`], but leaves each proposal to `apply`.
+pub(super) fn apply_entry_with(
+    map: &mut StateMachine,
+    entry: &Entry,
+    mut apply: impl FnMut(&mut StateMachine, Position, Proposal) -> ReadResult<()>,
+) -> Result<Option<Configuration>, RestoreError> {
+    let is_configuration = matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Configuration));
+    let configuration = is_configuration.then(|| Configuration::decode(&entry.payload)).transpose();
+    let configuration = configuration.map_err(|error| unsupported_entry(entry, error))?;
+
     for (position, proposal) in decode_proposals(map, entry)? {
-        map.apply(position, proposal).map_err(table_read_error)?;
+        apply(map, position, proposal).map_err(table_read_error)?;
     }
 
     // Raft's own entries hold no proposals, but still advance the map's position.
     if map.applied() != entry.position {
         map.skip_entry(entry.position);
     }
-
-    let is_configuration = matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Configuration));
-    if !is_configuration {
-        return Ok(None);
-    }
-
-    let configuration =
-        Configuration::decode(&entry.payload).map_err(|error| unsupported_entry(entry, error))?;
-    Ok(Some(configuration))
+    Ok(configuration)
 }
 
 /// Decodes the proposals in `entry`, each with its position. The entry must be the next entry of `map`. Raft's own
 /// entries hold no proposals.
-pub(super) fn decode_proposals(
-    map: &StateMachine,
-    entry: &Entry,
-) -> Result<Vec<(Position, Proposal)>, RestoreError> {
+fn decode_proposals(map: &StateMachine, entry: &Entry) -> Result<Vec<(Position, Proposal)>, RestoreError> {
     if entry::first_index(entry) != map.applied().index.next() {
         return Err(unsupported_entry(entry, format!("it does not follow entry {}", map.applied())));
     }

@@ -108,11 +108,9 @@ fn a_damaged_missing_or_foreign_table_is_reported_and_another_source_gives_its_p
         };
         assert!(damage.path == middle_table(&harmed) && damage.what.contains(expected), "{damage}");
 
-        let refused = look(std::slice::from_ref(&harmed)).unwrap_err();
-        assert!(
-            matches!(&refused, RestoreError::Damaged { what, is_in_tables: true } if what.contains("table-")),
-            "{refused}"
-        );
+        let alone = look(std::slice::from_ref(&harmed)).unwrap();
+        assert!(alone.index() == LAST && alone.losses().next().is_some(), "{expected}");
+        drop(alone);
         let found = look(&[harmed, sound.clone()]).unwrap();
         let damage = found.sources()[0].damage.as_ref().unwrap();
         assert!(damage.contains("table-") && damage.contains(expected), "{damage}");
@@ -142,7 +140,9 @@ fn a_restore_reads_tables_without_their_log_but_refuses_their_snapshot_file_alon
             fs::remove_file(path).unwrap();
         }
     }
-    assert_eq!(look(&[dir]).unwrap().0.map.digest().unwrap(), maps()[&ENDS[2]].digest().unwrap());
+    let found = look(&[dir]).unwrap();
+    assert_eq!(found.0.map.digest().unwrap(), maps()[&ENDS[2]].digest().unwrap());
+    assert_eq!(found.missing(), Some(ENDS[2] + 1));
 }
 
 fn look_as_large(sources: &[PathBuf], progress: ProgressReporter) -> Found {

@@ -234,7 +234,7 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
         let path = dir.join("seg-0000000000000001.wal");
         let mut bytes = fs::read(&path).unwrap();
         let value = bytes.windows(60).position(|window| window == [corrupt; 60]).unwrap();
-        bytes[value] ^= 1;
+        bytes[value..value + 2].fill(0);
         fs::write(&path, bytes).unwrap();
     }
     for (dirs, index, missing) in

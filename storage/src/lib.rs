@@ -70,6 +70,7 @@ mod kind;
 mod lock_file;
 mod lsn;
 mod media;
+mod mend;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 pub mod model;

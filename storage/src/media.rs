@@ -16,6 +16,9 @@ const MEDIA_ERRNOS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::
 #[cfg(not(target_os = "linux"))]
 const MEDIA_ERRNOS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
 
+/// The size in bytes of a sector, the smallest unit that a disk can lose.
+const SECTOR_BYTES: u64 = 512;
+
 /// Why a read failed.
 #[derive(Debug)]
 pub(crate) enum ReadFailure {
@@ -55,4 +58,30 @@ pub(crate) fn read_detecting_media_errors(
         Ok(()) => Err(ReadFailure::Other(first_error)),
         Err(second_error) => Err(ReadFailure::from(second_error)),
     }
+}
+
+/// Fills `buf` from `offset`, with zeros in place of the sectors that are lost.
+pub(crate) fn read_with_zeros_for_lost_sectors(
+    file: &(impl File + ?Sized),
+    buf: &mut [u8],
+    offset: u64,
+) -> io::Result<()> {
+    match read_detecting_media_errors(file, buf, offset) {
+        Ok(()) => return Ok(()),
+        Err(ReadFailure::Other(error)) => return Err(error),
+        Err(ReadFailure::Media(_)) => {}
+    }
+
+    // Halve the range at a sector's boundary, until a single sector fails.
+    let first_sector = offset / SECTOR_BYTES;
+    let sectors = (offset + buf.len() as u64).div_ceil(SECTOR_BYTES) - first_sector;
+    if sectors <= 1 {
+        buf.fill(0);
+        return Ok(());
+    }
+
+    let middle = (first_sector + sectors / 2) * SECTOR_BYTES;
+    let (front, back) = buf.split_at_mut((middle - offset) as usize);
+    read_with_zeros_for_lost_sectors(file, front, offset)?;
+    read_with_zeros_for_lost_sectors(file, back, middle)
 }

@@ -26,6 +26,7 @@ mod keys;
 mod large;
 mod mapreduce;
 mod old_copies;
+mod salvage;
 mod single_node;
 mod small_disk;
 mod sources;

@@ -170,11 +170,24 @@ fn check_tells_a_damaged_backup_from_a_backup_of_a_newer_format() {
 }
 
 #[test]
-fn a_data_directory_is_exported_unless_it_is_damaged() {
+fn a_data_directory_is_exported_unless_damage_has_cost_it_a_write() {
     let folder = BackupFixture::new();
     assert!(folder.run("export --from data/1").expect_code(0).stdout_text().contains("\"later\""));
     fs::write(folder.path("data/1/NODE"), [7; 64]).unwrap();
-    assert!(folder.run("export --from data/1").expect_code(1).stdout.is_empty());
+    let whole = folder.run("export --from data/1").expect_code(0);
+    assert!(whole.stdout_text().contains("\"later\"") && whole.stderr.contains("NODE"), "{whole:?}");
+
+    // Without the end of its log, any pair may be outdated.
+    for file in fs::read_dir(folder.path("data/1")).unwrap().map(|file| file.unwrap().path()) {
+        let mut bytes = fs::read(&file).unwrap_or_default();
+        if let Some(later) = bytes.windows(5).position(|key| key == b"later") {
+            bytes[later..].fill(0);
+            fs::write(file, bytes).unwrap();
+        }
+    }
+    for args in ["export --from data/1", "export --from data/1 --skip-damaged"] {
+        assert!(folder.run(args).expect_code(1).stdout.is_empty());
+    }
 }
 
 #[test]

@@ -150,7 +150,7 @@ fn a_restore_refuses_the_two_histories_of_a_reverted_map_and_combines_those_of_o
 }
 
 #[test]
-fn a_damaged_directory_is_salvaged_up_to_the_damage() {
+fn a_damaged_directory_is_salvaged_around_the_damage() {
     let home = tempfile::tempdir().unwrap();
     let [old, new] = ["old", "new"].map(|name| home.path().join(name));
     let map = Map::open(&old).unwrap();
@@ -161,15 +161,15 @@ fn a_damaged_directory_is_salvaged_up_to_the_damage() {
     for path in std::fs::read_dir(&old).unwrap().map(|file| file.unwrap().path()) {
         let mut bytes = std::fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(13).position(|window| window == b"to be damaged") {
-            bytes[at] ^= 1;
+            bytes[at..at + 2].fill(0);
             std::fs::write(path, bytes).unwrap();
         }
     }
     assert!(Map::open(&old).is_err());
     assert!(restore::look(std::slice::from_ref(&old)).unwrap().missing().is_some());
     let map = restore_and_open(&old, &new);
-    assert!(map.get("intact").unwrap().is_some());
-    assert_eq!((map.len().unwrap(), map.add("count", 1).unwrap()), (1, 1));
+    assert!(map.get("intact").unwrap().is_some() && map.get("after the damage").unwrap().is_some());
+    assert_eq!((map.len().unwrap(), map.add("count", 1).unwrap()), (2, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use raftmap::blocking::Map;
-use raftmap::restore::{self, AcceptLostWrites, ExportedItem, RestoreError};
+use raftmap::restore::{self, AcceptLostWrites, ExportedItem};
 use raftmap::{Error, Keys, OpenOptions, Transaction};
 use support::noise;
 
@@ -109,8 +109,8 @@ fn every_call_that_needs_a_damaged_block_names_the_file() {
     assert!(refused.contains(name) && refused.contains("raftmap::restore"), "{refused}");
     map.close().unwrap();
 
-    let refused = restore::look(&[dir.path().into()]).unwrap_err().to_string();
-    assert!(refused.contains(name) && refused.contains("look_past_damage"), "{refused}");
+    let damage = restore::look(&[dir.path().into()]).unwrap().sources()[0].damage.clone().unwrap();
+    assert!(damage.contains(name), "{damage}");
     let (pairs, losses) = count_remains(dir.path());
     assert!((PAIRS - 10..PAIRS).contains(&pairs) && losses == 1, "{pairs} pairs, {losses} losses");
 }
@@ -126,7 +126,7 @@ fn count_remains(dir: &Path) -> (u32, u32) {
 }
 
 #[test]
-fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_keys() {
+fn writes_after_one_that_needs_a_damaged_block_cost_an_export_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let map = open_with_tables(dir.path());
     map.compact().unwrap();
@@ -134,7 +134,7 @@ fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_key
     map.put_many((40..100).map(|number| (key(number), "new"))).unwrap();
     map.apply(Transaction::new().clear(Keys::prefix("key/000"))).unwrap();
     map.put(key(5), "in the cleared range").unwrap();
-    map.append(key(20), "uncertain").unwrap();
+    map.append(key(20), "to an intact pair").unwrap();
     map.delete(key(30)).unwrap();
     let right = Vec::from_iter(map.range(Keys::all()).map(Result::unwrap));
     map.crash();
@@ -153,7 +153,7 @@ fn writes_after_one_that_needs_a_damaged_block_cost_an_export_only_their_own_key
         Ok::<_, ()>(())
     };
     restore::look_past_damage(dir.path()).unwrap().for_each(b"", check).unwrap().unwrap();
-    assert_eq!(Vec::from_iter(missing.into_iter().map(|pair| pair.key)), [key(20)]);
+    assert_eq!(missing, []);
 }
 
 #[test]
@@ -161,10 +161,7 @@ fn the_pairs_of_the_tables_after_a_missing_one_are_exported() {
     let dir = tempfile::tempdir().unwrap();
     open_with_tables(dir.path()).close().unwrap();
     std::fs::remove_file(&files(dir.path(), "table-")[0]).unwrap();
-    assert!(matches!(
-        restore::look(&[dir.path().into()]),
-        Err(RestoreError::Damaged { is_in_tables: true, .. })
-    ));
+    assert!(restore::look(&[dir.path().into()]).unwrap().losses().next().is_some());
     let (pairs, losses) = count_remains(dir.path());
     assert!((1..PAIRS).contains(&pairs) && losses > 0, "{pairs} pairs, {losses} losses");
 }
@@ -184,7 +181,7 @@ fn a_restore_that_has_not_finished_is_named_and_can_be_repeated() {
             .restore_alone("/new", AcceptLostWrites)
     };
     // First no room for the empty log, and then none for the snapshot.
-    for room in [1 << 10, (16 << 20) + (500 << 10)] {
+    for room in [1 << 10, 500 << 10] {
         disk.set_quota(Some(disk.used() + room));
         restore().unwrap_err();
         disk.set_quota(None);

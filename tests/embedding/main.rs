@@ -45,6 +45,7 @@ mod reads;
 mod restored_leases;
 mod rot;
 mod runs;
+mod salvage;
 mod shared_guests;
 mod shared_maps;
 mod sharing;

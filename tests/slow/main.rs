@@ -55,6 +55,7 @@ mod restore;
 mod rights;
 #[allow(dead_code, reason = "tests/timed uses the rest")]
 mod runs;
+mod salvage;
 mod second_mounts;
 mod secrets;
 mod service;

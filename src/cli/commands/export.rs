@@ -7,7 +7,7 @@
 //! | none, or `--servers` | a running cluster, scanned page by page | no |
 //! | `--dir` | a temporary backup of a *private map*, a local map without a network | yes, unless it is scanned instead |
 //! | `--from FILE` | a backup | yes |
-//! | `--from DIR` | the data directory of a stopped node | yes |
+//! | `--from DIR…` | the data directory of a stopped node, with any other sources of a restore | yes |
 //!
 //! The last line, the *trailer*, holds the number of pairs and a log index. It is printed only if the export is
 //! complete, which lets `import` recognize a file that was cut short:
@@ -17,15 +17,14 @@
 //! {"index":815,"pairs":1}
 //! ```
 //!
-//! A large map is stored in *tables*, the sorted files of an LSM tree. With `--skip-damaged`, a directory with damaged
-//! tables still gives the pairs that are *certain*: those that no unreadable block can have overwritten or deleted.
+//! With `--skip-damaged`, damaged sources still give the pairs that are *certain*: those that nothing unreadable can
+//! have overwritten or deleted.
 //!
 //! # Library calls
 //!
-//! `restore::look_with_progress` reads a data directory, and returns the recovered map as a [`Found`].
-//! `restore::look_past_damage` does so despite damaged tables, and returns what is left as [`Remains`]. `library` and
-//! `restore` are modules of the library. `backup` and `super::restore` are the sibling commands, whose `to_failure`
-//! turns a library error into a message and an exit code.
+//! `restore::look_with_progress` reads the sources as a restore does, and returns the recovered map as a [`Found`].
+//! `library` and `restore` are modules of the library. `backup` and `super::restore` are the sibling commands, whose
+//! `to_failure` turns a library error into a message and an exit code.
 //!
 //! Backups and directories are read through a method `for_each`, which calls a closure for each pair:
 //!
@@ -35,12 +34,12 @@
 //! | `Ok(Err(value))`     | the closure has stopped early by returning that error |
 //! | `Err(error)`         | the source is unreadable                              |
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use raftmap::backup::{self as library, BackupError, VerifiedBackup};
 use raftmap::lines::pairs;
-use raftmap::restore::{self, ExportedItem, Found, Remains, RestoreError};
+use raftmap::restore::{self, ExportedItem, Found, RestoreError};
 use raftmap::results::{Page, Scan, WithTtl};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
@@ -51,7 +50,6 @@ use super::backup;
 use super::scan::scan_failure;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::args::size;
-use crate::cli::args::spool;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter};
 use crate::cli::terminal::progress::{self, LatestBackupProgress, StatusLine, ThrottledProgressPrinter};
@@ -71,15 +69,14 @@ stopped node's data directory, up to its last entry, which may be behind the clu
 With --dir the map is first copied to a nameless file in TMPDIR, so the export is of one point in time, whoever hosts the map \
 meanwhile. If that copy fails, a note says so, and the map is read page by page. So is a --prefix of a map of over 256 MiB.
 
-With --skip-damaged, a directory whose tables are damaged or missing gives every pair that is still certain: never an older value, or a \
-deleted key. The keys that may be left out are named on standard error. The last line is then missing, and the exit code is 1.
+With --skip-damaged, a damaged directory gives every pair that is still certain: never an older value, or a deleted key. The keys \
+that may be left out are named on standard error. The last line is then missing, and the exit code is 1. List the latest backup \
+after the directory, and it supplies what it can. `raftmap restore` also keeps the pairs that may be outdated.
 
 Exit codes: 0 all pairs were read, 1 the source is damaged or no backup, 4 the servers failed part way, and the last line is \
 missing, 5 the source cannot be read.
 
-If an entry of the log needs a damaged block, --skip-damaged leaves out and names the keys and ranges that this entry \
-and later ones may have changed, except for plain puts and deletes. If a table is missing, or its last blocks are damaged, only the \
-pairs of newer tables are certain. `raftmap restore --help` lists what a source may be.
+`raftmap restore --help` lists what a source may be.
 
 Examples:
   raftmap export > map.jsonl
@@ -89,10 +86,11 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXPORT_HELP)]
 pub(crate) struct ExportArgs {
-    /// Export this backup (also gzipped, a pipe or `-`) or stopped node's data directory instead, without contacting a server
-    #[arg(long, value_name = "SOURCE")]
-    from: Option<PathBuf>,
-    /// Leave out the keys of damaged blocks in a data directory's tables, and name them
+    /// Export this backup (also gzipped, a pipe or `-`) or stopped node's data directory instead, without contacting a server.
+    /// Several are combined as by `restore`
+    #[arg(long, value_name = "SOURCE", num_args = 1..)]
+    from: Vec<PathBuf>,
+    /// Leave out the keys that damage has made uncertain, and name them
     #[arg(long, requires = "from")]
     skip_damaged: bool,
     /// Export only the keys with this prefix
@@ -108,11 +106,8 @@ enum ExportSource {
     Cluster(Clerk),
     /// A backup file, or the temporary copy of a private map.
     Backup(Box<VerifiedBackup>),
-    /// The data directory of a stopped node. `Found` is the map that the library has recovered from the directory.
-    Directory(Box<Found>),
-    /// A data directory that is read with `--skip-damaged`. `Remains` yields the certain pairs, and names the keys that
-    /// may be lost.
-    DamagedDirectory(Box<Remains>),
+    /// The map that the library has recovered from data directories and backups.
+    Recovered(Box<Found>),
 }
 
 /// One item that an [`ExportSource`] yields.
@@ -144,76 +139,59 @@ impl ExportItem {
                 from.escape_ascii(),
                 below.escape_ascii()
             )),
-            _ => Self::Lost("any key: a whole table is lost".into()),
+            ExportedItem::LostKeys { from, .. } if !from.is_empty() => {
+                Self::Lost(format!("the keys from \"{}\" on", from.escape_ascii()))
+            }
+            _ => Self::Lost("any key".into()),
         }
     }
 }
 
-/// Returns whether `--skip-damaged` would export at least one pair from `dir`.
-pub(super) fn has_certain_pair(dir: &Path) -> bool {
-    let Ok(remains) = restore::look_past_damage(dir) else { return false };
-    // Damage outside the tables, such as in the log, leaves no pair certain.
-    if remains.other_damage().is_some() {
-        return false;
-    }
-
-    // The closure stops the iteration at the first pair by returning an error, so `Ok(Err(()))` means that there is a
-    // pair.
-    let stop_at_pair =
-        |item: ExportedItem<'_>| if matches!(item, ExportedItem::Pair { .. }) { Err(()) } else { Ok(()) };
-    matches!(remains.for_each(b"", stop_at_pair), Ok(Err(())))
-}
-
-/// Returns the failure for a data directory at `path` that cannot be read, with advice on what may still work. Damage
-/// gets `CliExitCode::No`, which is exit code 1.
-fn directory_failure(error: RestoreError, path: &Path) -> CliFailure {
+/// Returns the failure for sources that cannot be read. Damage gets `CliExitCode::No`, which is exit code 1.
+fn recovery_failure(error: RestoreError) -> CliFailure {
     match error {
-        RestoreError::Damaged { what, is_in_tables, .. } => {
-            let advice = if is_in_tables && has_certain_pair(path) {
-                "--skip-damaged exports the pairs that are still certain"
-            } else {
-                "no pair in it is certain: use a backup, or another member's directory"
-            };
-            CliFailure::new(CliExitCode::No, what).append_message(advice)
-        }
+        RestoreError::Damaged { what, .. } => CliFailure::new(CliExitCode::No, what)
+            .append_message("no pair in it is certain: use a backup, or another member's directory"),
         error => super::restore::to_failure(error),
     }
 }
 
 impl ExportSource {
-    /// Opens the backup or the data directory at `path`. An export claims to be complete, so a damaged directory is
-    /// refused, unless `skip_damaged` is set and the damage lies in its tables.
+    /// Opens the backups and data directories at `paths`. An export claims to be complete, so damage that has made any key
+    /// uncertain is refused, unless `skip_damaged` is set.
     fn read(
-        path: PathBuf,
+        paths: &[PathBuf],
         skip_damaged: bool,
         progress: impl Fn(library::Progress) + Send + Sync + 'static,
     ) -> Result<Self, CliFailure> {
-        let is_directory =
-            OsFs.path_kind(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory()));
-        if !is_directory {
-            return VerifiedBackup::open(&path, progress)
+        if let [path] = paths
+            && !skip_damaged
+            && !OsFs.path_kind(path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory()))
+        {
+            return VerifiedBackup::open(path, progress)
                 .map(|file| Self::Backup(file.into()))
                 .map_err(backup::to_failure);
         }
 
-        // `unlocked` gives up the directory's lock, so that a slow reader of the export does not keep the node from
+        // `unlocked` gives up the directories' locks, so that a slow reader of the export does not keep a node from
         // starting.
-        let source = if skip_damaged {
-            restore::look_past_damage_with_progress(&path, progress)
-                .map(|remains| Self::DamagedDirectory(remains.unlocked().into()))
-        } else {
-            restore::look_with_progress(std::slice::from_ref(&path), progress)
-                .map(|found| Self::Directory(found.unlocked().into()))
-        };
-        let source = source.map_err(|error| directory_failure(error, &path))?;
-
-        // With damage elsewhere, such as in the log, any pair may be older than the node's.
-        match source.damage_outside_tables() {
-            Some(damage) => Err(CliFailure::new(CliExitCode::No, damage).append_message(
+        let found = restore::look_with_progress(paths, progress).map_err(recovery_failure)?.unlocked();
+        if let Some(damage) = found.damage_of_lost_end() {
+            return Err(CliFailure::new(CliExitCode::No, damage).append_message(
                 "keep the directory; raftmap restore copies what is intact, and the copy can be exported",
-            )),
-            None => Ok(source),
+            ));
         }
+
+        let damage =
+            Vec::from_iter(found.sources().iter().filter_map(|source| source.damage.as_deref())).join("; ");
+        if !skip_damaged && found.losses().next().is_some() {
+            return Err(CliFailure::new(CliExitCode::No, damage)
+                .append_message("--skip-damaged exports the pairs that are still certain"));
+        }
+        if !damage.is_empty() {
+            output::print_note(&format!("raftmap: {damage}"));
+        }
+        Ok(Self::Recovered(found.into()))
     }
 
     /// Copies a private map to a temporary backup, so that its export is of one point in time. Falls back to a scan if
@@ -246,23 +224,13 @@ impl ExportSource {
         }
     }
 
-    /// Returns a description of a data directory's damage outside its tables, if there is any.
-    fn damage_outside_tables(&self) -> Option<&str> {
-        match self {
-            Self::Cluster(_) | Self::Backup(_) => None,
-            Self::Directory(found) => found.sources().iter().find_map(|source| source.damage.as_deref()),
-            Self::DamagedDirectory(remains) => remains.other_damage(),
-        }
-    }
-
     /// Returns the log index for the trailer. The export holds every write up to this index, unless a later write has
     /// replaced it.
     async fn read_log_index(&self) -> raftmap::Result<u64> {
         match self {
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
             Self::Backup(file) => Ok(file.summary().index),
-            Self::Directory(found) => Ok(found.index()),
-            Self::DamagedDirectory(remains) => Ok(remains.index()),
+            Self::Recovered(found) => Ok(found.index()),
         }
     }
 
@@ -289,10 +257,7 @@ impl ExportSource {
                 });
                 read.map_err(backup::to_failure)??
             }
-            Self::Directory(found) => found
-                .for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)))
-                .map_err(super::restore::to_failure)??,
-            Self::DamagedDirectory(remains) => remains
+            Self::Recovered(found) => found
                 .for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)))
                 .map_err(super::restore::to_failure)??,
         }
@@ -341,21 +306,18 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
 /// Prints the export on stdout, and its progress on stderr.
 pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let prefix = args.prefix.unwrap_or_default();
-    let source = match args.from {
-        Some(from) => {
-            let latest_progress = LatestBackupProgress::default();
-            let reporter = latest_progress.progress_callback();
-            let read =
-                move || ExportSource::read(spool::backup_source_path(from), args.skip_damaged, reporter);
-            latest_progress.run_blocking("reading the source", read).await?
+    let source = if args.from.is_empty() {
+        let clerk = args.cluster.open(MapUse::Read).await?;
+        match args.cluster.dir {
+            Some(_) => ExportSource::copy_private_map(clerk, !prefix.is_empty()).await?,
+            None => ExportSource::Cluster(clerk),
         }
-        None => {
-            let clerk = args.cluster.open(MapUse::Read).await?;
-            match args.cluster.dir {
-                Some(_) => ExportSource::copy_private_map(clerk, !prefix.is_empty()).await?,
-                None => ExportSource::Cluster(clerk),
-            }
-        }
+    } else {
+        let latest_progress = LatestBackupProgress::default();
+        let reporter = latest_progress.progress_callback();
+        let paths = super::restore::source_paths(args.from)?;
+        let read = move || ExportSource::read(&paths, args.skip_damaged, reporter);
+        latest_progress.run_blocking("reading the source", read).await?
     };
 
     let mut list = ListPrinter::new(ListOutputStyle::JsonLines, "pairs");
@@ -396,7 +358,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
             CliExitCode::No,
             format!("the export has {count} pairs, and is incomplete"),
         )
-        .append_message("import it with --partial, and take the keys named above from a backup"));
+        .append_message("import it with --partial, and take the keys named above from a backup; raftmap restore also keeps the pairs that may be outdated"));
     }
 
     // The trailer marks the export as complete.

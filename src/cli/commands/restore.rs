@@ -1,5 +1,5 @@
-//! `raftmap restore`: disaster recovery. Builds the first member of a new cluster from what is left of a cluster that
-//! has lost its quorum.
+//! `raftmap restore`: disaster recovery. Builds a private map from its backup or its damaged directory, or the first
+//! member of a new cluster from what is left of a cluster that has lost its quorum.
 //!
 //! The *sources* are backups and the data directories of stopped members, which may be damaged. The library's `restore`
 //! module combines them, and this module guides the operator:
@@ -25,7 +25,8 @@ use std::path::{Path, PathBuf};
 
 use raftmap::cluster::ClusterUuid;
 use raftmap::errors::SourceError;
-use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Restored, Source};
+use raftmap::lines::insert_bytes_field;
+use raftmap::restore::{self, AcceptLostWrites, Found, Loss, RestoreError, Restored, Source};
 use raftmap::storage::OpenError;
 use raftmap::storage::os::ChownTargetUser;
 use raftmap::{Address, NodeConfig, NodeOptions};
@@ -41,7 +42,10 @@ use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::LatestBackupProgress;
 
 const RESTORE_HELP: &str = "\
-For a cluster that has permanently lost its quorum. If a quorum can still be started, start it instead: nothing is lost then, \
+For a private map, give --from and --dir. To undo a mistake, list only the backup. After damage, list the directory and its latest \
+backup: each supplies what the other lacks. The keys that may still be missing or outdated are named on standard error.
+
+For a cluster that has permanently lost its quorum, add --id and --listen. If a quorum can still be started, start it instead: nothing is lost then, \
 and `raftmap member remove` and `raftmap serve` replace the other members.
 
 List every remaining backup and data directory: the most up-to-date log is restored, each entry from any source that has it \
@@ -53,7 +57,7 @@ new data directories. Do not run `raftmap init`. Keep the old data \
 directories until you have checked the restored data.
 
 The command needs no identity, and --id need not be the id of a surviving member. Keys keep their versions. If the command is \
-interrupted, run it again: no node starts on an unfinished restore. The new directory needs space for two copies of the map, and \
+interrupted, run it again: no node starts on an unfinished restore. A member's new directory needs space for two copies of the map, and \
 usually 16 MiB for its log.
 
 The restored node has a new cluster id. It serves only once a node has answered at every address of its --join or --peers, however \
@@ -67,21 +71,21 @@ unusable.
 `backup --check`, `export --from` and `restore --from` find out what a path is before they read it, and name what they cannot \
 read:
   a backup that is plain, gzipped or piped: read
-  a stopped node's data directory: `export` reads an intact one, and `restore` also a damaged one. Check it with `log verify`
+  a stopped node's data directory: read, also if it is damaged. Check it with `log verify`
   a data directory's snapshot file: read with a warning, because it lacks the writes in the log. Beside tables it has no pairs, \
 and is refused
   a backup that is corrupt, cut short or has converted line endings; an empty file, text, unknown bytes: exit code 1, or 5 from \
-`restore`. For a plain backup that fails a checksum or is cut short, `restore` reports it and uses the other sources
+`restore`. `restore` corrects one wrong byte in a plain backup. After wider damage it reports the backup, and uses the other sources
   something that may be intact: encrypted, compressed other than by gzip, an archive, an export, a later format, the parent of \
 data directories: exit code 5
 
 A snapshot above 16 MiB that a log continues needs room for the map in TMPDIR, for a private, unencrypted file, unless its \
-directory has tables. Without room there, it is loaded if memory allows. The restored directory holds one whole snapshot, which \
-its first start copies to a table if the map is large.
+directory has tables. Without room there, it is loaded if memory allows. Damaged tables need that room too.
 
 With --json the report has these fields:
   `source_cluster_id`, `cluster_id`: the old and the new cluster id
-  `missing`: an entry that no source has intact; the restored log ends before it
+  `missing`: the first entry that no source has intact
+  `losses`, `loss_count`: up to 1,000 keys (`key`) that may be outdated and ranges (`from`, `below`) that may lack keys; their number
   `ends_below`: sources that extend beyond the restored log: keep them
   `unlisted_damaged`: `damaged` folders that you did not list
   `cluster_id`, `ignored` in `sources`: each source's id, and whether it was skipped because nothing links it to the others
@@ -95,11 +99,15 @@ If both have the same CA, nothing shows that they are two clusters, and staging'
 cluster id, check that each path is what you mean.
 
 Examples:
+  raftmap restore --from map.backup --dir data/restored --accept-lost-writes
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 \\
     --accept-lost-writes
   raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1 \\
     --join 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001";
+
+/// The most uncertain keys and ranges that the JSON report lists. Standard error has them all.
+const LOSSES_IN_JSON_MAX: usize = 1_000;
 
 /// The loss to which `--accept-lost-writes` consents.
 const LOST_WRITES_WARNING: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
@@ -110,17 +118,17 @@ pub(crate) struct RestoreArgs {
     /// Backups, and data directories of stopped members, including damaged ones. A whole backup may be gzipped, a pipe or `-`
     #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
     from: Vec<PathBuf>,
-    /// The new member's data directory; must be empty or not exist. As root, it gets the owner of the directory that it is in
+    /// The new data directory; must be empty or not exist. As root, it gets the owner of the directory that it is in
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The new member's id
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    id: u64,
+    /// The id of the new cluster's first member. Without --id and --listen, the result is a private map
+    #[arg(long, requires = "listen", value_parser = clap::value_parser!(u64).range(1..))]
+    id: Option<u64>,
     /// The address that the new member will listen on
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
-    listen: SocketAddr,
+    #[arg(long, requires = "id", value_name = "IP:PORT", value_parser = parse_listen_address)]
+    listen: Option<SocketAddr>,
     /// The address at which members and clients will reach it. Default: --listen
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server_address)]
+    #[arg(long, requires = "listen", value_name = "HOST:PORT", value_parser = parse_server_address)]
     advertise: Option<Address>,
     /// Restore, accepting that writes may be lost. Without this flag the command is a dry run
     #[arg(long)]
@@ -129,10 +137,7 @@ pub(crate) struct RestoreArgs {
 
 /// Inspects the sources, and restores if `--accept-lost-writes` is given.
 pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommandResult {
-    if args.from.iter().filter(|source| is_standard_stream(source)).count() > 1 {
-        return Err(CliFailure::usage("--from names `-` twice, and standard input holds one backup"));
-    }
-    args.from = args.from.into_iter().map(spool::backup_source_path).collect();
+    args.from = source_paths(args.from)?;
 
     // Report quarantined logs before the sources are read, because adding one may also fix a refusal.
     let unlisted = restore::unlisted_damaged(&args.from);
@@ -145,33 +150,39 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
 
     let latest_progress = LatestBackupProgress::default();
     let reporter = latest_progress.progress_callback();
-    let look = move || {
-        restore::look_with_progress(&args.from, reporter)
-            .map_err(|error| to_failure_of_sources(error, &args.from))
-    };
+    let look = move || restore::look_with_progress(&args.from, reporter).map_err(to_failure);
     let found = latest_progress.run_blocking("reading the sources", look).await?;
 
-    let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
-    let options = match args.advertise {
-        Some(address) => options.advertise(address),
-        None => options,
-    };
-
-    if !args.accept_lost_writes {
-        return dry_run(&found, &options, &unlisted, style);
-    }
+    let member = args.id.zip(args.listen).map(|(id, listen)| {
+        let options = NodeOptions::of(NodeConfig::new(id, &args.dir, listen));
+        match args.advertise {
+            Some(address) => options.advertise(address),
+            None => options,
+        }
+    });
 
     // The restore consumes `found`, so take what the report needs from it first.
     let mut fields = restore_json_fields(&found, &unlisted);
+    let (uncertain, count) = report_uncertain_keys(&found)?;
+    fields.insert("losses".into(), uncertain.into());
+    fields.insert("loss_count".into(), count.into());
+
+    if !args.accept_lost_writes {
+        let check = member.map_or_else(|| found.check_alone(&args.dir), |member| found.check(&member));
+        return dry_run(&found, check, fields, style);
+    }
+
     let losses = data_loss_warnings(&found);
     // If root restores into another user's directory, that user is to own the new files.
     let owner = ChownTargetUser::of(&args.dir);
 
     let activity = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
-    let restored = latest_progress
-        .run_blocking(&activity, move || found.restore(&options, AcceptLostWrites))
-        .await
-        .map_err(to_failure)?;
+    let dir = args.dir.clone();
+    let restore = move || match member {
+        Some(member) => found.restore(&member, AcceptLostWrites),
+        None => found.restore_alone(dir, AcceptLostWrites),
+    };
+    let restored = latest_progress.run_blocking(&activity, restore).await.map_err(to_failure)?;
     if let Some(owner) = owner.as_ref() {
         chown_restored_directory(owner, &args.dir);
     }
@@ -185,8 +196,52 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         output::print_note(&format!("raftmap: {loss}"));
     }
 
-    let message = || restored_text(args.id, &restored);
+    let message = || match args.id {
+        Some(id) => restored_text(id, &restored),
+        None => format!(
+            "{} is a private map with {} pairs; keep the sources until you have checked the data",
+            args.dir.display(),
+            restored.pairs
+        ),
+    };
     exit_after_effect(style.print(message, || fields.into()), CliExitCode::Done)
+}
+
+/// Returns the paths of the sources that `--from` names.
+pub(super) fn source_paths(from: Vec<PathBuf>) -> Result<Vec<PathBuf>, CliFailure> {
+    if from.iter().filter(|source| is_standard_stream(source)).count() > 1 {
+        return Err(CliFailure::usage("--from names `-` twice, and standard input holds one backup"));
+    }
+    Ok(from.into_iter().map(spool::backup_source_path).collect())
+}
+
+/// Names the keys that damage has made uncertain on standard error. Returns the first of them as JSON, and their number.
+fn report_uncertain_keys(found: &Found) -> Result<(Vec<Value>, u64), CliFailure> {
+    let mut listed = Vec::new();
+    let mut count = 0;
+    for loss in found.losses() {
+        let loss = loss.map_err(to_failure)?;
+        output::print_note(&format!("raftmap: {loss}"));
+
+        count += 1;
+        if listed.len() < LOSSES_IN_JSON_MAX {
+            listed.push(loss_json(&loss));
+        }
+    }
+    Ok((listed, count))
+}
+
+fn loss_json(loss: &Loss) -> Value {
+    let mut object = serde_json::Map::new();
+    match loss {
+        Loss::Key(key) => insert_bytes_field(&mut object, "key", key),
+        Loss::Keys { from, below, .. } => {
+            insert_bytes_field(&mut object, "from", from);
+            below.iter().for_each(|below| insert_bytes_field(&mut object, "below", below));
+        }
+        _ => {}
+    }
+    object.into()
 }
 
 /// Formats the result of restoring the node `id`, and what the operator must do next.
@@ -211,8 +266,8 @@ fn restored_text(id: u64, restored: &Restored) -> String {
 /// request for `--accept-lost-writes`.
 fn dry_run(
     found: &Found,
-    options: &NodeOptions,
-    unlisted: &[PathBuf],
+    check: Result<(), RestoreError>,
+    fields: serde_json::Map<String, Value>,
     style: OutputStyle,
 ) -> CliCommandResult {
     // With `--json`, the report is part of the error object.
@@ -220,13 +275,13 @@ fn dry_run(
         style.print(|| restore_dry_run_text(found), || Value::Null)?;
     }
 
-    let failure = match found.check(options) {
+    let failure = match check {
         Ok(()) => {
             CliFailure::usage(format!("{LOST_WRITES_WARNING}: say --accept-lost-writes to restore the rest"))
         }
         Err(error) => to_failure(error),
     };
-    Err(failure.with_details(restore_json_fields(found, unlisted)))
+    Err(failure.with_details(fields))
 }
 
 /// Gives the files that root has restored to `owner`, since a service that runs as that user could not open them
@@ -278,8 +333,12 @@ fn restore_source_text(Source { path, index, term, damage, ignored, .. }: &Sourc
 fn restore_warnings(found: &Found) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(entry) = found.missing() {
-        warnings
-            .push(format!("entry {entry} is not intact in any source: it and all later entries are lost"));
+        let cost = if entry > found.index() {
+            "it and all later entries are lost"
+        } else {
+            "the later entries are applied without it, so any key may be outdated or missing"
+        };
+        warnings.push(format!("entry {entry} is not intact in any source: {cost}"));
     }
 
     for Source { path, index, .. } in found.ends_below() {
@@ -316,17 +375,6 @@ fn restore_json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<S
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Converts an error in reading `sources` like [`to_failure`]. If damaged tables are the cause and
-/// `export --skip-damaged` would save any pair, adds that advice.
-fn to_failure_of_sources(error: RestoreError, sources: &[PathBuf]) -> CliFailure {
-    let is_in_tables = matches!(error, RestoreError::Damaged { is_in_tables: true, .. });
-    let failure = to_failure(error);
-    match is_in_tables && sources.iter().any(|source| super::export::has_certain_pair(source)) {
-        true => failure.append_message("raftmap export --skip-damaged gives what the tables have left"),
-        false => failure,
-    }
-}
-
 /// Gives an error of the library's `restore` module its exit code and advice.
 pub(super) fn to_failure(error: RestoreError) -> CliFailure {
     let exit = match &error {
@@ -342,10 +390,6 @@ pub(super) fn to_failure(error: RestoreError) -> CliFailure {
         }
         RestoreError::Directory { path, source: OpenError::InUse { .. } } => {
             files_in_use_failure(&path).unwrap_or(failure)
-        }
-        // `NoBeginning` says that no source has the start of the map, which is the consequence of the damage.
-        RestoreError::Damaged { what, .. } => {
-            CliFailure::new(exit, format!("{what}; {}", RestoreError::NoBeginning))
         }
         _ => failure,
     }

@@ -11,4 +11,5 @@
 pub(super) mod format;
 pub(super) mod outline;
 pub(super) mod read;
+pub(super) mod salvage;
 pub(super) mod write;

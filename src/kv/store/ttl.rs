@@ -539,7 +539,7 @@ fn queue_key(expires_at: LogTime, key: &[u8]) -> SmallVec<[u8; 128]> {
 
 /// Splits a key of the expiry queue into the expiry time and the map's key. A key that is too short gives time 0.
 #[inline]
-fn split_queue_key(queue_key: &[u8]) -> (LogTime, &[u8]) {
+pub(crate) fn split_queue_key(queue_key: &[u8]) -> (LogTime, &[u8]) {
     match queue_key.split_first_chunk::<EXPIRY_TIME_BYTES>() {
         Some((expires_at, key)) => (LogTime(u64::from_be_bytes(*expires_at)), key),
         None => (LogTime(0), &[][..]),

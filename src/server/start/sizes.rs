@@ -12,7 +12,7 @@ use crate::wire::peer::ENTRIES_PER_MESSAGE_MAX;
 
 /// The size of a private map's first segment, in bytes. It is small because every open writes the unused rest of the
 /// active segment.
-const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
+pub(crate) const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
 
 /// The upper limit of [`NodeSizeLimits::tail_bytes`], in bytes.
 const LOG_TAIL_BYTES_MAX: usize = 8 << 20;

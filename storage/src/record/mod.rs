@@ -33,7 +33,8 @@
 use std::ops::RangeInclusive;
 
 use crate::lsn::{Lsn, SegmentId};
-use crate::segment::SegmentHeader;
+use crate::mend::{ByteFix, difference_before};
+use crate::segment::{SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::{
     FRAME_ALIGN, FRAME_HEADER, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term, frame_len,
     payload_crc,
@@ -50,6 +51,10 @@ const KIND_SEAL: u8 = 7;
 
 /// The offset of `header_crc` in a frame header. That checksum covers all bytes before it.
 const HEADER_CRC_OFFSET: usize = 36;
+/// The offset of `payload_crc` in a frame header.
+const PAYLOAD_CRC_OFFSET: usize = 32;
+/// The longest payload that is mended, in bytes. The chance that wider damage passes for one byte grows with the length.
+const MENDED_PAYLOAD_BYTES_MAX: usize = 256 << 10;
 /// The size in bytes of the blocks in which a scan skips the zeros that fill the unused part of a segment.
 pub(crate) const ZERO_BLOCK_BYTES: usize = 256;
 
@@ -148,6 +153,19 @@ impl ChecksumSeed {
         hasher.update(&header.salt.to_le_bytes());
         hasher.update(&header.id.0.to_le_bytes());
         Self { segment: header.id, hasher }
+    }
+
+    /// Derives the seed of the segment `file` from its first frame, if that is an intact OPEN. The salt is not needed.
+    pub(crate) fn of_first_frame(segment: SegmentId, file: &[u8]) -> Option<Self> {
+        let header = bytes_from(file, SEGMENT_HEADER_LEN).first_chunk::<FRAME_HEADER_BYTES>()?;
+        let unseeded = Self { segment, hasher: crc32fast::Hasher::new() };
+        let difference = unseeded.header_crc(SEGMENT_HEADER_LEN, &header[..HEADER_CRC_OFFSET])
+            ^ le32(header, HEADER_CRC_OFFSET);
+
+        let initial = difference_before(size_of::<u64>() + HEADER_CRC_OFFSET, difference);
+        let seed = Self { segment, hasher: crc32fast::Hasher::new_with_initial(initial) };
+        let first = read_frame_at(&seed, file, SEGMENT_HEADER_LEN);
+        matches!(first, FrameReadResult::Valid(WalFrame { kind: KIND_OPEN, .. })).then_some(seed)
     }
 
     /// Returns the checksum of the frame header at `offset`. `fields` are the header's bytes before the checksum.
@@ -365,6 +383,34 @@ pub(crate) fn is_later_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) -> b
     }
 }
 
+/// Returns the changes of one byte that may make the frame at `offset` valid, if it is damaged.
+pub(crate) fn possible_fixes(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Vec<ByteFix> {
+    let rest = bytes_from(file, offset);
+    let (Some(header), FrameReadResult::Bad { .. }) = (rest.first_chunk(), read_frame(seed, rest, offset))
+    else {
+        return Vec::new();
+    };
+    let Some(fields) = decode_header_fields(seed, header, offset) else {
+        let crc_at = offset + HEADER_CRC_OFFSET as u64;
+        let computed = seed.header_crc(offset, &header[..HEADER_CRC_OFFSET]);
+        return ByteFix::candidates(offset..crc_at, crc_at, computed ^ le32(header, HEADER_CRC_OFFSET))
+            .collect();
+    };
+
+    let padded = rest.get(FRAME_HEADER_BYTES..frame_len_in_header(header)).unwrap_or_default();
+    let Some((payload, padding)) = padded.split_at_checked(fields.payload_len) else { return Vec::new() };
+    let payload_at = offset + FRAME_HEADER_BYTES as u64;
+    let padding_at = payload_at + payload.len() as u64;
+
+    let in_padding = (padding_at..).zip(padding).map(|(offset, &mask)| ByteFix { offset, mask });
+    let mut fixes = Vec::from_iter(in_padding.filter(|fix| fix.mask != 0));
+    if payload.len() <= MENDED_PAYLOAD_BYTES_MAX {
+        let difference = payload_crc(fields.position, payload) ^ fields.payload_crc;
+        fixes.extend(ByteFix::in_covered(payload_at..padding_at, difference));
+    }
+    fixes
+}
+
 /// Returns the frame length that `header` claims, without verifying the header.
 pub(crate) fn frame_len_in_header(header: &[u8]) -> usize {
     let Some(header) = header.first_chunk::<FRAME_HEADER_BYTES>() else { return FRAME_HEADER_BYTES };
@@ -413,7 +459,7 @@ fn decode_header_fields(
         payload_len: le32(header, 4) as usize,
         position: Position { index: Index(le64(header, 8)), term: Term(le64(header, 16)) },
         durable: Lsn(le64(header, 24)),
-        payload_crc: le32(header, 32),
+        payload_crc: le32(header, PAYLOAD_CRC_OFFSET),
     })
 }
 

@@ -10,6 +10,9 @@
 //! runs, that is unknown. For example, if entries 1 to 5 and 9 to 12 survive, the gap may have truncated the log to 3,
 //! and entry 9 would then follow a different entry 5.
 //!
+//! A single wrong byte leaves no gap, because it is [mended](crate::mend). Only its own checksum vouches for a mended
+//! payload, so such an entry is kept apart from the intact ones: see [`SalvagedLog::mended_entry`].
+//!
 //! The scan records only where each entry is. [`SalvagedLog::entry`] reads a payload on demand.
 //!
 //! Besides entries, the scan draws on these frames:
@@ -33,10 +36,11 @@ use crate::error::{Damage, OpenError};
 use crate::fs::{DirectoryLockMode, File, Fs};
 use crate::lsn::{Lsn, SegmentId};
 use crate::media::{self, ReadFailure};
+use crate::mend::ByteFix;
 use crate::node_file::{self, DataDirIdentity};
 use crate::record::{self, ChecksumSeed, FrameReadResult, WalFrame, WalRecord};
 use crate::recover;
-use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
+use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 use crate::snapshot;
 use crate::types::{DiskId, Entry, Index, Position, Term};
 
@@ -58,6 +62,8 @@ pub struct SalvagedLog<F: Fs> {
     recorded_snapshot: Option<Position>,
     /// The entry at each index that is known to be in the log.
     entries: BTreeMap<Index, WrittenEntry>,
+    /// The wrong bytes that the scan has located in each segment.
+    fixes: BTreeMap<SegmentId, Vec<ByteFix>>,
 
     // The state of the scan. Its final values also tell whether entries may be lost at the log's end.
     /// The run to which the scan assigns the entries that it finds.
@@ -84,14 +90,16 @@ pub struct SalvagedLog<F: Fs> {
     failure: AssertUnwindSafe<Option<OpenError>>,
     /// The entries whose payload begins with the byte `keep` that was passed to [`salvage`].
     kept: Vec<Entry>,
-    /// The segment from which the last entry was read.
-    cached: Option<CachedSegment>,
+    /// The segment from which the last entry was read. Entries are usually read in order.
+    cached: Option<LoadedSegment>,
     _lock: F::Lock,
 }
 
-/// A segment that is kept in memory, because entries are usually read in order.
-struct CachedSegment {
+/// A segment that is in memory.
+struct LoadedSegment {
     id: SegmentId,
+    /// The id of the data directory, unless the segment's header is damaged.
+    disk: Option<DiskId>,
     /// The state with which the checksums of this segment's frame headers begin.
     seed: ChecksumSeed,
     bytes: Vec<u8>,
@@ -109,6 +117,8 @@ struct WrittenEntry {
     run: ContiguousLogRun,
     /// The LSN of the entry's frame, or `None` if the entry cannot be read.
     at: Option<Lsn>,
+    /// Whether a byte of the entry's payload was mended.
+    is_mended: bool,
 }
 
 /// Scans the log in `dir` for everything that is still readable.
@@ -147,6 +157,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
         term: Term(0),
         recorded_snapshot: None,
         entries: BTreeMap::new(),
+        fixes: BTreeMap::new(),
         run: ContiguousLogRun(0),
         gaps: 0,
         last_frame_end: Lsn(0),
@@ -160,12 +171,12 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
 
     // Scan the segments in order. A segment that cannot be loaded leaves a gap.
     for id in ids {
-        let Some((header, bytes)) = load_segment(&log.fs, &log.dir, id)? else { continue };
+        let Some(mut segment) = load_segment(&log.fs, &log.dir, id)? else { continue };
         if log.sealed_to == Some(id) {
             log.sealed_to = None;
         }
-        log.disk.get_or_insert(header.disk);
-        log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
+        log.disk = log.disk.or(segment.disk);
+        log.scan(id, &segment.seed, &mut segment.bytes, end, keep)?;
     }
 
     // An orderly stop leaves a file whose name records the log's end. That end may lie beyond the last frame found.
@@ -204,7 +215,8 @@ impl<F: Fs> SalvagedLog<F> {
     /// Returns whether damage may have destroyed entries after the [`last`](Self::last) known entry, together with
     /// every trace of their indexes.
     pub fn may_have_lost_tail_entries(&self) -> bool {
-        self.damage.is_some() && (self.has_lost_end || self.sealed_to.is_some())
+        let has_no_frame = self.last_frame_end == Lsn(0);
+        self.damage.is_some() && (self.has_lost_end || self.sealed_to.is_some() || has_no_frame)
     }
 
     /// Takes the error for which [`entry`](Self::entry) has returned `None`, if the cause was not damage but, for
@@ -249,10 +261,20 @@ impl<F: Fs> SalvagedLog<F> {
         self.recorded_snapshot
     }
 
-    /// Reads the entry that spans `index`. Returns `None` if the entry is unknown or cannot be read.
+    /// Reads the entry that spans `index`. Returns `None` if the entry is unknown or is not intact.
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
-        let at = self.entries.get(&index)?.at?;
+        let at = self.entries.get(&index).filter(|written| !written.is_mended)?.at?;
+        self.read_entry(index, at)
+    }
 
+    /// Reads the entry that spans `index`, if one byte of its payload was mended. The result is wrong in the unlikely
+    /// case that the damage was wider.
+    pub fn mended_entry(&mut self, index: Index) -> Option<Entry> {
+        let at = self.entries.get(&index).filter(|written| written.is_mended)?.at?;
+        self.read_entry(index, at)
+    }
+
+    fn read_entry(&mut self, index: Index, at: Lsn) -> Option<Entry> {
         let segment = self.cached_segment(at.segment_id())?;
         match record::read_frame_at(&segment.seed, &segment.bytes, at.offset()) {
             FrameReadResult::Valid(frame)
@@ -265,17 +287,18 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Returns the segment `id`, and loads it unless it is cached. Returns `None` if it cannot be loaded.
-    fn cached_segment(&mut self, id: SegmentId) -> Option<&CachedSegment> {
+    fn cached_segment(&mut self, id: SegmentId) -> Option<&LoadedSegment> {
         let is_cached = self.cached.as_ref().is_some_and(|segment| segment.id == id);
         if !is_cached {
-            let (header, bytes) = match load_segment(&self.fs, &self.dir, id) {
+            let mut segment = match load_segment(&self.fs, &self.dir, id) {
                 Ok(segment) => segment?,
                 Err(error) => {
                     *self.failure = Some(error);
                     return None;
                 }
             };
-            self.cached = Some(CachedSegment { id, seed: ChecksumSeed::new(&header), bytes });
+            self.fixes.get(&id).into_iter().flatten().for_each(|fix| fix.apply(&mut segment.bytes, 0));
+            self.cached = Some(segment);
         }
 
         self.cached.as_ref()
@@ -287,7 +310,7 @@ impl<F: Fs> SalvagedLog<F> {
         &mut self,
         id: SegmentId,
         seed: &ChecksumSeed,
-        bytes: &[u8],
+        bytes: &mut [u8],
         end: Lsn,
         keep: u8,
     ) -> Result<(), OpenError> {
@@ -300,19 +323,34 @@ impl<F: Fs> SalvagedLog<F> {
                 return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
 
+            let is_frame_due = follows_frame || offset == SEGMENT_HEADER_LEN;
+            let fix =
+                (is_frame_due && self.damage.is_some()).then(|| mend_frame(seed, bytes, offset)).flatten();
+            if let Some(fix) = fix {
+                self.fixes.entry(id).or_default().push(fix);
+            }
+
             // Record what lies at `offset`. Each arm then gives the number of bytes to advance by.
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
                     self.advance_over_frame(id.at(offset), frame.len(), frame.record().ok());
-                    self.record_frame(id.at(offset), &frame, keep);
+                    let payload_at = offset + record::FRAME_HEADER_BYTES as u64;
+                    let payload = payload_at..payload_at + frame.payload.len() as u64;
+                    let is_mended = fix.is_some_and(|fix| payload.contains(&fix.offset));
+                    self.record_frame(id.at(offset), &frame, is_mended, keep);
                     frame.len()
                 }
                 // Only the payload is damaged. The header is intact, so the entry's position and length are reliable.
                 FrameReadResult::Bad { kind: Some(record::KIND_ENTRY), position: Some(position), .. } => {
                     let len = record::frame_len_in_header(rest) as u64;
                     self.advance_over_frame(id.at(offset), len, None);
-                    self.record_entry_replacing_suffix(position, record::extra_indexes_in_header(rest), None);
+                    self.record_entry_replacing_suffix(
+                        position,
+                        record::extra_indexes_in_header(rest),
+                        None,
+                        false,
+                    );
                     len
                 }
                 // The unused part of a segment is zeros: skip them in blocks.
@@ -346,7 +384,7 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Applies the valid frame at `at` to the salvaged state.
-    fn record_frame(&mut self, at: Lsn, frame: &WalFrame<'_>, keep: u8) {
+    fn record_frame(&mut self, at: Lsn, frame: &WalFrame<'_>, is_mended: bool, keep: u8) {
         match frame.record() {
             Ok(WalRecord::Open(open)) => {
                 self.term = self.term.max(open.hard_state.term);
@@ -373,8 +411,8 @@ impl<F: Fs> SalvagedLog<F> {
             Ok(WalRecord::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
             Ok(WalRecord::Truncate(to)) => self.truncate(to.index),
             Ok(WalRecord::Entry { position, extra_indexes, payload, .. }) => {
-                self.record_entry_replacing_suffix(position, extra_indexes, Some(at));
-                if payload.first() == Some(&keep) {
+                self.record_entry_replacing_suffix(position, extra_indexes, Some(at), is_mended);
+                if payload.first() == Some(&keep) && !is_mended {
                     self.kept.push(entry_from_frame(frame));
                 }
             }
@@ -395,12 +433,18 @@ impl<F: Fs> SalvagedLog<F> {
     /// `position`, and the `extra_indexes` before it.
     ///
     /// The entry replaces all entries from its first index on, because the TRUNCATE frame before it may be lost.
-    fn record_entry_replacing_suffix(&mut self, position: Position, extra_indexes: u8, at: Option<Lsn>) {
+    fn record_entry_replacing_suffix(
+        &mut self,
+        position: Position,
+        extra_indexes: u8,
+        at: Option<Lsn>,
+        is_mended: bool,
+    ) {
         let indexes = record::indexes_of_entry(position, extra_indexes);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
 
-        let written = WrittenEntry { term: position.term, run: self.run, at };
+        let written = WrittenEntry { term: position.term, run: self.run, at, is_mended };
         self.entries.extend(indexes.map(|index| (Index(index), written)));
 
         self.has_lost_end = false;
@@ -414,7 +458,7 @@ impl<F: Fs> SalvagedLog<F> {
         }
 
         // An entry that is already known with this term may be readable, and stays.
-        let unreadable = WrittenEntry { term: position.term, run: self.run, at: None };
+        let unreadable = WrittenEntry { term: position.term, run: self.run, at: None, is_mended: false };
         let known = self.entries.entry(position.index).or_insert(unreadable);
         if known.term != position.term {
             *known = unreadable;
@@ -433,19 +477,31 @@ impl<F: Fs> SalvagedLog<F> {
 /// The bytes by which the scan advances through a gap. Frames begin only at multiples of this.
 const FRAME_SCAN_STEP_BYTES: u64 = crate::types::FRAME_ALIGN;
 
+/// Mends the frame at `offset` of the segment `bytes`, if exactly one change of a byte makes it valid. Returns that change.
+fn mend_frame(seed: &ChecksumSeed, bytes: &mut [u8], offset: u64) -> Option<ByteFix> {
+    let mut fixes = record::possible_fixes(seed, bytes, offset);
+    fixes.retain(|fix| {
+        fix.apply(bytes, 0);
+        let read = record::read_frame_at(seed, bytes, offset);
+        let is_valid = matches!(read, FrameReadResult::Valid(frame) if frame.record().is_ok());
+        fix.apply(bytes, 0);
+        is_valid
+    });
+
+    let [fix] = fixes[..] else { return None };
+    fix.apply(bytes, 0);
+    Some(fix)
+}
+
 fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
     let position = frame.position;
     let payload_crc = frame.payload_crc;
     Entry { position, payload: Bytes::copy_from_slice(frame.payload), payload_crc }
 }
 
-/// Loads a segment, with zeros in place of lost sectors. Returns `None` if the file or its header is lost. The frames
-/// cannot be verified without the salt in the header.
-fn load_segment<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    id: SegmentId,
-) -> Result<Option<(SegmentHeader, Vec<u8>)>, OpenError> {
+/// Loads a segment, with zeros in place of lost sectors. Returns `None` if the file is lost, or both its header and
+/// its first frame. The frames cannot be verified without one of these.
+fn load_segment<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Result<Option<LoadedSegment>, OpenError> {
     let path = dir.join(segment::file_name(id));
     let mut bytes = match fs.open(&path, false).and_then(|file| read_lossy(&file)) {
         Ok(bytes) => bytes,
@@ -462,10 +518,15 @@ fn load_segment<F: Fs>(
     let Some(block) = bytes.get_mut(..SEGMENT_HEADER_LEN as usize) else { return Ok(None) };
     // The rest of the header block is padding: ignore damage there.
     block[segment::HEADER_FIELDS_LEN..].fill(0);
-    match SegmentHeader::decode(block) {
-        Ok(header) if header.id == id => Ok(Some((header, bytes))),
-        Ok(_) | Err(_) => Ok(None),
-    }
+    Ok(match SegmentHeader::decode(block) {
+        Ok(header) if header.id == id => {
+            Some(LoadedSegment { id, disk: Some(header.disk), seed: ChecksumSeed::new(&header), bytes })
+        }
+        Err(SegmentHeaderError::Bad(_)) => {
+            ChecksumSeed::of_first_frame(id, &bytes).map(|seed| LoadedSegment { id, disk: None, seed, bytes })
+        }
+        Ok(_) | Err(SegmentHeaderError::Version(_) | SegmentHeaderError::Later) => None,
+    })
 }
 
 /// Reads the whole file, with zeros in place of lost sectors. Returns no bytes if the file is too long to be a segment.
@@ -475,36 +536,10 @@ fn read_lossy(file: &impl File) -> io::Result<Vec<u8>> {
         return Ok(Vec::new());
     }
 
-    // Read in large chunks, and fall back to single sectors only in a chunk that fails.
     let mut bytes = vec![0; length as usize];
-    for (number, chunk) in bytes.chunks_mut(SALVAGE_READ_CHUNK_BYTES).enumerate() {
-        let offset = (number * SALVAGE_READ_CHUNK_BYTES) as u64;
-        match media::read_detecting_media_errors(file, chunk, offset) {
-            Ok(()) => {}
-            Err(ReadFailure::Media(_)) => read_sectors_lossy(file, chunk, offset)?,
-            Err(ReadFailure::Other(error)) => return Err(error),
-        }
-    }
+    media::read_with_zeros_for_lost_sectors(file, &mut bytes, 0)?;
     Ok(bytes)
 }
-
-/// Fills `chunk` from `offset` sector by sector, with zeros in place of lost sectors.
-fn read_sectors_lossy(file: &impl File, chunk: &mut [u8], offset: u64) -> io::Result<()> {
-    for (number, sector) in chunk.chunks_mut(SALVAGE_SECTOR_BYTES).enumerate() {
-        let sector_offset = offset + (number * SALVAGE_SECTOR_BYTES) as u64;
-        match media::read_detecting_media_errors(file, sector, sector_offset) {
-            Ok(()) => {}
-            Err(ReadFailure::Media(_)) => sector.fill(0),
-            Err(ReadFailure::Other(error)) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// The size in bytes of one read from a segment.
-const SALVAGE_READ_CHUNK_BYTES: usize = 1 << 20;
-/// The size in bytes of a sector, the smallest unit that a disk can lose.
-const SALVAGE_SECTOR_BYTES: usize = 512;
 
 impl<F: Fs> fmt::Debug for SalvagedLog<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

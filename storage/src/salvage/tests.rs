@@ -67,14 +67,15 @@ fn salvage_reads_an_intact_log_to_its_end() {
     assert!(matches!(salvage(fs, Path::new(DIR), 0), Err(OpenError::InUse { .. })));
 }
 
-/// Any damaged byte loses only a few entries, and an overwritten entry is not returned in place of its lost replacement.
+/// One damaged byte is mended, and two lose only a few entries. An overwritten entry is not returned in place of its lost
+/// replacement.
 #[test]
 fn salvage_loses_only_the_entries_near_a_flipped_bit() {
     let fs = log();
     for path in segments(&fs) {
-        for byte in (0..8192).step_by(61) {
+        for (byte, bytes) in (0..8190).step_by(61).flat_map(|byte| [(byte, 1), (byte, 2)]) {
             let fs = fs.fork_after_process_kill();
-            fs.flip(&path, byte, (byte % 8) as u8);
+            (byte..byte + bytes).for_each(|byte| _ = fs.flip(&path, byte, (byte % 8) as u8));
             let mut found = salvage(fs, Path::new(DIR), 0).unwrap();
             let whole = (11..=100).filter(|index| match found.entry(Index(*index)) {
                 Some(entry) if entry != entry_at(*index) => {
@@ -89,7 +90,10 @@ fn salvage_loses_only_the_entries_near_a_flipped_bit() {
                 None => false,
             });
             let whole = whole.count();
-            assert!(whole >= if byte < 64 { 45 } else { 89 }, "{whole} are left: {path:?} at {byte}");
+            let mended =
+                (11..=100).filter(|index| found.mended_entry(Index(*index)) == Some(entry_at(*index)));
+            assert!(bytes > 1 || whole + mended.count() == 90, "{path:?} at {byte}");
+            assert!(whole >= 88, "{whole} are left: {path:?} at {byte}");
         }
     }
 }

@@ -87,7 +87,7 @@ const MAGIC_PREFIX_BYTES: usize = 7;
 
 // The offsets of the fields, as in the tables at the top of this file.
 const HEADER_VERSION_AT: usize = 8;
-const HEADER_LENGTH_AT: usize = 12;
+pub(super) const HEADER_LENGTH_AT: usize = 12;
 const HEADER_INDEX_AT: usize = 16;
 const HEADER_TERM_AT: usize = 24;
 const HEADER_CLUSTER_AT: usize = 32;
@@ -217,6 +217,11 @@ pub(super) fn header_len(start: &[u8]) -> Result<usize, SnapshotFormatError> {
         return Err(SnapshotFormatError::Damaged("the header's length is out of bounds"));
     }
     Ok(length)
+}
+
+/// Returns the length in the `start` of a header that may be damaged, limited to that of the longest header.
+pub(super) fn claimed_header_len(start: &[u8]) -> Option<usize> {
+    Some(LATER_FORMAT_HEADER_BYTES_MAX.min(u32_at(start, HEADER_LENGTH_AT).ok()? as usize))
 }
 
 /// Decodes a header, and returns it with its roster. `bytes` must have exactly the length that the header claims. In

@@ -25,6 +25,7 @@
 
 mod format;
 mod read;
+mod salvage;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -47,6 +48,7 @@ pub(crate) use format::{
 pub use read::ArrivingSnapshotVerifier;
 pub(crate) use read::verify_snapshot_with_details;
 pub use read::{SnapshotContentReader, SnapshotFileReader, read_header, verify, verify_file};
+pub use salvage::SalvagedSnapshotFile;
 pub use write::{SYNC_STEP, SnapshotFileReceiver, SnapshotFileWriter};
 
 /// A snapshot's metadata, stored before its content.

@@ -298,7 +298,7 @@ pub(crate) struct VerifiedSnapshotFile {
     layout: SnapshotChunkLayout,
 }
 
-fn open_snapshot_file<F: Fs>(fs: &F, path: &Path) -> Result<F::File, SnapshotError> {
+pub(super) fn open_snapshot_file<F: Fs>(fs: &F, path: &Path) -> Result<F::File, SnapshotError> {
     fs.open(path, false).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => SnapshotError::Missing { path: path.to_path_buf() },
         _ => SnapshotError::io(OPEN_OPERATION_TEXT, path, error),
@@ -562,6 +562,6 @@ impl ArrivingSnapshotVerifier {
     }
 }
 
-fn file_len(file: &impl File, path: &Path) -> Result<u64, SnapshotError> {
+pub(super) fn file_len(file: &impl File, path: &Path) -> Result<u64, SnapshotError> {
     file.len().map_err(|error| SnapshotError::io(MEASURE_OPERATION_TEXT, path, error))
 }

@@ -96,13 +96,14 @@ impl BlockHandle {
             return Some(handle);
         }
 
-        // Reject an impossible length before a buffer is allocated for it.
-        let unpacked_length = take_varint(&mut bytes)?;
-        let unpacked_max = (u64::from(handle.length) * PACKING_RATIO_MAX).min(BLOCK_LENGTH_MAX as u64);
-        if unpacked_length > unpacked_max {
-            return None;
-        }
-        Some(Self { unpacked_length: unpacked_length as u32, ..handle })
+        handle.packed_from(take_varint(&mut bytes)?)
+    }
+
+    /// Returns this handle for bytes that were packed from `unpacked_length` bytes. Rejects an impossible length, before
+    /// a buffer is allocated for it.
+    pub(super) fn packed_from(self, unpacked_length: u64) -> Option<Self> {
+        let unpacked_max = (u64::from(self.length) * PACKING_RATIO_MAX).min(BLOCK_LENGTH_MAX as u64);
+        (unpacked_length <= unpacked_max).then_some(Self { unpacked_length: unpacked_length as u32, ..self })
     }
 
     /// Returns whether the stored bytes are compressed.
@@ -209,6 +210,11 @@ impl TableBlock {
     fn entry_start_offset(&self, entry: usize) -> Option<usize> {
         let offset = self.bytes.get(self.offsets + entry * ENTRY_OFFSET_BYTES..)?.first_chunk()?;
         Some(u32::from_le_bytes(*offset) as usize)
+    }
+
+    /// Returns whether the first entry begins the block, which shows that the count is right.
+    pub(super) fn begins_with_entry(&self) -> bool {
+        self.entry_start_offset(0) == Some(0)
     }
 
     /// Returns the ranges of an entry's key and of its payload. Both ranges lie within the block.

@@ -9,7 +9,6 @@
 //! - A *tombstone* records that a key was removed. A table's *horizon* is the log index up to which it may lack
 //!   tombstones.
 //! - A *hint* names a range of a table whose records have all been removed, so that scans can skip it.
-//! - A *placeholder* stands in for a missing or damaged table, and fails every lookup.
 //!
 //! There is no manifest. Instead, these rules ensure that a crash at any point leaves a cover of the recorded snapshot:
 //!
@@ -52,10 +51,6 @@ use crate::wal::DirGuard;
 const BLOCK_BYTES_MIN: usize = 16;
 /// The largest block size that [`TableDir::with_block_bytes`] sets.
 const BLOCK_BYTES_MAX: usize = 16 * TABLE_BLOCK_BYTES;
-
-/// The size that the placeholder for a missing or damaged table reports. The true size is unknown, so this exceeds
-/// that of any real table.
-const PLACEHOLDER_RECORD_BYTES: u64 = 1 << 50;
 
 /// Opens, creates, merges and unlinks the tables of one data directory. Clones share their state, and may work on
 /// different threads.
@@ -191,36 +186,6 @@ impl<F: Fs> TableDir<F> {
     pub fn open_snapshot_tables(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
         let cover = self.cover(&self.list()?, index)?;
         cover.into_iter().map(|name| self.open(name)).collect()
-    }
-
-    /// Like [`open_snapshot_tables`](Self::open_snapshot_tables), but substitutes a [placeholder](Self::placeholder)
-    /// for each gap, and for each table that is too damaged to be opened.
-    ///
-    /// # Errors
-    /// A file system call has failed, or a table has a later format.
-    pub fn open_tables_or_placeholders(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
-        // Add the name of each gap until the cover is complete. Opening such a name fails with `Missing`.
-        let mut names = self.list()?;
-        let cover = loop {
-            match tables_covering_index(&names, index) {
-                Ok(cover) => break cover,
-                Err(gap) => names.push(gap),
-            }
-        };
-
-        cover.into_iter().map(|name| self.open_or_placeholder(name)).collect()
-    }
-
-    /// Opens the table `name`, or returns a placeholder if the table is missing or damaged.
-    fn open_or_placeholder(&self, name: TableName) -> Result<Table, SnapshotError> {
-        match self.open(name) {
-            Err(
-                SnapshotError::Missing { .. }
-                | SnapshotError::Damaged { .. }
-                | SnapshotError::Unreadable { .. },
-            ) => Ok(self.placeholder(name, PLACEHOLDER_RECORD_BYTES)),
-            opened => opened,
-        }
     }
 
     /// Prepares the directory when a node starts: opens the cover of the recorded snapshot at `index`, oldest table
@@ -480,7 +445,7 @@ impl<F: Fs> TableDir<F> {
         tables_covering_index(names, index).map_err(|gap| SnapshotError::Missing { path: self.path_of(gap) })
     }
 
-    fn open_file(&self, name: TableName) -> Result<F::File, SnapshotError> {
+    pub(super) fn open_file(&self, name: TableName) -> Result<F::File, SnapshotError> {
         let path = self.path_of(name);
         self.fs.open(&path, false).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => SnapshotError::Missing { path },

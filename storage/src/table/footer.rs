@@ -34,8 +34,9 @@ use super::name::TableName;
 use super::packing::PACKING_RATIO_MAX;
 use super::parts::{TableFormat, TablePart};
 use super::removed::StoredHint;
-use crate::fs::File;
+use crate::fs::{File, read_exact_at};
 use crate::media;
+use crate::mend::ByteFix;
 use crate::snapshot::SnapshotError;
 use crate::types::DiskId;
 
@@ -44,6 +45,9 @@ pub(super) const TABLE_MAGIC: [u8; 8] = *b"RAFTTBL\x01";
 
 /// The size of the trailer: the footer's length, the format version and the checksum, at 4 bytes each.
 const TABLE_TRAILER_BYTES: usize = 12;
+
+/// The size of a table's magic and trailer.
+const TABLE_BYTES_MIN: u64 = (TABLE_MAGIC.len() + TABLE_TRAILER_BYTES) as u64;
 
 /// The maximum size of a footer. It fits thirteen keys of the greatest length (two for each part, and the floor), the
 /// hints, and fields that later versions may add.
@@ -142,21 +146,50 @@ impl TableFooter {
 
     /// Reads and checks the magic and the footer of a file of `length` bytes. `path` is used in errors.
     pub(super) fn read(file: &(impl File + ?Sized), path: &Path, length: u64) -> Result<Self, SnapshotError> {
+        if length >= TABLE_BYTES_MIN {
+            let mut magic = TABLE_MAGIC;
+            media::read_detecting_media_errors(file, &mut magic, 0)
+                .map_err(|failure| SnapshotError::read(path, 0, failure))?;
+            if magic != TABLE_MAGIC {
+                return Err(SnapshotError::damaged(path, 0, "wrong magic"));
+            }
+        }
+        Self::read_end(file, path, length)
+    }
+
+    /// Returns the changes of one byte that may make a damaged footer match its checksum.
+    pub(super) fn possible_fixes(file: &dyn File, length: u64) -> Vec<ByteFix> {
+        let Some(trailer_at) = length.checked_sub(TABLE_TRAILER_BYTES as u64) else { return Vec::new() };
+        let by_checksum = || {
+            let mut footer_bytes = [0; 4];
+            read_exact_at(file, &mut footer_bytes, trailer_at).ok()?;
+            let footer_bytes = FOOTER_BYTES_MAX.min(u32::from_le_bytes(footer_bytes) as usize);
+
+            let start = trailer_at.checked_sub(footer_bytes as u64)?;
+            let mut bytes = vec![0; footer_bytes + TABLE_TRAILER_BYTES];
+            read_exact_at(file, &mut bytes, start).ok()?;
+            Some(ByteFix::for_checksummed(&bytes, start))
+        };
+
+        // A wrong length hides where the footer begins, so each other length is tried too.
+        by_checksum().into_iter().flatten().chain(ByteFix::all_in(trailer_at..trailer_at + 4)).collect()
+    }
+
+    /// Like [`read`](Self::read), but without the magic.
+    pub(super) fn read_end(
+        file: &(impl File + ?Sized),
+        path: &Path,
+        length: u64,
+    ) -> Result<Self, SnapshotError> {
         let read = |buffer: &mut [u8], offset| {
             media::read_detecting_media_errors(file, buffer, offset)
                 .map_err(|failure| SnapshotError::read(path, offset, failure))
         };
         let damaged = |offset, what| Err(SnapshotError::damaged(path, offset, what));
 
-        let Some(body_bytes) = length.checked_sub((TABLE_MAGIC.len() + TABLE_TRAILER_BYTES) as u64) else {
+        let Some(body_bytes) = length.checked_sub(TABLE_BYTES_MIN) else {
             return damaged(length, "the file is cut short");
         };
-
-        let mut magic = TABLE_MAGIC;
-        read(&mut magic, 0)?;
-        if magic != TABLE_MAGIC {
-            return damaged(0, "wrong magic");
-        }
 
         // The trailer tells where the footer begins.
         let mut trailer = [0; TABLE_TRAILER_BYTES];

@@ -36,7 +36,7 @@
 //! | `page_cache` | decides whether a read that must not wait tries the page cache     |
 //! | `removed`    | [`ScanSkipHint`]: lets a scan jump over removed records            |
 //! | `scrub`      | [`Table::scrub`]: checks a range of the file, bypassing all caches |
-//! | `salvage`    | [`TableSalvageCursor`]: the intact records of a damaged table      |
+//! | `salvage`    | [`SalvagedTable`]: the intact records of a damaged table           |
 //! | `sort`       | [`KeySorter`]: sorts more keys than memory holds                   |
 //! | `dropped`    | marks a directory whose tables were unlinked to free disk space    |
 
@@ -80,7 +80,9 @@ pub use self::page_cache::PageCacheBan;
 pub use self::parts::{KeySpace, TableFormat, TablePart};
 pub use self::read::{FoundRecord, Table};
 pub use self::removed::ScanSkipHint;
-pub use self::salvage::{SalvagedTableItem, TableSalvageCursor, next_possible_key};
+pub use self::salvage::{
+    LostRecords, SalvagedTable, SalvagedTableItem, TableSalvageCursor, next_possible_key,
+};
 pub use self::search::TableSearch;
 pub use self::sort::KeySorter;
 pub use self::write::TableWriter;

@@ -170,6 +170,27 @@ impl Table {
         Ok(Self(Arc::new(shared)))
     }
 
+    /// Wraps a damaged file for a salvage, which reads its blocks by their handles. No lookup works in the result.
+    pub(super) fn without_roots(
+        file: Arc<dyn File>,
+        path: &Path,
+        length: u64,
+        footer: TableFooter,
+        cache: &BlockCache,
+    ) -> Self {
+        Self(Arc::new(OpenTableFile {
+            file,
+            path: path.into(),
+            length,
+            footer,
+            roots: Default::default(),
+            cache: cache.clone(),
+            number: cache.next_table_number(),
+            hints: ScanSkipHints::default(),
+            disk_use: None,
+        }))
+    }
+
     /// Returns a copy of this table without its file, so that the file's disk space can be freed. In the copy, every
     /// read of a block fails as if the table were damaged.
     #[doc(hidden)]
@@ -520,6 +541,17 @@ impl Table {
     /// checksums.
     pub(super) fn read_unchecked(&self, buffer: &mut [u8], offset: u64) -> bool {
         crate::fs::read_exact_at(&*self.0.file, buffer, offset).is_ok()
+    }
+
+    /// Returns the bytes of `range` without checking them.
+    pub(super) fn read_with_zeros_for_lost_sectors(
+        &self,
+        range: std::ops::Range<u64>,
+    ) -> Result<Vec<u8>, TableError> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        media::read_with_zeros_for_lost_sectors(&*self.0.file, &mut bytes, range.start)
+            .map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, &self.0.path, error))?;
+        Ok(bytes)
     }
 
     /// Asks the operating system to forget its copy of `range`, so that the next read reaches the disk.

@@ -4,6 +4,7 @@ mod caching;
 mod damage;
 mod files;
 mod reading;
+mod salvage;
 mod second_format;
 
 use std::collections::BTreeMap;

@@ -22,6 +22,7 @@ use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileW
 use raftmap_storage::table::{
     KeySorter, Table, TableDir, TableFormat, TableName, TablePart, TableRecord, TableWriter,
 };
+use raftmap_storage::types::Position;
 
 use super::load::{SnapshotLoadError, complete_loaded_map};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine, queue_key_of};
@@ -178,10 +179,15 @@ impl<F: Fs> TableConverter<F> {
     /// Checks that the content was complete and ends at the position of the snapshot in `reader`. Then publishes the
     /// table, and returns the map.
     pub(crate) fn finish(self, reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
+        self.finish_at(reader.id().position)
+    }
+
+    /// Like [`finish`](Self::finish), for a content that must end at the position `name`.
+    pub(crate) fn finish_at(self, name: Position) -> Result<StateMachine, SnapshotLoadError> {
         let mut writer = self.writer?;
-        let position = self.decoder.check_complete_with_pairs()?;
-        if position != reader.id().position {
-            return Err(SnapshotLoadError::OtherPosition { name: reader.id().position, found: position });
+        let found = self.decoder.check_complete_with_pairs()?;
+        if found != name {
+            return Err(SnapshotLoadError::OtherPosition { name, found });
         }
 
         self.expiry_queue.finish(&mut writer)?;

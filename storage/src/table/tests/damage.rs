@@ -1,10 +1,9 @@
-//! Tables with valid checksums and impossible content, and the salvage of damaged ones.
+//! Tables with valid checksums and impossible content.
 
 use bytes::Bytes;
 
 use super::*;
-use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
-use crate::table::TablePart::{Pairs, Tombstones};
+use crate::table::TablePart::Pairs;
 use crate::table::block::{BLOCK_LENGTH_MAX, BlockBuilder, BlockHandle, put_varint};
 use crate::table::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 
@@ -125,65 +124,6 @@ fn an_index_that_repeats_a_block_or_leads_backwards_stops_a_cursor() {
             assert_damaged(cursor.step().map_err(Into::into), "the blocks are out of order");
         }
     }
-}
-
-fn salvage(table: &Table) -> Vec<SalvagedTableItem> {
-    table.salvage_cursor(Pairs).map(Result::unwrap).collect()
-}
-
-fn intact_items(records: &Records) -> Vec<SalvagedTableItem> {
-    let items = records.clone().into_iter().map(|(key, (value, version))| SalvagedTableItem::Record {
-        key: key.into(),
-        value: value.unwrap().into(),
-        version,
-    });
-    items.collect()
-}
-
-#[test]
-fn the_salvage_of_an_intact_table_has_every_record() {
-    let table = write(&directory(64), range(0, 1), &even_pairs());
-    assert_eq!(salvage(&table), intact_items(&even_pairs()));
-    assert_eq!(table.salvage_cursor(Tombstones).count(), 0);
-}
-
-#[test]
-fn the_salvage_of_a_damaged_block_names_its_keys_as_lost_and_keeps_the_other_blocks() {
-    let record = |key| SalvagedTableItem::Record { key: vec![key].into(), value: Bytes::new(), version: 4 };
-    let lost = |from: u8, below: &[u8]| SalvagedTableItem::Lost {
-        from: vec![from].into(),
-        below: below.to_vec().into(),
-    };
-    let blocks: [Block<'_>; 2] = [&[(1, 4), (2, 4)], &[(5, 4), (6, 4)]];
-    let block_bytes = 2 * 4 + 4 * 4;
-    for (block, expected) in
-        [(0, [lost(1, &[5]), record(5), record(6)]), (1, [record(1), record(2), lost(5, &[6, 0])])]
-    {
-        let mut file = forge(&blocks, &[0, 1], |_| {});
-        file[TABLE_MAGIC.len() + block * block_bytes] ^= 1;
-        assert_eq!(salvage(&open_forged(file).unwrap()), expected);
-    }
-}
-
-#[test]
-fn the_salvage_of_a_damaged_long_value_loses_only_its_key() {
-    let (dir, name) = (directory(64), range(0, 1));
-    let records = [b"a", b"b"].map(|key| (key.to_vec(), (Some(vec![7; 40]), 1))).into();
-    let table = write(&dir, name, &records);
-    assert!(dir.fs.flip(&dir.path_of(name), TABLE_MAGIC.len(), 0));
-    let mut expected = intact_items(&records);
-    expected[0] = SalvagedTableItem::Lost { from: "a".into(), below: "a\0".into() };
-    assert_eq!(salvage(&table), expected);
-}
-
-#[test]
-fn a_passing_read_error_ends_a_salvage_and_declares_no_key_lost() {
-    let dir = directory(64);
-    let mut cursor = write(&dir, range(0, 1), &even_pairs()).salvage_cursor(Pairs);
-    let on = Some(FsOperation::ReadAt);
-    dir.fs.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Eio, lasting: false });
-    assert!(!cursor.next().unwrap().unwrap_err().is_damage());
-    assert!(cursor.next().is_none());
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn salvage_suspects_lost_entries_only_after_damage_at_the_end_of_the_log() {
     let up_to = |last| ForgedSegment::first().then(&state(1, None)).entries(1..=last, 60);
     let without_entry = |index: u64| {
         let mut forged = up_to(3).synced();
-        forged.bytes[up_to(index - 1).bytes.len() + 8] ^= 1;
+        forged.bytes[up_to(index - 1).bytes.len() + 8..][..2].fill(0xff);
         forged
     };
     for (case, forged, is_damaged, is_suspected) in [

@@ -1,0 +1,80 @@
+//! What a salvage needs in order to put a map together from the parts of a damaged data directory.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftmap_storage::table::{Table, TablePart, TableRecord};
+use raftmap_storage::types::Position;
+
+use super::command::{LogTime, SessionId, SessionOwner};
+use super::internal::is_internal;
+use super::layers::ReadResult;
+use super::limits::Limits;
+use super::machine::StateMachine;
+use super::snapshot::format::NEWEST_SNAPSHOT_FORMAT_VERSION;
+use super::store::pairs::PairStore;
+use super::store::ttl::Ttls;
+
+/// The sizes that a snapshot states, counted from the records of a table that holds the whole map.
+#[derive(Default)]
+pub(crate) struct RecordCounts {
+    pairs: usize,
+    internal_pairs: usize,
+    bytes: u64,
+    ttls: usize,
+    ttl_key_bytes: u64,
+}
+
+impl RecordCounts {
+    /// Counts a pair or an expiry.
+    pub(crate) fn add(&mut self, TableRecord { part, key, value, .. }: TableRecord<'_>) {
+        if part == TablePart::Pairs {
+            self.pairs += 1;
+            self.internal_pairs += usize::from(is_internal(key));
+            self.bytes += (key.len() + value.len()) as u64;
+        } else {
+            self.ttls += 1;
+            self.ttl_key_bytes += key.len() as u64;
+        }
+    }
+}
+
+impl StateMachine {
+    /// Returns an empty map that stands in for a lost snapshot at `position`. It has no sessions.
+    pub(crate) fn in_place_of_snapshot(limits: Limits, position: Position, log_time: LogTime) -> Self {
+        let version = NEWEST_SNAPSHOT_FORMAT_VERSION;
+        Self { version, applied: position, last_ttl_write: position.index, log_time, ..Self::new(limits) }
+    }
+
+    /// Returns a map with this map's sessions, time and position, and with the pairs and TTLs of `table`.
+    pub(crate) fn with_records_of(&self, table: Table, counts: &RecordCounts) -> Self {
+        let index = self.applied.index.0;
+        let ttls = Ttls {
+            count: counts.ttls,
+            key_bytes: counts.ttl_key_bytes,
+            in_tables_since: Some(index),
+            ..Ttls::default()
+        };
+        let mut pairs = PairStore {
+            length: counts.pairs,
+            internal_length: counts.internal_pairs,
+            bytes: counts.bytes,
+            ttls: Arc::new(ttls),
+            ..PairStore::default()
+        };
+        pairs.set_tables(vec![table], index);
+        Self { pairs: pairs.clone_allowing_blocking_reads(), ..self.clone() }
+    }
+
+    /// Returns up to `keys_max` keys with a TTL from `start` on, each with its expiry time.
+    pub(crate) fn expiries_from(&self, start: &[u8], keys_max: usize) -> ReadResult<Vec<(Bytes, LogTime)>> {
+        self.pairs.expiries_from(start, keys_max)
+    }
+
+    /// Opens the session `id` at the log time `at` unless the map has it. The entry that opened it is lost.
+    pub(crate) fn reopen_session(&mut self, id: SessionId, owner: SessionOwner, at: LogTime) {
+        if !self.sessions.table.contains_key(&id) {
+            self.sessions.open(id, owner, self.log_time.max(at), &self.limits);
+        }
+    }
+}

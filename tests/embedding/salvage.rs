@@ -1,0 +1,160 @@
+//! What a restore saves of a closed private map whose files are damaged.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use raftmap::blocking::Map;
+use raftmap::restore::{self, AcceptLostWrites, Loss};
+use raftmap::storage::random::SplitMix64;
+use raftmap::{Keys, OpenOptions};
+use support::RottingMap;
+
+fn overwrite(file: &Path, offset: u64) {
+    fs::OpenOptions::new().write(true).open(file).unwrap().write_all_at(b"rotten bytes", offset).unwrap();
+}
+
+fn length(file: &Path) -> u64 {
+    file.metadata().unwrap().len()
+}
+
+/// Restores the sources as a private map. Returns the number of the right pairs in it, and the losses.
+fn restore_and_compare(map: &RottingMap, sources: &[&PathBuf]) -> (usize, Vec<Loss>) {
+    let found = restore::look(&Vec::from_iter(sources.iter().map(|path| path.to_path_buf()))).unwrap();
+    let losses = Vec::from_iter(found.losses().map(Result::unwrap));
+    let new = tempfile::tempdir().unwrap();
+    found.restore_alone(&new, AcceptLostWrites).unwrap();
+
+    let restored = Map::open(new.path()).unwrap();
+    restored.put("new", "takes writes").unwrap();
+    assert!(restored.get_with_ttl(["key/0021"]).unwrap().remove(0).unwrap().left.is_some());
+    let pairs = restored.range(Keys::all()).map(Result::unwrap);
+    (pairs.filter(|pair| pair.key == "new" || map.pairs.get(&pair.key) == Some(pair)).count(), losses)
+}
+
+#[test]
+fn a_flipped_byte_anywhere_costs_at_most_one_block_and_no_wrong_value_goes_unnamed() {
+    let map = RottingMap::create();
+    let mut random = SplitMix64(1);
+    let mut costly = 0;
+    for file in map.files("") {
+        // Both ends of a file have its metadata, and the log's frames begin at 4 KiB.
+        let last = length(&file) - 1;
+        let offsets = [
+            random.below(64),
+            last.saturating_sub(random.below(150)),
+            4_096 + random.below(900),
+            random.below(last),
+        ];
+        for offset in offsets.into_iter().filter(|offset| *offset <= last) {
+            let [wrong, _] = map.cost_of_flip(&file, offset, 1 + random.below(255) as u8);
+            costly += usize::from(wrong > 0);
+        }
+    }
+    assert!(costly >= 2, "{costly}");
+}
+
+#[test]
+fn a_backup_fills_the_holes_of_an_old_table_and_later_writes_are_kept() {
+    let map = RottingMap::create();
+    let oldest = &map.files("table-")[0];
+    overwrite(oldest, length(oldest) / 4);
+
+    let (right, losses) = restore_and_compare(&map, &[&map.dir]);
+    assert!((map.pairs.len() - 20..map.pairs.len()).contains(&right) && !losses.is_empty(), "{right}");
+    assert_eq!(restore_and_compare(&map, &[&map.dir, &map.backup]), (map.pairs.len(), Vec::new()));
+
+    fs::remove_file(oldest).unwrap();
+    RottingMap::flip(&map.backup, length(&map.backup) / 2, 0x55);
+    assert_eq!(restore_and_compare(&map, &[&map.backup, &map.dir]), (map.pairs.len(), Vec::new()));
+}
+
+#[test]
+fn a_lost_snapshot_file_costs_no_pair() {
+    let map = RottingMap::create();
+    let snapshot = &map.files("snap-")[0];
+    overwrite(snapshot, 20);
+    assert_eq!(restore_and_compare(&map, &[&map.dir]), (map.pairs.len(), Vec::new()));
+
+    fs::remove_file(snapshot).unwrap();
+    assert_eq!(restore_and_compare(&map, &[&map.dir, &map.backup]), (map.pairs.len(), Vec::new()));
+    assert_eq!(restore_and_compare(&map, &[&map.dir]), (map.pairs.len(), Vec::new()));
+}
+
+#[test]
+fn a_destroyed_log_entry_costs_only_its_own_write() {
+    let map = RottingMap::create();
+    let holds_entry = |file: PathBuf| {
+        let at = fs::read(&file).unwrap().windows(10).position(|bytes| bytes == b"in the log")?;
+        Some((file, at as u64))
+    };
+    let (segment, at) = map.files("seg-").into_iter().find_map(holds_entry).unwrap();
+    overwrite(&segment, at - 2);
+
+    assert!(restore::look(std::slice::from_ref(&map.dir)).unwrap().missing().is_some());
+    assert_eq!(restore_and_compare(&map, &[&map.dir]).0, map.pairs.len() - 1);
+}
+
+#[test]
+fn a_restored_map_has_its_pairs_in_a_table_before_its_first_open() {
+    let home = tempfile::tempdir().unwrap();
+    let [old, backup, new] = ["old", "backup", "new"].map(|name| home.path().join(name));
+    let map = Map::open(&old).unwrap();
+    map.load((0..50_u32).map(|number| (number.to_string(), vec![7; 100_000]))).unwrap();
+    map.put_for("brief", "x", std::time::Duration::from_secs(3_600)).unwrap();
+    map.backup(&backup).unwrap();
+    restore::look(&[backup]).unwrap().restore_alone(&new, AcceptLostWrites).unwrap();
+
+    // All that an open reads whole is the snapshot file and the log.
+    let files = fs::read_dir(&new).unwrap().map(Result::unwrap);
+    let read_whole = files.filter(|file| !file.file_name().to_string_lossy().starts_with("table-"));
+    assert!(read_whole.map(|file| length(&file.path())).sum::<u64>() < 200_000);
+
+    let reader = Map::open_with(&new, OpenOptions::new().read_only()).unwrap();
+    assert_eq!((reader.len().unwrap(), reader.get("7").unwrap().unwrap().value.len()), (51, 100_000));
+    assert!(reader.get_with_ttl(["brief"]).unwrap().remove(0).unwrap().left.is_some());
+}
+
+#[test]
+fn damage_to_the_snapshot_of_a_small_map_costs_only_the_pairs_near_it() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let map = Map::open(&dir).unwrap();
+    map.load((0..1_000_u32).map(|number| (format!("key/{number:03}"), support::noise(number, 500)))).unwrap();
+    map.put_for("brief", "x", std::time::Duration::from_secs(3_600)).unwrap();
+    map.compact().unwrap();
+    map.put("later", "in the log").unwrap();
+    map.close().unwrap();
+
+    let look = || restore::look(std::slice::from_ref(&dir)).unwrap();
+    let right = RottingMap::pairs_of(&look());
+    let mut files = fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
+    let snapshot = files.find(|file| file.extension().is_some_and(|extension| extension == "snap")).unwrap();
+    let sound = fs::read(&snapshot).unwrap();
+
+    // The header, the first chunk, one in the middle, the TTL in the last, and the trailer.
+    for (offset, costs_pairs) in
+        [(20, false), (400, true), (200_000, true), (sound.len() - 80, true), (sound.len() - 30, false)]
+    {
+        fs::write(&snapshot, &sound).unwrap();
+        overwrite(&snapshot, offset as u64);
+        let found = look();
+        let pairs = RottingMap::pairs_of(&found);
+        let losses = Vec::from_iter(found.losses().map(Result::unwrap));
+
+        assert!(
+            pairs.iter().all(|(key, pair)| right[key] == *pair) && pairs.contains_key(&b"later"[..]),
+            "{offset}"
+        );
+        let lost = Vec::from_iter(right.keys().filter(|key| !pairs.contains_key(*key)));
+        assert!(lost.len() < 130 && lost.is_empty() != costs_pairs, "{offset}: {}", lost.len());
+        assert!(lost.iter().all(|key| RottingMap::names(&losses, key, false)), "{offset}: {losses:?}");
+        let has_ttl = !pairs.contains_key(&b"brief"[..]) || found.ttl(b"brief").is_some();
+        assert!(has_ttl || losses.contains(&Loss::Key("brief".into())), "{offset}");
+        found.restore_alone(home.path().join(offset.to_string()), AcceptLostWrites).unwrap();
+        assert_eq!(
+            Map::open(home.path().join(offset.to_string())).unwrap().len().unwrap(),
+            pairs.len() as u64
+        );
+    }
+}
