@@ -35,6 +35,9 @@ const SEGMENT_BYTES_MAX: usize = 16 << 20;
 /// The heap looks for empty segments each time its use has fallen by this many bytes. That is several of the longest
 /// values, so that overwriting one does not map and unmap a segment each time.
 const TRIM_STEP_BYTES: usize = 4 << 20;
+/// The heap also looks once the fall is this many times what remains. Pages are freed in no order, so most segments of
+/// a closing map become empty only with its last pages.
+const TRIM_FALL_RATIO: usize = 4;
 
 /// Whether new bytes come from the library's heap.
 static USES_OWN_HEAP: AtomicBool =
@@ -216,6 +219,8 @@ struct Heap {
 
 struct HeapState {
     allocator: Dlmalloc<Segments>,
+    /// The size of all allocations.
+    used_bytes: usize,
     /// By how many bytes the use is below its peak since the heap was last trimmed.
     fallen_bytes: usize,
 }
@@ -223,7 +228,10 @@ struct HeapState {
 impl Default for Heap {
     fn default() -> Self {
         let allocator = Dlmalloc::new_with_allocator(Segments::default());
-        Self { origin: Origin::current(), state: Mutex::new(HeapState { allocator, fallen_bytes: 0 }) }
+        Self {
+            origin: Origin::current(),
+            state: Mutex::new(HeapState { allocator, used_bytes: 0, fallen_bytes: 0 }),
+        }
     }
 }
 
@@ -231,9 +239,12 @@ impl Heap {
     /// Returns `None` if the heap is full, and the system refuses a further segment.
     fn allocate(&self, layout: Layout) -> Option<NonNull<u8>> {
         let mut state = lock(&self.state);
-        state.fallen_bytes = state.fallen_bytes.saturating_sub(layout.size());
         // SAFETY: the size and the alignment are those of a layout that is not empty.
-        NonNull::new(unsafe { state.allocator.malloc(layout.size(), layout.align()) })
+        let start = NonNull::new(unsafe { state.allocator.malloc(layout.size(), layout.align()) })?;
+
+        state.used_bytes += layout.size();
+        state.fallen_bytes = state.fallen_bytes.saturating_sub(layout.size());
+        Some(start)
     }
 
     /// # Safety
@@ -248,8 +259,9 @@ impl Heap {
         // SAFETY: the caller vouches for the allocation.
         unsafe { state.allocator.free(start, layout.size(), layout.align()) };
 
+        state.used_bytes -= layout.size();
         state.fallen_bytes += layout.size();
-        if state.fallen_bytes >= TRIM_STEP_BYTES {
+        if state.fallen_bytes >= TRIM_STEP_BYTES.min(TRIM_FALL_RATIO * state.used_bytes) {
             state.fallen_bytes = 0;
             // SAFETY: a trim unmaps only memory that is free.
             unsafe { state.allocator.trim(0) };
@@ -360,11 +372,24 @@ mod tests {
     }
 
     #[test]
+    fn a_heap_that_is_emptied_in_no_order_unmaps_its_segments() {
+        const COUNT: usize = 20_000;
+        let heap = Heap::default();
+        let layout = layout_of(500);
+        let starts: Vec<_> = (0..COUNT).map(|_| heap.allocate(layout).unwrap()).collect();
+        for number in 0..COUNT {
+            // SAFETY: the step is a prime, so each allocation is freed once.
+            unsafe { heap.free(starts[number * 7_919 % COUNT].as_ptr(), layout) };
+        }
+        assert!(mapped_bytes(&heap) <= SEGMENT_BYTES_MIN, "{} bytes", mapped_bytes(&heap));
+    }
+
+    #[test]
     fn a_forked_child_frees_nothing_in_the_heap_of_its_parent() {
         let heap = Heap { origin: Origin::ANCESTOR, ..Heap::default() };
         let start = heap.allocate(layout_of(1)).unwrap();
         // SAFETY: the allocation is freed once.
         unsafe { heap.free(start.as_ptr(), layout_of(1)) };
-        assert_eq!(lock(&heap.state).fallen_bytes, 0);
+        assert_eq!(lock(&heap.state).used_bytes, layout_of(1).size());
     }
 }
