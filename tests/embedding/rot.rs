@@ -93,19 +93,6 @@ fn each_kind_of_write_fails_alone_and_the_map_opens_after_a_crash() {
 }
 
 #[test]
-fn a_clear_that_is_refused_hides_no_key_from_later_scans() {
-    let dir = create(|_| {});
-    rot_pair(dir.path());
-    let map = open(dir.path());
-    let first_hundred = || Keys::prefix("key/00");
-    assert_damaged(map.apply(Transaction::new().clear(first_hundred()).delete(key(BAD))));
-    for _ in 0..3 {
-        map.put("later", "write").unwrap();
-    }
-    assert_eq!(map.range(first_hundred()).map(Result::unwrap).count(), 100);
-}
-
-#[test]
 fn other_keys_expire_and_writes_go_on_after_the_ttl_of_a_damaged_pair_has_ended() {
     let dir = create(|_| {});
     let map = open(dir.path());

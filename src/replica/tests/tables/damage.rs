@@ -34,6 +34,29 @@ fn the_first_write_that_meets_the_damage_is_retracted_with_those_behind_it_and_t
 }
 
 #[test]
+fn a_retracted_clear_hides_no_key_from_later_scans() {
+    let mut cluster = damaged_node(small_table_sizes());
+    (0..16).for_each(|number| cluster.write(put(&format!("z/{number:02}"), "kept")));
+    cluster.fill_tree();
+    cluster.run_all_jobs();
+
+    // The first write needs a job, behind which the other two wait to share the next one.
+    cluster.send_write(Command::Append { key: "k07".into(), value: "!".into() });
+    cluster.sequence += 1;
+    let id =
+        RequestId { session: cluster.session, sequence: cluster.sequence, acked_below: cluster.sequence };
+    let transaction = Transaction::new().clear(crate::kv::Keys::prefix("z/"));
+    let clear = cluster.cluster.send_request(0, RequestBody::Transact(Transact { id, transaction }.into()));
+    cluster.send_write(append_to_damaged_value());
+    cluster.run_all_jobs();
+    assert_eq!(cluster.take_response(clear), Some(Err(Refusal::Busy)));
+
+    (0..3).for_each(|_| cluster.write(put("zz", "new")));
+    let map = cluster.replica(0).map().clone_allowing_blocking_reads();
+    assert_eq!(map.scan(&crate::kv::Scan::prefix("z/")).unwrap().pairs.len(), 16);
+}
+
+#[test]
 fn merges_go_on_above_a_damaged_table() {
     let mut cluster = damaged_node(TableSizeLimits { slack_bytes: 0, tables_max: 4, ..small_table_sizes() });
     let damaged = cluster.replica(0).map().tables()[0].name();
