@@ -51,9 +51,11 @@ fn a_retracted_clear_hides_no_key_from_later_scans() {
     cluster.run_all_jobs();
     assert_eq!(cluster.take_response(clear), Some(Err(Refusal::Busy)));
 
+    // A scan looks for a hint when it meets a removed pair.
+    cluster.write(Command::Delete { key: "z/00".into() });
     (0..3).for_each(|_| cluster.write(put("zz", "new")));
     let map = cluster.replica(0).map().clone_allowing_blocking_reads();
-    assert_eq!(map.scan(&crate::kv::Scan::prefix("z/")).unwrap().pairs.len(), 16);
+    assert_eq!(map.scan(&crate::kv::Scan::prefix("z/")).unwrap().pairs.len(), 15);
 }
 
 #[test]
