@@ -217,7 +217,7 @@ impl Clerk {
             Err(Error::Damaged { .. }) => {
                 let nothing =
                     ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Keys(Vec::new()) };
-                self.ask_server(Query::Select(nothing.into()), Reads::Newest).await?
+                self.ask_server(Query::Select(nothing), Reads::Newest).await?
             }
             response => response?,
         };

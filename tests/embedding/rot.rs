@@ -107,7 +107,11 @@ fn other_keys_expire_and_writes_go_on_after_the_ttl_of_a_damaged_pair_has_ended(
     support::eventually_blocking("the key expires", || map.get(key(0)).unwrap().is_none().then_some(()));
     map.put(key(1), "new").unwrap();
     map.crash();
-    assert_eq!(open(dir.path()).get(key(1)).unwrap().unwrap().value, "new");
+
+    // The replay removes the same keys as in an intact map, so every later write has the same outcome.
+    let map = open(dir.path());
+    assert_eq!(map.get(key(1)).unwrap().unwrap().value, "new");
+    assert_eq!((map.get(key(BAD)).unwrap(), map.len().unwrap() as u32), (None, PAIRS - 1));
 }
 
 #[test]

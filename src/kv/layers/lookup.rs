@@ -112,9 +112,11 @@ impl StorageLayers {
         let tables = &self.older.tables;
         let new_search = TableSearch::default();
         let search = self.older.searches.get(space, key).unwrap_or(&new_search);
-        let Some((position, found)) = search.find_newest(tables, space.records(), key, self.access)? else {
-            return Ok(None);
+        let newest = match search.find_newest(tables, space.records(), key, self.access) {
+            Err(error) if error.is_damage() && self.is_removed_above_damage(space, key)? => None,
+            newest => newest?,
         };
+        let Some((position, found)) = newest else { return Ok(None) };
 
         for newer in &tables[position + 1..] {
             if newer.get(space.tombstones(), key, self.access)?.is_some() {
@@ -122,6 +124,20 @@ impl StorageLayers {
             }
         }
         Ok(Some(FoundPair::InTable(&tables[position], found, self.access)))
+    }
+
+    /// Returns whether a table that is newer than the damaged record of `key` has a tombstone for it.
+    #[cold]
+    fn is_removed_above_damage(&self, space: KeySpace, key: &[u8]) -> ReadResult<bool> {
+        for table in self.older.tables.iter().rev() {
+            if table.get(space.tombstones(), key, self.access)?.is_some() {
+                return Ok(true);
+            }
+            if table.get(space.records(), key, self.access)?.is_some() {
+                break;
+            }
+        }
+        Ok(false)
     }
 
     /// Accounts for a pair that was just stored in the active tree. `replaced` is the length of the value that the

@@ -99,8 +99,8 @@ pub(super) struct StorageLayers {
     older: Arc<ImmutableLayers>,
     /// What a read does if it needs a block that is not in the cache.
     access: DiskWaitPolicy,
-    /// Whether an expired key whose pair is in a damaged block gets a new TTL, instead of failing the entry.
-    pub(super) postpones_unreadable: bool,
+    /// Whether an expired key whose pair is in a damaged block is removed all the same, instead of failing the entry.
+    pub(super) expires_unreadable: bool,
     /// The index of the entry that is being applied, or was applied last.
     pub(super) index: u64,
     /// The live records of all layers, if they are kept in memory too.
@@ -177,7 +177,7 @@ impl StorageLayers {
             replay_cost: 0,
             older,
             access: DiskWaitPolicy::Cached,
-            postpones_unreadable: false,
+            expires_unreadable: false,
             index,
             resident: None,
             allowance: ReadAllowance::default(),
@@ -362,11 +362,11 @@ impl StateMachine {
         }
     }
 
-    /// Lets entries postpone the removal of an expired key whose pair is in a damaged block. Reads of that key fail
-    /// anyway. This makes the map differ from an intact one, so only a node without other members may call it.
-    pub(crate) fn postpone_unreadable_expiries(&mut self) {
+    /// Lets entries remove an expired key whose pair is in a damaged block. The map's size in bytes then exceeds that of
+    /// an intact one, so only a node without other members may call it.
+    pub(crate) fn allow_expiry_of_unreadable_pairs(&mut self) {
         if let Some(layers) = &mut self.pairs.layers {
-            layers.postpones_unreadable = true;
+            layers.expires_unreadable = true;
         }
     }
 
@@ -536,7 +536,7 @@ impl StateMachine {
         {
             later.older = own.older.clone();
             later.access = own.access;
-            later.postpones_unreadable = own.postpones_unreadable;
+            later.expires_unreadable = own.expires_unreadable;
         }
         std::mem::replace(self, later)
     }

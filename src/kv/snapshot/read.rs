@@ -326,11 +326,14 @@ impl SnapshotDecoder {
 
         // Tables that begin at log index 0 hold the whole map, and must be large enough for the counts in the head.
         // Each pair takes at least one byte beyond its key and value.
-        let needed = ttl_bytes.saturating_add(map.pairs.length as u64).saturating_add(map.pairs.bytes);
-        let holds_whole_map = tables.first().is_none_or(|oldest| oldest.name().after == 0);
-        if holds_whole_map && needed > tables.iter().map(Table::record_bytes).sum() {
-            // The head record follows the version byte.
-            return Err(SnapshotDecodeError::Damaged { at: 1, what: "more pairs than its tables have" });
+        if tables.first().is_none_or(|oldest| oldest.name().after == 0) {
+            let needed = ttl_bytes.saturating_add(map.pairs.length as u64);
+            let Some(room) = tables.iter().map(Table::record_bytes).sum::<u64>().checked_sub(needed) else {
+                // The head record follows the version byte.
+                return Err(SnapshotDecodeError::Damaged { at: 1, what: "more pairs than its tables have" });
+            };
+            // The size may include values that expired while they could not be read.
+            map.pairs.bytes = map.pairs.bytes.min(room);
         }
 
         map.pairs.set_tables(tables, map.applied.index.0);

@@ -68,9 +68,6 @@ pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 /// The maximum number of expired pairs that a tick removes.
 pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 
-/// How much later the removal of an expired key is tried again, if its pair is in a damaged block.
-const UNREADABLE_RETRY_MS: u64 = 10_000;
-
 /// Returns the maximum number of expired keys that the entry of `request` removes. This exceeds the number of TTLs that
 /// the entry can set, so expiry keeps up with any load. A [short tick](crate::kv::short_tick) relies on the number for
 /// a transaction.
@@ -445,30 +442,21 @@ impl PairStore {
         }
 
         let ExpiredKeys { queue_keys, floor } = self.find_expired(now, keys_max)?;
-        let mut unreadable = Vec::new();
+        let expires_unreadable = self.layers.as_ref().is_some_and(|layers| layers.expires_unreadable);
         for (expires_at, key) in queue_keys.iter().map(|key| split_queue_key(key)) {
             sometimes!("a key expired");
-            if let Err(error) = self.remove_pair(key) {
-                if !error.is_damage()
-                    || !self.layers.as_ref().is_some_and(|layers| layers.postpones_unreadable)
-                {
-                    return Err(error);
+            match self.remove_pair(key) {
+                // A key with a TTL exists. Only the length of its value is unknown, and stays in the map's size.
+                Err(error) if expires_unreadable && error.is_damage() => {
+                    self.remove_existing_pair(key, 0, false)
                 }
-                unreadable.push((expires_at, key));
-                continue;
+                removed => _ = removed?,
             }
             self.replace_expiry(key, Some(expires_at), None);
             observer(key, KeyEffect::Expired);
         }
 
         Arc::make_mut(&mut self.ttls).floor = floor;
-        for (expires_at, key) in unreadable {
-            self.replace_expiry(
-                key,
-                Some(expires_at),
-                Some(LogTime(now.0.saturating_add(UNREADABLE_RETRY_MS))),
-            );
-        }
         Ok(())
     }
 

@@ -248,7 +248,7 @@ impl Replica {
                 let mut map = self.map.clone_allowing_blocking_reads();
                 // In a run that knows of no damage, the failure of this batch makes it known.
                 if self.needs_trials() || (!self.has_replayed_log() && self.is_sole_member()) {
-                    map.postpone_unreadable_expiries();
+                    map.allow_expiry_of_unreadable_pairs();
                 }
                 let entries = commands.cloned().collect();
                 let keys_max = self.tables.sizes().batch_keys;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a read or a backup | it is refused |
 //! | a write | it is refused after a [trial](crate::replica::tables::trial), or is retracted if it had none |
-//! | the removal of an expired key | the key's TTL is postponed |
+//! | the removal of an expired key | the key is removed all the same |
 //! | a merge | later merges take only newer tables |
 //! | an entry of an earlier run | the node stops, because that entry may have been acknowledged |
 //!

@@ -196,6 +196,9 @@ impl Tables {
             (false, _) if damage.is_missing => {
                 return Some(damage.with_salvage_advice("take a backup while the map is still open"));
             }
+            (false, _) if !view.is_sole_member => {
+                return Some(damage.with_salvage_advice("no other voter can repair this node"));
+            }
             (false, _) => return Some(damage.with_salvage_advice("calls that need that block fail")),
         };
 

@@ -71,7 +71,7 @@ impl Trials {
         let before = [map].into_iter().chain(tip).find(precedes).ok_or(Refusal::Busy)?;
 
         let mut after = before.clone_allowing_blocking_reads();
-        after.postpone_unreadable_expiries();
+        after.allow_expiry_of_unreadable_pairs();
         let result = apply_commands(&mut after, &Entry::new(position, payload), &mut Unobserved);
         map.forget_later_scan_hints();
 

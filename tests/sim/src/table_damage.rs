@@ -162,7 +162,7 @@ impl World {
         let node = &self.nodes[node_index];
         node.may_have_damaged_tables
             && why.contains("/table-")
-            && (why.ends_with("restore the map from a backup")
+            && (why.contains("no other voter can repair this node")
                 || why.contains("a repair needs cluster version 4"))
     }
 }
