@@ -6,14 +6,14 @@ use bytes::Bytes;
 use raftmap_storage::table::{Table, TablePart, TableRecord};
 use raftmap_storage::types::Position;
 
-use super::command::{LogTime, SessionId, SessionOwner};
+use super::command::{LogTime, Proposal, SessionId, SessionOwner};
 use super::internal::is_internal;
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::machine::StateMachine;
 use super::snapshot::format::NEWEST_SNAPSHOT_FORMAT_VERSION;
 use super::store::pairs::PairStore;
-use super::store::ttl::Ttls;
+use super::store::ttl::{Ttls, max_keys_expired_by};
 
 /// The sizes that a snapshot states, counted from the records of a table that holds the whole map.
 #[derive(Default)]
@@ -69,6 +69,11 @@ impl StateMachine {
     /// Returns up to `keys_max` keys with a TTL from `start` on, each with its expiry time.
     pub(crate) fn expiries_from(&self, start: &[u8], keys_max: usize) -> ReadResult<Vec<(Bytes, LogTime)>> {
         self.pairs.expiries_from(start, keys_max)
+    }
+
+    /// Returns the expired keys that the entry of `proposal` would remove before its request runs.
+    pub(crate) fn keys_expired_by(&self, proposal: &Proposal) -> ReadResult<Vec<Bytes>> {
+        self.pairs.expired_keys(self.log_time.max(proposal.at), max_keys_expired_by(&proposal.request))
     }
 
     /// Opens the session `id` at the log time `at` unless the map has it. The entry that opened it is lost.

@@ -18,14 +18,16 @@ use raftmap_storage::table::{DiskWaitPolicy, Table, TableCursor, TablePart, next
 use raftmap_storage::types::{Index, Position};
 
 use crate::kv::{
-    ApplyOutcome, Command, Condition, Direction, Keys, LogTime, PAIRS_COUNTED_OR_CLEARED_MAX, Proposal,
-    ReadResult, Request, Scan, StateMachine, Transacted, TransactionWriteStep, is_internal,
+    ApplyOutcome, Command, Condition, Direction, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Proposal, ReadResult,
+    Request, Scan, StateMachine, Transacted, TransactionWriteStep, is_internal,
 };
 
 /// Keys that damage has made uncertain. See [`Found::losses`](super::Found::losses).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Loss {
+    /// The log entry with this index is lost, and perhaps later ones. Any key may be outdated or missing.
+    Entry(u64),
     /// This key may have an outdated or wrong value or TTL, may have been deleted, or may be missing.
     Key(Bytes),
     /// Pairs in this range may be missing. A pair that is there is certain, unless another loss names its key.
@@ -41,6 +43,7 @@ pub enum Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Entry(index) => write!(f, "entry {index} is lost, so any key may be outdated or missing"),
             Self::Key(key) => write!(f, "the key \"{}\" may be outdated or missing", key.escape_ascii()),
             Self::Keys { from, below: None } if from.is_empty() => f.write_str("any key may be missing"),
             Self::Keys { from, below: None } => {
@@ -80,6 +83,8 @@ pub(super) struct Doubts {
     salvaged: Option<Table>,
     /// The keys whose certainty a later write has changed, and whether each is certain now.
     written: BTreeMap<Bytes, bool>,
+    /// The lowest log index whose write may be behind the doubts above.
+    first_lost: Option<Index>,
     /// Whether the replay has gone past lost entries, which may have written any key.
     has_gap: bool,
     /// The index up to which the effects on the sessions are not fully known.
@@ -97,9 +102,9 @@ struct Footprint<'a> {
 
 impl Doubts {
     /// Returns the doubts of a salvage. `doubtful` has a pair for each key whose state is not certain.
-    pub(super) fn new(missing: Vec<KeyRange>, doubtful: Table) -> Self {
+    pub(super) fn new(missing: Vec<KeyRange>, doubtful: Table, first_lost: Option<Index>) -> Self {
         let has_keys = doubtful.key_range(TablePart::Pairs).is_some();
-        Self { missing, salvaged: has_keys.then_some(doubtful), ..Self::default() }
+        Self { missing, salvaged: has_keys.then_some(doubtful), first_lost, ..Self::default() }
     }
 
     /// Returns whether the map is exactly as it was.
@@ -108,6 +113,11 @@ impl Doubts {
             && self.salvaged.is_none()
             && self.written.is_empty()
             && self.sessions_lost_through == Index(0)
+    }
+
+    /// Returns the lowest log index whose write may be lost or wrong, if any key of the user is in doubt.
+    pub(super) fn first_lost(&self) -> Option<Index> {
+        self.first_lost.filter(|_| self.losses().next().is_some())
     }
 
     /// Notes that the sessions are unknown as of `index`.
@@ -141,9 +151,10 @@ impl Doubts {
         }
 
         let footprint = Footprint::of(&proposal.request, position.index);
-        let is_doubtful = is_mended || may_be_retry || self.is_any_read(map, &footprint, proposal.at)?;
+        let is_doubtful = is_mended || may_be_retry || self.is_any_read(map, &footprint, &proposal)?;
         let mut keys = footprint.written;
         if is_doubtful {
+            self.first_lost.get_or_insert(position.index);
             for range in footprint.cleared {
                 self.add_keys_to_clear(map, range, &mut keys)?;
             }
@@ -161,14 +172,20 @@ impl Doubts {
         Ok(())
     }
 
-    /// Returns whether a write at the log time `at` reads a doubtful key.
-    fn is_any_read(&self, map: &StateMachine, footprint: &Footprint<'_>, at: LogTime) -> ReadResult<bool> {
-        let time_passed = at.0.saturating_sub(map.log_time().0);
+    /// Returns whether the write of `proposal` reads a doubtful key.
+    fn is_any_read(
+        &self,
+        map: &StateMachine,
+        footprint: &Footprint<'_>,
+        proposal: &Proposal,
+    ) -> ReadResult<bool> {
+        let time_passed = proposal.at.0.saturating_sub(map.log_time().0);
         for key in &footprint.read {
-            // An entry removes only a few expired keys, and doubtful ones may have taken this key's turn.
+            // A leader lets no write see an expired key. If this one does, a doubtful key has taken that key's turn.
             let has_expired =
                 map.remaining_ttl(key)?.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
-            if has_expired || self.is_doubtful(key, || Ok(map.get(key)?.is_some()))? {
+            let is_seen_expired = has_expired && !map.keys_expired_by(proposal)?.contains(key);
+            if is_seen_expired || self.is_doubtful(key, || Ok(map.get(key)?.is_some()))? {
                 return Ok(true);
             }
         }
@@ -254,11 +271,11 @@ impl Doubts {
         Some(TableCursor::new(table, TablePart::Pairs, Direction::Ascending, DiskWaitPolicy::Blocking))
     }
 
-    /// Returns the ranges in which pairs may be missing, and then the doubtful keys of the user. After a gap in the log,
-    /// a single range stands for all doubts.
+    /// Returns the ranges in which pairs may be missing, and then the doubtful keys of the user. Returns none after a
+    /// gap in the log, which puts every key in doubt.
     pub(super) fn losses(&self) -> Box<dyn Iterator<Item = ReadResult<Loss>> + '_> {
         if self.has_gap {
-            return Box::new([Ok(Loss::Keys { from: Bytes::new(), below: None })].into_iter());
+            return Box::new(std::iter::empty());
         }
 
         let ranges = self.missing.iter().cloned().filter_map(|range| {

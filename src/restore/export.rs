@@ -140,7 +140,7 @@ impl Found {
     #[doc(hidden)]
     pub fn damage_of_lost_end(&self) -> Option<&str> {
         let ends_early =
-            self.missing().is_some_and(|entry| entry > self.index()) || !self.ends_below().is_empty();
+            self.0.missing.is_some_and(|entry| entry.0 > self.index()) || !self.ends_below().is_empty();
         let damage = self.sources().iter().find_map(|source| source.damage.as_deref());
         self.0.staleness.as_deref().or(damage.filter(|_| ends_early))
     }
@@ -174,6 +174,7 @@ impl Found {
 
         for loss in self.losses() {
             let visited = match &loss? {
+                Loss::Entry(_) => visit(ExportedItem::LostKeys { from: b"", below: None }),
                 Loss::Keys { from, below } => visit(ExportedItem::LostKeys { from, below: below.as_deref() }),
                 Loss::Key(key) if state.doubts.is_in_reported_range(key) => Ok(()),
                 Loss::Key(key) => visit(ExportedItem::LostKey(key)),

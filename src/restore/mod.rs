@@ -272,21 +272,20 @@ impl<F: Fs> Found<F> {
         Ok(ttl.map_err(snapshot::table_read_error)?.map(|ttl| ttl.saturating_sub(self.0.age())))
     }
 
-    /// Returns the keys that damage has made uncertain. Every other key is as it was after the entry at
-    /// [`index`](Self::index), unless an earlier entry is [`missing`](Self::missing).
+    /// Returns what damage has made uncertain. Every other key is as it was after the entry at [`index`](Self::index).
     ///
-    /// A restore keeps the newest value of such a key that any source has. An item is an error if a temporary file cannot
-    /// be read.
+    /// A restore keeps the newest value that any source has of such a key. It ends before a [lost entry](Loss::Entry), but
+    /// for a private map or a single node it goes on with the later ones. An item is an error if a temporary file cannot be
+    /// read.
     pub fn losses(&self) -> impl Iterator<Item = Result<Loss, RestoreError>> {
-        self.0.doubts.losses().map(|loss| loss.map_err(snapshot::table_read_error))
+        let keys = self.0.doubts.losses().map(|loss| loss.map_err(snapshot::table_read_error));
+        self.0.missing.map(|index| Ok(Loss::Entry(index.0))).into_iter().chain(keys)
     }
 
-    /// Returns the index of the first entry that is damaged in every source, if there is one. Any key may then be missing
-    /// or outdated.
-    ///
-    /// The result ends before that entry. Only for a private map or a single node does it have the later entries too.
+    /// Returns the log index from which on writes may be lost to damage, or `None` if damage has cost nothing.
+    /// [`losses`](Self::losses) has the details.
     pub fn missing(&self) -> Option<u64> {
-        self.0.missing.map(|index| index.0)
+        self.0.missing.into_iter().chain(self.0.doubts.first_lost()).min().map(|index| index.0)
     }
 
     /// Returns the id of the cluster that the sources belong to, if they show an id.
@@ -330,9 +329,6 @@ impl<F: Fs> Found<F> {
     ///
     /// # Map::open(home.join("damaged"))?.put("color", "green")?;
     /// let found = restore::look(&[home.join("damaged")])?;
-    /// if let Some(version) = found.missing() {
-    ///     eprintln!("the write of version {version} is lost, and perhaps later ones");
-    /// }
     /// for loss in found.losses() {
     ///     eprintln!("{}", loss?);
     /// }

@@ -7,7 +7,7 @@
 //!    source has.
 //! 5. If that ends before a newer snapshot that is damaged, [salvage](super::salvage) that snapshot, and replay
 //!    the logs on it instead.
-//! 6. If the log is that of a cluster's only member, go on past its gaps. Such a log has no overwritten entries.
+//! 6. If the log is that of a cluster's only member, go on past its gaps. No other leader has replaced its entries.
 //!
 //! Step 3 is needed because a log may hold entries that a later leader has overwritten, and because damage splits a log
 //! into *pieces*, each without gaps. The most up-to-date log defines the history. Two logs that share an entry agree on
@@ -391,8 +391,7 @@ impl<F: Fs> RecoveredState<F> {
         let last = log.last(Index(u64::MAX)).index;
         let has_lost_tail = log.may_have_lost_tail_entries();
 
-        // Damage to other frames splits a log too, but loses no entry.
-        self.missing = None;
+        let mut current_piece = None;
         for index in log.indexes() {
             let applied = self.map.applied();
             if index <= applied.index {
@@ -400,9 +399,13 @@ impl<F: Fs> RecoveredState<F> {
             }
             let Some(read) = read_entry(&mut logs, index, |_, _| true) else { continue };
 
-            if first_index(&read.entry) > applied.index.next() {
-                self.missing.get_or_insert(applied.index.next());
+            // Even between consecutive indexes, a gap may have replaced an entry that the member had taken back.
+            let piece = logs[0].place(index).map(|(_, piece)| piece);
+            let is_next = first_index(&read.entry) == applied.index.next();
+            if std::mem::replace(&mut current_piece, piece) != piece || !is_next {
                 self.doubts.lose_entries_before(index);
+            }
+            if !is_next {
                 self.map.jump_to_position(Position { index: index.prev(), ..applied });
             }
             self.execute(&read)?;
@@ -410,11 +413,8 @@ impl<F: Fs> RecoveredState<F> {
 
         // If the end is lost too, even the writes after a gap may be outdated.
         let next = self.map.applied().index.next();
-        if next <= last || has_lost_tail {
-            if self.missing.is_some() {
-                self.doubts.lose_entries_before(next);
-            }
-            self.missing.get_or_insert(next);
+        if current_piece.is_some() && (next <= last || has_lost_tail) {
+            self.doubts.lose_entries_before(next);
         }
         Ok(())
     }

@@ -162,6 +162,7 @@ fn state_of(map: &StateMachine, key: &[u8]) -> (Option<Versioned>, Option<Durati
 
 fn names(loss: &Loss, key: &Bytes, is_present: bool) -> bool {
     match loss {
+        Loss::Entry(_) => true,
         Loss::Key(named) => named == key,
         Loss::Keys { from, below } => {
             !is_present && from <= key && below.as_ref().is_none_or(|below| key < below)
@@ -191,7 +192,7 @@ fn after_any_damage_each_key_is_right_or_reported_and_each_exported_pair_is_righ
                 found => found.unwrap_or_else(|error| panic!("seed {seed}, round {round}: {error}")),
             };
             assert!(
-                found.index() == LAST && !(is_one_byte && found.missing().is_some()),
+                found.index() == LAST && !(is_one_byte && found.0.missing.is_some()),
                 "seed {seed}, round {round}"
             );
 
@@ -203,7 +204,7 @@ fn after_any_damage_each_key_is_right_or_reported_and_each_exported_pair_is_righ
                     wrong += 1;
                     let is_named = losses.iter().any(|loss| names(loss, &key, state.0.is_some()));
                     assert!(
-                        is_named || found.missing().is_some(),
+                        is_named && found.missing().is_some(),
                         "seed {seed}, round {round}: {key:?} is {state:?}, not {:?}",
                         state_of(&right, &key)
                     );
@@ -214,7 +215,7 @@ fn after_any_damage_each_key_is_right_or_reported_and_each_exported_pair_is_righ
 
             let is_damaged = found.sources()[0].damage.is_some();
             let outcome = match wrong {
-                _ if found.missing().is_some() => "a gap in the log",
+                _ if found.0.missing.is_some() => "a gap in the log",
                 0 if is_damaged && losses.is_empty() => "damage without a loss",
                 0 => "no wrong key",
                 1..=5 => "a few wrong keys",

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use raftmap::blocking::Map;
 use raftmap::restore::{self, AcceptLostWrites, Loss};
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Keys, OpenOptions};
+use raftmap::{Condition, Keys, OpenOptions, Transaction};
 use support::RottingMap;
 
 fn overwrite(file: &Path, offset: u64) {
@@ -91,8 +91,8 @@ fn a_destroyed_log_entry_costs_only_its_own_write() {
     let (segment, at) = map.files("seg-").into_iter().find_map(holds_entry).unwrap();
     overwrite(&segment, at - 2);
 
-    assert!(restore::look(std::slice::from_ref(&map.dir)).unwrap().missing().is_some());
-    assert_eq!(restore_and_compare(&map, &[&map.dir]).0, map.pairs.len() - 1);
+    let (right, losses) = restore_and_compare(&map, &[&map.dir]);
+    assert!(right == map.pairs.len() - 1 && matches!(losses[..], [Loss::Entry(_)]), "{right}: {losses:?}");
 }
 
 #[test]
@@ -157,4 +157,47 @@ fn damage_to_the_snapshot_of_a_small_map_costs_only_the_pairs_near_it() {
             pairs.len() as u64
         );
     }
+}
+
+#[test]
+fn a_refused_write_is_not_certain_if_its_retraction_is_destroyed() {
+    let map = RottingMap::create();
+    let oldest = &map.files("table-")[0];
+    RottingMap::flip(oldest, 20, 1);
+    let open = Map::open(&map.dir).unwrap();
+    open.put("key/0000", "REFUSED").unwrap_err();
+    open.put("later", "acknowledged").unwrap();
+    open.crash();
+
+    // After the refused entry, destroy all frames up to the next write.
+    let position = |bytes: &[u8], text: &[u8]| bytes.windows(text.len()).position(|window| window == text);
+    let has_entry = |file: &PathBuf| position(&fs::read(file).unwrap(), b"REFUSED").is_some();
+    let segment = map.files("seg-").into_iter().find(has_entry).unwrap();
+    let mut bytes = fs::read(&segment).unwrap();
+    let after = (position(&bytes, b"REFUSED").unwrap() + b"REFUSED".len()).next_multiple_of(8);
+    bytes[after..after + 130].fill(0xff);
+    fs::write(segment, bytes).unwrap();
+
+    let check = |item: restore::ExportedItem<'_>| match item {
+        restore::ExportedItem::Pair { value: b"REFUSED", .. } => Err(()),
+        _ => Ok(()),
+    };
+    assert_eq!(restore::look_past_damage(&map.dir).unwrap().for_each(b"", check).unwrap(), Ok(()));
+    assert!(matches!(restore_and_compare(&map, &[&map.dir]).1[..], [Loss::Entry(_), ..]));
+}
+
+#[test]
+fn keys_that_are_reused_after_they_expire_stay_certain_beside_a_damaged_block() {
+    let map = RottingMap::create();
+    let open = Map::open(&map.dir).unwrap();
+    open.put_for("token", "first", std::time::Duration::from_millis(1)).unwrap();
+    let reuse = || Transaction::new().when(Condition::absent("token")).put("token", "second");
+    support::eventually_blocking("the key expires", || {
+        matches!(open.commit(reuse()).unwrap(), raftmap::Transacted::Done { .. }).then_some(())
+    });
+    open.close().unwrap();
+
+    RottingMap::flip(&map.files("table-")[0], 20, 1);
+    let (_, losses) = restore_and_compare(&map, &[&map.dir]);
+    assert!(!losses.is_empty() && !losses.contains(&Loss::Key("token".into())), "{losses:?}");
 }

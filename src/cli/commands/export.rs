@@ -210,8 +210,10 @@ impl ExportSource {
         match progress::show_progress_during(copy, async || latest_progress.to_text("copying the map")).await
         {
             Ok(copy) => Ok(Self::Backup(copy.into())),
-            // A map that does not answer would not answer a scan either.
-            Err(BackupError::Cluster(silence @ raftmap::Error::NoAnswer { .. })) => Err(silence.into()),
+            // A scan would fail in the same way.
+            Err(BackupError::Cluster(
+                error @ (raftmap::Error::NoAnswer { .. } | raftmap::Error::Damaged { .. }),
+            )) => Err(error.into()),
             Err(error) => {
                 output::print_note(&format!(
                     "raftmap: the export is read page by page, not at one point in time, because the map cannot be copied to \

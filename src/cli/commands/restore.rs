@@ -84,7 +84,7 @@ directory has tables. Without room there, it is loaded if memory allows. Damaged
 
 With --json the report has these fields:
   `source_cluster_id`, `cluster_id`: the old and the new cluster id
-  `missing`: the first entry that no source has intact
+  `missing`: the entry from which on writes may be lost to damage
   `losses`, `loss_count`: up to 1,000 keys (`key`) that may be outdated and ranges (`from`, `below`) that may lack keys; their number
   `ends_below`: sources that extend beyond the restored log: keep them
   `unlisted_damaged`: `damaged` folders that you did not list
@@ -219,7 +219,8 @@ pub(super) fn source_paths(from: Vec<PathBuf>) -> Result<Vec<PathBuf>, CliFailur
 fn report_uncertain_keys(found: &Found) -> Result<(Vec<Value>, u64), CliFailure> {
     let mut listed = Vec::new();
     let mut count = 0;
-    for loss in found.losses() {
+    // A lost entry is among the warnings.
+    for loss in found.losses().filter(|loss| !matches!(loss, Ok(Loss::Entry(_)))) {
         let loss = loss.map_err(to_failure)?;
         output::print_note(&format!("raftmap: {loss}"));
 
@@ -332,7 +333,7 @@ fn restore_source_text(Source { path, index, term, damage, ignored, .. }: &Sourc
 /// reaches further than the result.
 fn restore_warnings(found: &Found) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let Some(entry) = found.missing() {
+    if let Some(Ok(Loss::Entry(entry))) = found.losses().next() {
         let cost = if entry > found.index() {
             "it and all later entries are lost"
         } else {

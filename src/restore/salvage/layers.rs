@@ -49,15 +49,16 @@ pub(super) struct Layers<'a> {
 pub(super) struct KeyState {
     /// The key's value and version, or `None` if the key is absent.
     pub(super) record: Option<(Bytes, u64)>,
-    pub(super) is_certain: bool,
+    /// The log index after which a write to the key may be lost, or `None` if the state is certain.
+    pub(super) doubtful_after: Option<u64>,
 }
 
 /// The next part of the key space.
 pub(super) enum Step {
     /// A key of which some layer has a record.
     Key(Bytes, KeyState),
-    /// A range in which no layer has a record, and whether it is certain that the range has no key.
-    Between(KeyRange, bool),
+    /// A range in which no layer has a record, and the state of each of its keys.
+    Between(KeyRange, KeyState),
 }
 
 /// What one layer says about a key.
@@ -193,8 +194,8 @@ impl<'a> Layers<'a> {
         }
 
         self.from = self.layers.iter().filter_map(|layer| layer.records.next_boundary(&from)).min().cloned();
-        let is_certain = self.decide(|layer| layer.answer_between(&from)).is_certain;
-        Ok(Some(Step::Between(KeyRange { from, below: self.from.clone() }, is_certain)))
+        let state = self.decide(|layer| layer.answer_between(&from));
+        Ok(Some(Step::Between(KeyRange { from, below: self.from.clone() }, state)))
     }
 
     /// Combines the layers' answers about one key. Without a certain answer, the newest one is the best guess.
@@ -217,11 +218,12 @@ impl<'a> Layers<'a> {
             };
 
             if is_certain {
-                return KeyState { record, is_certain };
+                return KeyState { record, doubtful_after: None };
             }
-            best_guess.get_or_insert(record);
+            let known_through = if layer.is_proven { layer.name.through } else { 0 };
+            best_guess.get_or_insert(KeyState { record, doubtful_after: Some(known_through) });
         }
 
-        KeyState { record: best_guess.flatten(), is_certain: false }
+        best_guess.unwrap_or(KeyState { record: None, doubtful_after: Some(0) })
     }
 }

@@ -26,9 +26,9 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::os::UnnamedFileFs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{KeySorter, Table, TableFormat, TableName, TablePart, TableRecord, TableWriter};
-use raftmap_storage::types::{ClusterId, Position};
+use raftmap_storage::types::{ClusterId, Index, Position};
 
-use self::layers::{Layer, Layers, Step};
+use self::layers::{KeyState, Layer, Layers, Step};
 use super::RestoreError;
 use super::damaged::DamagedSnapshot;
 use super::doubts::{Doubts, KeyRange};
@@ -193,6 +193,8 @@ struct SalvageOutput<'a> {
     doubtful: TableWriter<UnnamedFileFs>,
     /// The ranges in which pairs may be missing, in key order.
     missing: Vec<KeyRange>,
+    /// The lowest log index whose write may be lost.
+    first_lost: Option<Index>,
 }
 
 impl<'a> SalvageOutput<'a> {
@@ -215,6 +217,7 @@ impl<'a> SalvageOutput<'a> {
             counts,
             doubtful: create()?,
             missing: Vec::new(),
+            first_lost: None,
         })
     }
 
@@ -230,7 +233,8 @@ impl<'a> SalvageOutput<'a> {
         while let Some(step) = pairs.step()? {
             let (key, pair) = match step {
                 Step::Key(key, pair) => (key, pair),
-                Step::Between(range, is_certain) => {
+                Step::Between(range, state) => {
+                    let is_certain = self.note_doubt(&state);
                     // The keys between two such ranges are named singly, so the ranges can be joined.
                     match self.missing.last_mut() {
                         _ if is_certain => {}
@@ -242,10 +246,10 @@ impl<'a> SalvageOutput<'a> {
                 }
             };
 
-            let mut is_certain = pair.is_certain;
+            let mut is_certain = self.note_doubt(&pair);
             if let Some((value, version)) = pair.record {
                 let expiry = expiries.state_of(&key)?;
-                is_certain &= expiry.is_certain;
+                is_certain &= self.note_doubt(&expiry);
                 let record = TableRecord { part: TablePart::Pairs, key: &key, value: &value, version };
                 self.add_pair(record, expiry.record.map(|(end, _)| end))
                     .map_err(|error| scratch_error(self.source, error))?;
@@ -266,6 +270,13 @@ impl<'a> SalvageOutput<'a> {
         Ok(())
     }
 
+    /// Returns whether `state` is certain, and otherwise notes from where on writes may be lost.
+    fn note_doubt(&mut self, state: &KeyState) -> bool {
+        let Some(after) = state.doubtful_after else { return true };
+        self.first_lost = self.first_lost.into_iter().chain([Index(after + 1)]).min();
+        false
+    }
+
     /// Writes a pair, and its TTL if it has an `expiry`.
     fn add_pair(&mut self, pair: TableRecord<'_>, expiry: Option<Bytes>) -> Result<(), SnapshotError> {
         self.counts.add(pair);
@@ -280,13 +291,13 @@ impl<'a> SalvageOutput<'a> {
 
     /// Returns the salvaged map, which has the sessions of `head`, and what is in doubt about it.
     fn finish(self, head: &StateMachine) -> Result<(StateMachine, Doubts), RestoreError> {
-        let Self { source, mut map, expiry_queue, counts, doubtful, missing, .. } = self;
+        let Self { source, mut map, expiry_queue, counts, doubtful, missing, first_lost, .. } = self;
         let publish = || -> Result<[Table; 2], SnapshotError> {
             expiry_queue.finish(&mut map)?;
             Ok([map.publish()?, doubtful.publish()?])
         };
 
         let [table, doubtful] = publish().map_err(|error| scratch_error(source, error))?;
-        Ok((head.with_records_of(table, &counts), Doubts::new(missing, doubtful)))
+        Ok((head.with_records_of(table, &counts), Doubts::new(missing, doubtful, first_lost)))
     }
 }

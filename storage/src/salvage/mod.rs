@@ -373,9 +373,12 @@ impl<F: Fs> SalvagedLog<F> {
             _ => at == self.last_frame_end,
         };
 
-        if !follows {
-            // A gap no longer than a SYNCED frame, which has no payload, cannot have held an entry.
-            self.has_lost_end |= at.0.saturating_sub(self.last_frame_end.0) > record::SYNCED_FRAME_LEN;
+        // A gap no longer than a SYNCED frame, which has no payload, cannot have held an entry. If it was a TRUNCATE, the
+        // next entry has the same effect.
+        let is_short =
+            at.0.checked_sub(self.last_frame_end.0).is_some_and(|bytes| bytes <= record::SYNCED_FRAME_LEN);
+        if !follows && !is_short {
+            self.has_lost_end = true;
             self.gaps += 1;
             self.run = ContiguousLogRun(self.gaps);
         }

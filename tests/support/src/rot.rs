@@ -19,6 +19,9 @@ const KEYS: u32 = 2_400;
 /// The most bytes of keys and values that the records of one block have.
 const BLOCK_BYTES_MAX: usize = 5 << 10;
 
+/// The most pairs that an export may leave out: those of a block, and the older keys that pass its Bloom filter.
+const LEFT_OUT_MAX: usize = 60;
+
 pub struct RottingMap {
     pub home: tempfile::TempDir,
     pub dir: PathBuf,
@@ -129,10 +132,10 @@ impl RottingMap {
         Self::flip(file, offset, mask);
         let found =
             restore::look(std::slice::from_ref(&self.dir)).unwrap_or_else(|error| panic!("{case}: {error}"));
-        assert_eq!(found.missing(), None, "{case}");
 
         let pairs = Self::pairs_of(&found);
         let losses = Vec::from_iter(found.losses().map(Result::unwrap));
+        assert_eq!(found.missing().is_some(), !losses.is_empty(), "{case}");
         let revived = pairs.keys().filter(|key| !self.pairs.contains_key(*key));
         let wrong = Vec::from_iter(
             self.pairs.keys().filter(|key| pairs.get(*key) != self.pairs.get(*key)).chain(revived),
@@ -160,6 +163,15 @@ impl RottingMap {
             Ok::<_, ()>(())
         };
         found.for_each(b"", check).unwrap().unwrap();
+
+        assert!(exported + LEFT_OUT_MAX >= self.pairs.len(), "{case}: {exported} pairs are exported");
+        for key in &self.expiring {
+            let key = Bytes::from(key.clone());
+            assert!(
+                found.ttl(&key).is_some() || Self::names(&losses, &key, pairs.contains_key(&key)),
+                "{case}: {key:?}"
+            );
+        }
 
         Self::flip(file, offset, mask);
         [wrong.len(), self.pairs.len() - exported]
