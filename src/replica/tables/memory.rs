@@ -45,6 +45,8 @@ const OPEN_FILES_TO_TABLES_RATIO: u64 = 4;
 const SPARE_OPEN_FILES_DIVISOR: u64 = 8;
 /// The descriptors of a private map besides its tables: its directory, two locks, its snapshot and two log files.
 const DESCRIPTORS_PER_MAP: u64 = 6;
+/// The further descriptors of a map that other processes can reach: its socket, and those of its event loop.
+const SOCKET_DESCRIPTORS_PER_MAP: u64 = 5;
 /// At least a quarter of the memory is left for the maps' data, however much their stacks and buffers take.
 const SHARED_MEMORY_MIN_DIVISOR: u64 = 4;
 /// A map that stays in memory needs an eighth of its size in addition, for the rest of the node.
@@ -133,6 +135,8 @@ pub struct ProcessUsage {
     maps_with_tables: u64,
     /// The [`MapUsage::mergeable_tables`] of all maps, wherever their memory comes from.
     table_counts: Vec<usize>,
+    /// The number of maps that other processes can reach.
+    pub maps_with_sockets: u64,
 }
 
 impl ProcessUsage {
@@ -220,7 +224,8 @@ impl ProcessUsage {
     /// Returns the descriptors that are left after the spare ones, and those that the maps need besides their tables.
     fn descriptors_beside_maps(&self, open_files: u64) -> u64 {
         let usable = open_files - open_files / SPARE_OPEN_FILES_DIVISOR;
-        usable.saturating_sub(self.table_counts.len() as u64 * DESCRIPTORS_PER_MAP)
+        let of_sockets = self.maps_with_sockets * SOCKET_DESCRIPTORS_PER_MAP;
+        usable.saturating_sub(self.table_counts.len() as u64 * DESCRIPTORS_PER_MAP + of_sockets)
     }
 
     /// Returns whether the tables leave no descriptors for a further map, and merges are due that will free some.

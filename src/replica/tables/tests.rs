@@ -545,6 +545,18 @@ fn an_open_waits_only_if_tables_take_its_descriptors_and_merges_will_free_them()
 }
 
 #[test]
+fn shared_maps_leave_descriptors_for_their_sockets() {
+    let tables_max = |maps_with_sockets| {
+        let mut total = ProcessUsage::default();
+        (0..16)
+            .for_each(|_| total.add(MemorySource::Own, MapUsage { has_tables: true, ..MapUsage::default() }));
+        total.maps_with_sockets = maps_with_sockets;
+        total.common_share(0, ProcessLimits { open_files: Some(256), stack_bytes_per_map: 0 }).tables_max
+    };
+    assert_eq!([0, 16].map(tables_max), [5, 4]);
+}
+
+#[test]
 fn tables_beyond_the_descriptors_of_a_map_go_in_one_merge() {
     let mut member = Member::new();
     for table in 1..7 {

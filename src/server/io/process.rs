@@ -31,6 +31,8 @@ struct OpenMap {
     number: u64,
     /// Whether the map has a memory limit of its own, or uses the memory of the process.
     source: MemorySource,
+    /// Whether other processes can reach the map.
+    has_socket: bool,
     /// What the map has last reported.
     usage: MapUsage,
     /// The share that the map was last told, or was woken up to ask for.
@@ -71,7 +73,7 @@ pub struct ProcessRegistration {
 
 impl ProcessRegistration {
     /// Adds a map to the list, with no usage yet.
-    pub(crate) fn new(source: MemorySource) -> Self {
+    pub(crate) fn new(source: MemorySource, has_socket: bool) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let maps = OpenMaps::of_this_process();
@@ -80,6 +82,7 @@ impl ProcessRegistration {
         lock(&maps.list).push(OpenMap {
             number,
             source,
+            has_socket,
             usage,
             share: ProcessShare::WHOLE,
             node: Weak::new(),
@@ -137,6 +140,7 @@ fn total_usage(maps: &[OpenMap]) -> ProcessUsage {
     let mut total = ProcessUsage::default();
     for map in maps {
         total.add(map.source, map.usage);
+        total.maps_with_sockets += u64::from(map.has_socket);
     }
     total
 }

@@ -200,7 +200,8 @@ fn open_registered<F: Fs>(
     sizes: &NodeSizeLimits,
 ) -> Result<OpenedNode<F>, StartError> {
     let source = memory_source(options);
-    let registration = ProcessRegistration::new(source);
+    let has_socket = options.private.as_ref().is_none_or(|private| private.is_shared);
+    let registration = ProcessRegistration::new(source, has_socket);
     if source == MemorySource::Shared {
         let fits = registration.check_maps_fit(sizes.tables.memory_bytes);
         fits.map_err(|shortage| StartError::Memory(shortage.to_string()))?;
