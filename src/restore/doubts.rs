@@ -28,6 +28,8 @@ use crate::kv::{
 pub enum Loss {
     /// The log entry with this index is lost, and perhaps later ones. Any key may be outdated or missing.
     Entry(u64),
+    /// It is unknown for how long the map was closed. Any key with a TTL may have expired.
+    Ttls,
     /// This key may have an outdated or wrong value or TTL, may have been deleted, or may be missing.
     Key(Bytes),
     /// Pairs in this range may be missing. A pair that is there is certain, unless another loss names its key.
@@ -44,6 +46,9 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Entry(index) => write!(f, "entry {index} is lost, so any key may be outdated or missing"),
+            Self::Ttls => f.write_str(
+                "the time since the last write is unknown, so any key with a TTL may have expired",
+            ),
             Self::Key(key) => write!(f, "the key \"{}\" may be outdated or missing", key.escape_ascii()),
             Self::Keys { from, below: None } if from.is_empty() => f.write_str("any key may be missing"),
             Self::Keys { from, below: None } => {

@@ -159,6 +159,9 @@ impl Found {
         let mut visit = |item: ExportedItem<'_>| match item {
             _ if !item.may_have_prefix(prefix) => Ok(()),
             ExportedItem::Pair { ttl: Some(ttl), .. } if ttl <= age => Ok(()),
+            ExportedItem::Pair { key, ttl: Some(_), .. } if state.has_lost_age => {
+                visit(ExportedItem::LostKey(key))
+            }
             ExportedItem::Pair { key, value, version, ttl } => {
                 visit(ExportedItem::Pair { key, value, version, ttl: ttl.map(|ttl| ttl - age) })
             }
@@ -174,6 +177,7 @@ impl Found {
 
         for loss in self.losses() {
             let visited = match &loss? {
+                Loss::Ttls => Ok(()),
                 Loss::Entry(_) => visit(ExportedItem::LostKeys { from: b"", below: None }),
                 Loss::Keys { from, below } => visit(ExportedItem::LostKeys { from, below: below.as_deref() }),
                 Loss::Key(key) if state.doubts.is_in_reported_range(key) => Ok(()),

@@ -279,10 +279,11 @@ impl<F: Fs> Found<F> {
     /// read.
     pub fn losses(&self) -> impl Iterator<Item = Result<Loss, RestoreError>> {
         let keys = self.0.doubts.losses().map(|loss| loss.map_err(snapshot::table_read_error));
-        self.0.missing.map(|index| Ok(Loss::Entry(index.0))).into_iter().chain(keys)
+        let entry = self.0.missing.map(|index| Loss::Entry(index.0));
+        entry.into_iter().chain(self.0.has_lost_age.then_some(Loss::Ttls)).map(Ok).chain(keys)
     }
 
-    /// Returns the log index from which on writes may be lost to damage, or `None` if damage has cost nothing.
+    /// Returns the log index from which on writes may be lost to damage, or `None` if damage has cost no write.
     /// [`losses`](Self::losses) has the details.
     pub fn missing(&self) -> Option<u64> {
         self.0.missing.into_iter().chain(self.0.doubts.first_lost()).min().map(|index| index.0)

@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
+use raftmap_storage::names::{LOG_CLOCK_FILE, PEERS};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{ContiguousLogRun, SalvagedLog};
 
@@ -37,12 +38,13 @@ use super::salvage::{self, Salvaged};
 use super::snapshot::{SourceReadOptions, SourceSnapshot};
 use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
-use crate::kv::{LeaseKind, StateMachine};
+use crate::kv::{LeaseKind, Limits, LogTime, StateMachine};
 use crate::progress::ProgressReporter;
+use crate::raft::Version;
 use crate::raft::entry::first_index;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::replica::wall_clock::{take_clock_mark, time_since};
-use crate::server::io::clock_file::read_clock_offset;
+use crate::server::io::clock_file::{is_clock_file_damaged, read_clock_offset};
 use crate::server::io::private_files::wall_clock_ms;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::load;
@@ -71,6 +73,8 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) configuration: Configuration,
     /// The wall clock minus log time in milliseconds, if a source knows it. It tells how old the state is.
     pub(super) clock_offset_ms: Option<i64>,
+    /// Whether damage hides how old the state is, and so which keys have expired.
+    pub(super) has_lost_age: bool,
     /// The highest term in any source.
     pub(super) term: Term,
     /// The index of the first entry that is lost to damage. See `replay` for the three cases.
@@ -139,7 +143,7 @@ fn merge_restore_sources<F: Fs>(
     // Steps 2 to 4, with the sources that belong to the history.
     let used = opened.iter_mut().enumerate().filter(|(at, _)| comparison.is_source_used(*at));
     let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
-    let start = starting_state_for_replay(&mut used)?;
+    let start = starting_state_for_replay(&mut used)?.or_else(|| start_without_first_entries(fs, &used));
     let mut state = start.map(|start| RecoveredState::replayed(start, &mut used, reading)).transpose()?;
     let mut proof = state.as_ref().map_or(Ok(()), |state| comparison.check_replaced_sources(state.start));
 
@@ -173,6 +177,15 @@ fn merge_restore_sources<F: Fs>(
     let (logged, version) = (state.map.applied().term, state.configuration.cluster_version);
     let offsets = used.iter().filter_map(|source| read_clock_offset(fs, &source.path, logged, version));
     let clock_offset_ms = offsets.chain(state.clock_offset_ms).max();
+    if clock_offset_ms.is_none()
+        && state.map.keys_with_ttl_count() > 0
+        && let Some(source) = sources.iter_mut().find(|source| is_clock_file_damaged(fs, &source.path))
+    {
+        source
+            .damage
+            .get_or_insert_with(|| format!("{} is damaged", source.path.join(LOG_CLOCK_FILE).display()));
+        state.has_lost_age = true;
+    }
     Ok(RecoveredState { sources, term, clock_offset_ms, ..state })
 }
 
@@ -283,6 +296,25 @@ fn starting_state_for_replay<F: Fs>(
     }))
 }
 
+/// Returns an empty map to start from, if the only source is a log that has lost its first entries. It must never have had
+/// a snapshot, nor met another node. The map's limits are lost with those entries.
+fn start_without_first_entries<F: Fs>(fs: &F, opened: &[&mut OpenedSource<F>]) -> Option<StartingState> {
+    let [source] = opened else { return None };
+    let log =
+        source.log.as_ref().filter(|log| log.damage().is_some() && log.recorded_snapshot().is_none())?;
+    let has_met_peer = fs.open(&source.path.join(PEERS), false).is_ok();
+    let identity = log.identity().filter(|_| !has_met_peer && log.last(Index(u64::MAX)) != Position::ZERO)?;
+
+    let alone = Configuration::from_bootstrap_voters(&[identity.node].into());
+    Some(StartingState {
+        cluster: identity.cluster,
+        configuration: Configuration { cluster_version: Version::NEWEST, ..alone },
+        map: StateMachine::in_place_of_snapshot(Limits::WIDEST, Position::ZERO, LogTime(0)),
+        in_file: None,
+        doubts: Doubts::default(),
+    })
+}
+
 /// The log pieces that belong to the recovered history. The key is the log's number and the piece, and the value is the
 /// highest index up to which that piece belongs.
 type PieceLimits = BTreeMap<(usize, ContiguousLogRun), Index>;
@@ -311,6 +343,7 @@ impl<F: Fs> RecoveredState<F> {
             progress: reading.progress.clone(),
             clock_offset_ms: take_clock_mark(&mut configuration),
             configuration,
+            has_lost_age: false,
             missing: None,
             read_at_ms: None,
             _held: Vec::new(),

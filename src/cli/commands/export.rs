@@ -178,7 +178,8 @@ impl ExportSource {
         let found = restore::look_with_progress(paths, progress).map_err(recovery_failure)?.unlocked();
         if let Some(damage) = found.damage_of_lost_end() {
             return Err(CliFailure::new(CliExitCode::No, damage).append_message(
-                "keep the directory; raftmap restore copies what is intact, and the copy can be exported",
+                "the latest writes may be lost, so no pair is certain: keep the directory; raftmap restore copies what is intact, with \
+                 any outdated pairs, and the copy can be exported",
             ));
         }
 

@@ -85,7 +85,8 @@ directory has tables. Without room there, it is loaded if memory allows. Damaged
 With --json the report has these fields:
   `source_cluster_id`, `cluster_id`: the old and the new cluster id
   `missing`: the entry from which on writes may be lost to damage
-  `losses`, `loss_count`: up to 1,000 keys (`key`) that may be outdated and ranges (`from`, `below`) that may lack keys; their number
+  `losses`, `loss_count`: the first 1,000 doubts, and their number. Each is a `key` that may be outdated, a range (`from`, \
+`below`) that may lack keys, a lost `entry`, which may have changed any key, or `ttls` that may have ended
   `ends_below`: sources that extend beyond the restored log: keep them
   `unlisted_damaged`: `damaged` folders that you did not list
   `cluster_id`, `ignored` in `sources`: each source's id, and whether it was skipped because nothing links it to the others
@@ -168,8 +169,16 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     fields.insert("loss_count".into(), count.into());
 
     if !args.accept_lost_writes {
-        let check = member.map_or_else(|| found.check_alone(&args.dir), |member| found.check(&member));
-        return dry_run(&found, check, fields, style);
+        return match member {
+            Some(member) => dry_run(&found, found.check(&member), LOST_WRITES_WARNING, fields, style),
+            None => dry_run(
+                &found,
+                found.check_alone(&args.dir),
+                "writes that no source has are lost",
+                fields,
+                style,
+            ),
+        };
     }
 
     let losses = data_loss_warnings(&found);
@@ -219,8 +228,7 @@ pub(super) fn source_paths(from: Vec<PathBuf>) -> Result<Vec<PathBuf>, CliFailur
 fn report_uncertain_keys(found: &Found) -> Result<(Vec<Value>, u64), CliFailure> {
     let mut listed = Vec::new();
     let mut count = 0;
-    // A lost entry is among the warnings.
-    for loss in found.losses().filter(|loss| !matches!(loss, Ok(Loss::Entry(_)))) {
+    for loss in found.losses() {
         let loss = loss.map_err(to_failure)?;
         output::print_note(&format!("raftmap: {loss}"));
 
@@ -240,7 +248,8 @@ fn loss_json(loss: &Loss) -> Value {
             insert_bytes_field(&mut object, "from", from);
             below.iter().for_each(|below| insert_bytes_field(&mut object, "below", below));
         }
-        _ => {}
+        Loss::Entry(index) => _ = object.insert("entry".into(), (*index).into()),
+        _ => _ = object.insert("ttls".into(), true.into()),
     }
     object.into()
 }
@@ -268,6 +277,7 @@ fn restored_text(id: u64, restored: &Restored) -> String {
 fn dry_run(
     found: &Found,
     check: Result<(), RestoreError>,
+    lost: &str,
     fields: serde_json::Map<String, Value>,
     style: OutputStyle,
 ) -> CliCommandResult {
@@ -277,9 +287,7 @@ fn dry_run(
     }
 
     let failure = match check {
-        Ok(()) => {
-            CliFailure::usage(format!("{LOST_WRITES_WARNING}: say --accept-lost-writes to restore the rest"))
-        }
+        Ok(()) => CliFailure::usage(format!("{lost}: say --accept-lost-writes to restore the rest")),
         Err(error) => to_failure(error),
     };
     Err(failure.with_details(fields))
@@ -337,7 +345,7 @@ fn restore_warnings(found: &Found) -> Vec<String> {
         let cost = if entry > found.index() {
             "it and all later entries are lost"
         } else {
-            "the later entries are applied without it, so any key may be outdated or missing"
+            "the later entries are applied without it"
         };
         warnings.push(format!("entry {entry} is not intact in any source: {cost}"));
     }

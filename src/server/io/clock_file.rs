@@ -1,6 +1,6 @@
 //! Reads and writes the state file `CLOCK`, which lets TTLs run on while a map is closed or a member is down.
 //!
-//! If the file is missing or corrupt, the time for which the map was closed does not count, and nothing else is lost.
+//! If the file is missing, or both its records are corrupt, the time for which the map was closed does not count, and nothing else is lost.
 //!
 //! For example, a key has 60 seconds left when its map is closed. The file says what the machine's clocks showed at a
 //! known moment of the map's own clock. If the map is opened 45 seconds later, it computes that from the file, and the
@@ -143,6 +143,12 @@ pub(crate) fn read_clock_offset(fs: &impl Fs, dir: &Path, logged: Term, version:
     is_current(&anchor, logged, version).then(|| anchor.highest_offset_ms())?
 }
 
+/// Returns whether the directory of a stopped node has a `CLOCK` that cannot be decoded.
+pub(crate) fn is_clock_file_damaged(fs: &impl Fs, dir: &Path) -> bool {
+    let bytes = read_up_to(fs, dir, LOG_CLOCK_FILE, CLOCK_FILE_BYTES);
+    bytes.is_ok_and(|bytes| bytes.is_some_and(|bytes| decode_clock_file(&bytes).is_none()))
+}
+
 /// Returns whether `anchor` fits a log of the cluster version `version`, whose last entry has the term `logged`.
 ///
 /// Before version 7, a run could let its TTLs pause, and then left the file alone. The anchor's term is then below `logged`.
@@ -155,11 +161,11 @@ pub(super) fn encode_clock_file(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u
     [encode_short_record(disk, ShortRecord::of(anchor)), encode_full_record(disk, anchor)].concat()
 }
 
-/// Returns the id of the data directory that the file belongs to, and the anchor. Returns `None` if the short record is
+/// Returns the id of the data directory that the file belongs to, and the anchor. Returns `None` if both records are
 /// corrupt.
 fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     let (short, full) = bytes.split_at_checked(SHORT_RECORD_BYTES)?;
-    let (disk, short) = decode_short_record(short)?;
+    let Some((disk, short)) = decode_short_record(short) else { return decode_full_record(full) };
     let full = match decode_full_record(full) {
         Some((full_disk, anchor)) if full_disk == disk => Some(anchor),
         _ => None,
