@@ -227,3 +227,32 @@ fn after_any_damage_each_key_is_right_or_reported_and_each_exported_pair_is_righ
     }
     assert!(seen.len() == 5 && seen.values().all(|count| *count >= 10), "{seen:?}");
 }
+
+#[test]
+fn a_key_that_is_reused_after_it_has_expired_stays_certain_beside_a_doubtful_one() {
+    let owner = SessionOwner::default();
+    let mut map = StateMachine::new(Limits::default());
+    map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } }).unwrap();
+
+    let writes = [
+        Transaction::new().put("mended", "x"),
+        Transaction::new().put_for("token", "first", Duration::from_millis(5)),
+        Transaction::new().when(Condition::absent("token")).put("token", "second"),
+    ];
+    let mut doubts = doubts::Doubts::default();
+    for (transaction, index) in writes.into_iter().zip(2..) {
+        let id = RequestId { session: SessionId(1), sequence: index, acked_below: 1 };
+        let request = Request::Transact { owner, transact: Transact { id, transaction } };
+        doubts
+            .apply(
+                &mut map,
+                Position::new(index, 1),
+                Proposal { at: LogTime(10 * index), request },
+                index == 2,
+            )
+            .unwrap();
+    }
+
+    assert_eq!(map.get(b"token").unwrap().unwrap().value, "second");
+    assert_eq!(Vec::from_iter(doubts.losses().map(Result::unwrap)), [Loss::Key("mended".into())]);
+}

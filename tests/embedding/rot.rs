@@ -112,6 +112,11 @@ fn other_keys_expire_and_writes_go_on_after_the_ttl_of_a_damaged_pair_has_ended(
     let map = open(dir.path());
     assert_eq!(map.get(key(1)).unwrap().unwrap().value, "new");
     assert_eq!((map.get(key(BAD)).unwrap(), map.len().unwrap() as u32), (None, PAIRS - 1));
+
+    // Its tombstone also answers for the key once it lies in a table.
+    map.put("long", noise(1_u32, 140_000)).unwrap();
+    map.close().unwrap();
+    assert_eq!(open(dir.path()).get(key(BAD)).unwrap(), None);
 }
 
 #[test]

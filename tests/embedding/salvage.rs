@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use raftmap::blocking::Map;
 use raftmap::restore::{self, AcceptLostWrites, Loss};
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Condition, Keys, OpenOptions, Transaction};
+use raftmap::{Keys, OpenOptions};
 use support::RottingMap;
 
 fn overwrite(file: &Path, offset: u64) {
@@ -187,19 +187,19 @@ fn a_refused_write_is_not_certain_if_its_retraction_is_destroyed() {
 }
 
 #[test]
-fn keys_that_are_reused_after_they_expire_stay_certain_beside_a_damaged_block() {
+fn a_lost_block_of_ttls_is_derived_from_the_expiry_queue() {
     let map = RottingMap::create();
-    let open = Map::open(&map.dir).unwrap();
-    open.put_for("token", "first", std::time::Duration::from_millis(1)).unwrap();
-    let reuse = || Transaction::new().when(Condition::absent("token")).put("token", "second");
-    support::eventually_blocking("the key expires", || {
-        matches!(open.commit(reuse()).unwrap(), raftmap::Transacted::Done { .. }).then_some(())
-    });
-    open.close().unwrap();
+    let newest = map.files("table-").pop().unwrap();
 
-    RottingMap::flip(&map.files("table-")[0], 20, 1);
-    let (_, losses) = restore_and_compare(&map, &[&map.dir]);
-    assert!(!losses.is_empty() && !losses.contains(&Loss::Key("token".into())), "{losses:?}");
+    // After its pair, the table has this key among its TTLs.
+    let bytes = fs::read(&newest).unwrap();
+    let offset = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"key/0022")).nth(1).unwrap();
+    RottingMap::flip(&newest, offset as u64, 1);
+
+    let found = restore::look(std::slice::from_ref(&map.dir)).unwrap();
+    assert!(
+        found.sources()[0].damage.is_some() && found.missing().is_none() && found.ttl(b"key/0022").is_some()
+    );
 }
 
 #[test]
