@@ -46,7 +46,7 @@ fn a_retracted_clear_hides_no_key_from_later_scans() {
     let id =
         RequestId { session: cluster.session, sequence: cluster.sequence, acked_below: cluster.sequence };
     let transaction = Transaction::new().clear(crate::kv::Keys::prefix("z/"));
-    let clear = cluster.cluster.send_request(0, RequestBody::Transact(Transact { id, transaction }.into()));
+    let clear = cluster.cluster.send_request(0, RequestBody::Transact(Transact { id, transaction }));
     cluster.send_write(append_to_damaged_value());
     cluster.run_all_jobs();
     assert_eq!(cluster.take_response(clear), Some(Err(Refusal::Busy)));

@@ -37,7 +37,7 @@ fn count_lost(dir: &TableDir<ModelFs>, written: &Records) -> usize {
 
 /// Pairs of which some are packed and some lie out of line, and tombstones. At most 16 fit into a block of 200 bytes.
 fn mixed_records() -> Records {
-    let value = |key: u8| (key % 7 > 0).then(|| vec![key; [20, 30, 150][usize::from(key) % 3]]);
+    let value = |key: u8| (!key.is_multiple_of(7)).then(|| vec![key; [20, 30, 150][usize::from(key) % 3]]);
     (0..=u8::MAX).map(|key| (vec![key; 4], (value(key), 1))).collect()
 }
 
