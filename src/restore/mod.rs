@@ -56,6 +56,7 @@
 // | `snapshot`    | loads a source's snapshot as a map, in memory or in tables             |
 // | `evidence`    | collects what one source shows about the cluster that it belongs to    |
 // | `lineage`     | checks that the sources hold one history, and picks the sources to use |
+// | `start`       | finds the newest intact snapshot                                       |
 // | `recovered`   | replays the logs on top of the newest snapshot                         |
 // | `damaged`     | holds the intact parts of a damaged snapshot                           |
 // | `salvage`     | rebuilds a snapshot from such parts                                    |
@@ -76,6 +77,7 @@ mod recovered;
 mod salvage;
 mod snapshot;
 mod source;
+mod start;
 mod target;
 
 use std::path::{Path, PathBuf};

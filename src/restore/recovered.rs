@@ -26,7 +26,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::{LOG_CLOCK_FILE, PEERS};
+use raftmap_storage::names::LOG_CLOCK_FILE;
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{ContiguousLogRun, SalvagedLog};
 
@@ -35,19 +35,18 @@ use super::evidence::{RestoreSourceFacts, logged_configurations};
 use super::in_file::FileBackedSnapshot;
 use super::lineage::RestoreSourceComparison;
 use super::salvage::{self, Salvaged};
-use super::snapshot::{SourceReadOptions, SourceSnapshot};
+use super::snapshot::SourceReadOptions;
 use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
+use super::start::{StartingState, start_without_first_entries, starting_state_for_replay};
 use super::{RestoreError, Source, canonical_path};
-use crate::kv::{LeaseKind, Limits, LogTime, StateMachine};
+use crate::kv::StateMachine;
 use crate::progress::ProgressReporter;
-use crate::raft::Version;
 use crate::raft::entry::first_index;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::replica::wall_clock::{take_clock_mark, time_since};
 use crate::server::io::clock_file::{is_clock_file_damaged, read_clock_offset};
 use crate::server::io::private_files::wall_clock_ms;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
-use crate::server::io::snapshot::load;
 
 /// The state that was recovered from the sources, ready to be restored or exported.
 pub(super) struct RecoveredState<F: Fs> {
@@ -223,96 +222,6 @@ fn no_beginning_error<F: Fs>(sources: &[&mut OpenedSource<F>]) -> RestoreError {
     }
 
     RestoreError::Damaged { what: damage.join("; ") }
-}
-
-/// The state from which the replay starts. The fields mean the same as in [`RecoveredState`].
-struct StartingState {
-    cluster: ClusterId,
-    configuration: Configuration,
-    map: StateMachine,
-    in_file: Option<FileBackedSnapshot>,
-    doubts: Doubts,
-}
-
-/// Returns the state from which the replay starts: the newest intact snapshot, or else an empty map if a log has its
-/// first entry. Returns `None` if there is neither.
-fn starting_state_for_replay<F: Fs>(
-    opened: &mut [&mut OpenedSource<F>],
-) -> Result<Option<StartingState>, RestoreError> {
-    // Find the highest index in any log. `last(limit)` is a log's last entry up to `limit`, so `u64::MAX` means no
-    // limit.
-    let logs = opened.iter().filter_map(|source| source.log.as_ref());
-    let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
-
-    // Try the snapshots from the newest to the oldest.
-    let mut snapshots: Vec<&mut SourceSnapshot> =
-        opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
-    snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
-    for snapshot in snapshots {
-        // A snapshot stays in its file if it is too large for memory, and no log has an entry to apply to it. Then read
-        // only its *outline*, the map without the pairs. Otherwise load the whole map. Either way, `map` is `None` if
-        // the content is invalid.
-        let stays_in_file = snapshot.needs_copy_to_table() && log_end <= snapshot.position().index;
-        let outline = if stays_in_file { snapshot.outline()? } else { None };
-        let map = if stays_in_file {
-            outline.as_ref().map(|outline| outline.to_map())
-        } else {
-            snapshot.load_state_machine()?
-        };
-
-        // A snapshot that cannot be decoded is skipped in favour of an older snapshot.
-        if let (Some(mut map), Ok(mut configuration)) =
-            (map, load::read_snapshot_configuration(&snapshot.reader))
-        {
-            // The replay keeps track of the leased keys from here on.
-            let leased = snapshot.leased_keys(&LeaseMarks::take_from(&mut configuration))?;
-            for key in &leased {
-                map.restore_leased_key(LeaseKind::Private, key);
-            }
-
-            let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline, leased));
-            let cluster = snapshot.reader.header().cluster;
-            return Ok(Some(StartingState {
-                cluster,
-                configuration,
-                map,
-                in_file,
-                doubts: Doubts::default(),
-            }));
-        }
-    }
-
-    // Without a snapshot, start from the log's first entry, which has the initial voters and the map's limits.
-    let Some((bootstrap, map)) = opened.iter_mut().find_map(|source| source.initial_state()) else {
-        return Ok(None);
-    };
-    let configuration = Configuration::from_bootstrap_voters(&bootstrap.voters);
-    Ok(Some(StartingState {
-        cluster: bootstrap.cluster,
-        configuration,
-        map,
-        in_file: None,
-        doubts: Doubts::default(),
-    }))
-}
-
-/// Returns an empty map to start from, if the only source is a log that has lost its first entries. It must never have had
-/// a snapshot, nor met another node. The map's limits are lost with those entries.
-fn start_without_first_entries<F: Fs>(fs: &F, opened: &[&mut OpenedSource<F>]) -> Option<StartingState> {
-    let [source] = opened else { return None };
-    let log =
-        source.log.as_ref().filter(|log| log.damage().is_some() && log.recorded_snapshot().is_none())?;
-    let has_met_peer = fs.open(&source.path.join(PEERS), false).is_ok();
-    let identity = log.identity().filter(|_| !has_met_peer && log.last(Index(u64::MAX)) != Position::ZERO)?;
-
-    let alone = Configuration::from_bootstrap_voters(&[identity.node].into());
-    Some(StartingState {
-        cluster: identity.cluster,
-        configuration: Configuration { cluster_version: Version::NEWEST, ..alone },
-        map: StateMachine::in_place_of_snapshot(Limits::WIDEST, Position::ZERO, LogTime(0)),
-        in_file: None,
-        doubts: Doubts::default(),
-    })
 }
 
 /// The log pieces that belong to the recovered history. The key is the log's number and the piece, and the value is the
