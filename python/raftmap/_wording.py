@@ -44,7 +44,6 @@ _PYTHON_NAMES = {
     "`storage::verify`": "`raftmap log verify`",
     "`raftmap::restore`": "`raftmap restore`",
     "`restore::Found::restore_alone`": "`raftmap restore`",
-    "`restore::look_past_damage`": "`raftmap export --skip-damaged`",
     "`cluster::authority_for`, with the name": (
         "`raftmap cert new-cluster --for-dir DATA_DIR --out DIR`, which gives it the name"
     ),

@@ -18,7 +18,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ),
     ("give the map a third of it with `Clerk::set_quota`", "give its size as --disk-quota"),
     (
-        "with `raftmap::restore` or the command `restore`, from that directory and any backup",
+        "with `raftmap::restore`, from that directory and any backup",
         "with raftmap restore --from DIR [--from BACKUP] --dir NEW --accept-lost-writes",
     ),
     ("`NodeConfig::peers`", "--peers"),

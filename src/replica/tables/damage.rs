@@ -12,7 +12,7 @@ use crate::wire::client::Refusal;
 
 /// What to do about a damaged table that no other member can replace.
 const SALVAGE_ADVICE: &str = "keep the directory; once the map is closed, save its intact pairs \
-    with `raftmap::restore` or the command `restore`, from that directory and any backup";
+    with `raftmap::restore`, from that directory and any backup";
 
 /// A position in a table's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
