@@ -11,7 +11,7 @@ use raftmap::storage::os::OsFs;
 use raftmap::storage::{DumpLine, dump};
 use support::{Cluster, TIMEOUT, eventually, read_data_files, run};
 
-/// A byte of one entry's payload turns over.
+/// Two bytes of one entry's payload turn over, which is one more than a restore can mend.
 fn corrupt_entry(dir: &Path, index: u64) {
     let (mut path, mut found) = (None, None);
     dump(OsFs, dir, |line| match line {
@@ -25,6 +25,7 @@ fn corrupt_entry(dir: &Path, index: u64) {
     let (path, offset) = found.unwrap();
     let mut bytes = fs::read(&path).unwrap();
     bytes[offset + 45] ^= 1;
+    bytes[offset + 46] ^= 1;
     fs::write(&path, bytes).unwrap();
 }
 
