@@ -45,8 +45,8 @@ const OPEN_FILES_TO_TABLES_RATIO: u64 = 4;
 const SPARE_OPEN_FILES_DIVISOR: u64 = 8;
 /// The descriptors of a private map besides its tables: its directory, two locks, its snapshot and two log files.
 const DESCRIPTORS_PER_MAP: u64 = 6;
-/// The further descriptors of a map that other processes can reach: its socket, and those of its event loop.
-const SOCKET_DESCRIPTORS_PER_MAP: u64 = 5;
+/// The further descriptors of a map that other processes can reach: its socket, its lock as a host, and its event loop.
+const SOCKET_DESCRIPTORS_PER_MAP: u64 = 6;
 /// At least a quarter of the memory is left for the maps' data, however much their stacks and buffers take.
 const SHARED_MEMORY_MIN_DIVISOR: u64 = 4;
 /// A map that stays in memory needs an eighth of its size in addition, for the rest of the node.

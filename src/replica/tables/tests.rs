@@ -553,7 +553,7 @@ fn shared_maps_leave_descriptors_for_their_sockets() {
         total.maps_with_sockets = maps_with_sockets;
         total.common_share(0, ProcessLimits { open_files: Some(256), stack_bytes_per_map: 0 }).tables_max
     };
-    assert_eq!([0, 16].map(tables_max), [5, 4]);
+    assert_eq!([0, 16].map(tables_max), [5, 3]);
 }
 
 #[test]
