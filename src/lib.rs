@@ -194,7 +194,7 @@ pub use crate::clerk::{Turn, allow_short_wait};
 pub use crate::config::NodeConfig;
 pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 #[doc(hidden)]
-pub use crate::kv::{InternalSpace, is_internal};
+pub use crate::kv::{InternalSpace, Outline, is_internal};
 pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::Node;
 pub use crate::raft::membership::configuration::Address;

@@ -15,7 +15,7 @@ use pyo3::prelude::*;
 use raftmap::cluster::Monitor;
 use raftmap::results::{Bytes, WithTtl};
 use raftmap::settings::Reads;
-use raftmap::{Clerk, Condition, Error, Keys, Pair, Transacted, Transaction, Versioned};
+use raftmap::{Clerk, Condition, Error, InternalSpace, Keys, Pair, Transacted, Transaction, Versioned};
 use tokio::sync::Semaphore;
 
 use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl, Value};
@@ -24,6 +24,7 @@ use crate::failure::Failure;
 use crate::listing::Listing;
 use crate::lock::{Leases, Lock};
 use crate::runtime::{Runtime, with_sockets};
+use crate::survey::Survey;
 use crate::{member, transaction, watch};
 
 /// The most keys that one read can name.
@@ -38,11 +39,15 @@ const STEP_OVERHEAD_BYTES: usize = 32;
 pub(crate) struct Handle {
     pub(crate) shared: Arc<Shared>,
     prefix: Bytes,
+    /// Whether the keys are in the package's internal key space, which no mapping lists or clears.
+    is_hidden: bool,
 }
 
 /// What a handle shares with those that [`Handle::within`] makes of it.
 pub(crate) struct Shared {
     pub(crate) clerk: Clerk,
+    /// The same client for hidden keys.
+    hidden_clerk: Clerk,
     reads: Reads,
     /// Observes the connection's node. `None` for a mere client.
     monitor: Option<Monitor>,
@@ -64,9 +69,15 @@ impl Shared {
 
 impl Handle {
     pub(crate) fn new(clerk: Clerk, reads: Reads, monitor: Option<Monitor>, runtime: Arc<Runtime>) -> Self {
-        let shared =
-            Shared { clerk, reads, monitor, runtime, leases: Leases::default(), open: Semaphore::new(0) };
-        Self { shared: Arc::new(shared), prefix: Bytes::new() }
+        let hidden_clerk = clerk.internal(InternalSpace::Python);
+        let leases = Leases::default();
+        let shared = Shared { clerk, hidden_clerk, reads, monitor, runtime, leases, open: Semaphore::new(0) };
+        Self { shared: Arc::new(shared), prefix: Bytes::new(), is_hidden: false }
+    }
+
+    /// Returns the client that reaches this handle's keys.
+    pub(crate) fn clerk(&self) -> &Clerk {
+        if self.is_hidden { &self.shared.hidden_clerk } else { &self.shared.clerk }
     }
 
     /// Returns a call that runs `work` with a clone of this handle.
@@ -123,13 +134,32 @@ impl Handle {
     }
 
     fn within(&self, prefix: Key) -> Self {
-        Self { shared: self.shared.clone(), prefix: self.stored(prefix).into() }
+        Self { shared: self.shared.clone(), prefix: self.stored(prefix).into(), is_hidden: self.is_hidden }
+    }
+
+    /// Returns a handle for the hidden keys under the same prefix. They need the same rights as the mapping's keys there.
+    /// Write through it, or lock, only if [`Self::can_hide`].
+    fn hidden(&self) -> Self {
+        Self { is_hidden: true, ..self.clone() }
+    }
+
+    /// The call returns whether the map has hidden keys, which it lacks while a member or a host runs release 0.8.0.
+    fn can_hide(&self) -> Call {
+        self.call(Length::Short, async |handle| Ok(handle.shared.clerk.has_internal_space().await?))
+    }
+
+    /// The call returns the number of the cluster's clients that run release 0.8.0.
+    fn old_clients(&self) -> Call {
+        self.call(Length::Short, async |handle| Ok(handle.shared.clerk.old_clients().await?))
+    }
+
+    /// The call returns the survey of the keys under `prefix`. Each of `kinds` lists the first bytes of its values.
+    fn survey(&self, prefix: Key, kinds: Vec<Vec<u8>>) -> Call {
+        self.call(Length::Long, |handle| Survey::take(handle, prefix, kinds))
     }
 
     fn get(&self, key: Key) -> Call {
-        self.call(Length::Short, async |handle| {
-            Ok(value_of(handle.shared.clerk.get(handle.stored(key)).await?))
-        })
+        self.call(Length::Short, async |handle| Ok(value_of(handle.clerk().get(handle.stored(key)).await?)))
     }
 
     /// Does what `get(key).wait()` does, without the cost of a [`Call`].
@@ -141,7 +171,7 @@ impl Handle {
         };
 
         // A read in the host or from its board ends at its first poll, which needs neither a waker nor the runtime.
-        let mut get = pin!(self.shared.clerk.get(stored));
+        let mut get = pin!(self.clerk().get(stored));
         if let Poll::Ready(found) = poll_first(|| get.as_mut().poll(&mut Context::from_waker(Waker::noop())))
         {
             return found
@@ -160,14 +190,14 @@ impl Handle {
     fn get_many(&self, keys: Vec<Key>) -> Call {
         let keys = Vec::from_iter(keys.into_iter().map(|key| self.stored(key)));
         self.call(Length::Short, async move |handle| {
-            Ok(Vec::from_iter(get_any_number(&handle.shared.clerk, &keys).await?.into_iter().map(value_of)))
+            Ok(Vec::from_iter(get_any_number(handle.clerk(), &keys).await?.into_iter().map(value_of)))
         })
     }
 
     /// The call returns whether the key exists, and the seconds until it expires.
     fn ttl(&self, key: Key) -> Call {
         self.call(Length::Short, async |handle| {
-            let found = handle.shared.clerk.get_with_ttl([handle.stored(key)]).await?.pop().flatten();
+            let found = handle.clerk().get_with_ttl([handle.stored(key)]).await?.pop().flatten();
             Ok((found.is_some(), found.and_then(|found| found.left).map(|left| left.as_secs_f64())))
         })
     }
@@ -179,7 +209,7 @@ impl Handle {
             let mut found = Vec::with_capacity(keys.len());
             let mut part = KEYS_PER_READ;
             while found.len() < keys.len() {
-                match handle.shared.clerk.get_with_ttl(keys.iter().skip(found.len()).take(part)).await {
+                match handle.clerk().get_with_ttl(keys.iter().skip(found.len()).take(part)).await {
                     Err(Error::TooLarge(_)) if part > 1 => part /= 2,
                     result => found.extend(result?),
                 }
@@ -193,28 +223,28 @@ impl Handle {
     /// The call returns the size of the map, and its quota.
     fn quota(&self) -> Call {
         self.call(Length::Short, async |handle| {
-            let quota = handle.shared.clerk.quota().await?;
+            let quota = handle.clerk().quota().await?;
             Ok((quota.used, quota.limit))
         })
     }
 
     fn count(&self, prefix: Key) -> Call {
         self.call(Length::Short, async |handle| {
-            let is_whole_map = handle.prefix.is_empty() && prefix.0.is_empty();
+            let is_whole_map = !handle.is_hidden && handle.prefix.is_empty() && prefix.0.is_empty();
             if is_whole_map
                 && handle.shared.reads == Reads::Newest
-                && let Some(count) = count_by_subtraction(&handle.shared.clerk).await?
+                && let Some(count) = count_by_subtraction(handle.clerk()).await?
             {
                 return Ok(count);
             }
-            Ok(handle.shared.clerk.count(handle.range(prefix, None)).await?)
+            Ok(handle.clerk().count(handle.range(prefix, None)).await?)
         })
     }
 
     /// The call returns whether the mapping has no key.
     fn is_empty(&self) -> Call {
         self.call(Length::Short, async |handle| {
-            let first = handle.shared.clerk.range(handle.range(Key::default(), None)).keys_only().limit(1);
+            let first = handle.clerk().range(handle.range(Key::default(), None)).keys_only().limit(1);
             Ok(first.into_vec().await?.is_empty())
         })
     }
@@ -225,8 +255,8 @@ impl Handle {
 
     fn set(&self, key: Key, value: Value, ttl: Option<Ttl>) -> Call {
         self.call(Length::Short, async move |handle| match ttl {
-            Some(Ttl(ttl)) => Ok(handle.shared.clerk.put_for(handle.stored(key), value.0, ttl).await?),
-            None => Ok(handle.shared.clerk.put(handle.stored(key), value.0).await?),
+            Some(Ttl(ttl)) => Ok(handle.clerk().put_for(handle.stored(key), value.0, ttl).await?),
+            None => Ok(handle.clerk().put(handle.stored(key), value.0).await?),
         })
     }
 
@@ -234,8 +264,7 @@ impl Handle {
     fn replace(&self, key: Key, value: Value) -> Call {
         self.call(Length::Short, async |handle| {
             Ok(handle
-                .shared
-                .clerk
+                .clerk()
                 .commit(Transaction::new().replace(handle.stored(key), value.0))
                 .await
                 .map(drop)?)
@@ -251,14 +280,14 @@ impl Handle {
                 Some(Ttl(ttl)) => if_absent.put_for(key, value.0, ttl),
                 None => if_absent.put(key, value.0),
             };
-            Ok(matches!(handle.shared.clerk.commit(add).await?, Transacted::Done { .. }))
+            Ok(matches!(handle.clerk().commit(add).await?, Transacted::Done { .. }))
         })
     }
 
     /// The call returns the sum, or `None` if the key is absent and `creates` is false.
     fn incr(&self, key: Key, by: i64, ttl: Option<Ttl>, creates: bool) -> Call {
         self.call(Length::Short, async move |handle| {
-            let (clerk, key) = (&handle.shared.clerk, handle.stored(key));
+            let (clerk, key) = (handle.clerk(), handle.stored(key));
             let added = match ttl {
                 _ if !creates => add_if_present(clerk, &key, by).await,
                 Some(Ttl(ttl)) => clerk.add_for(&key, by, ttl).await.map(Some),
@@ -280,21 +309,21 @@ impl Handle {
             let key = handle.stored(key);
             let Some(Ttl(ttl)) = ttl else {
                 let keep = Transaction::new().when(Condition::present(&key)).keep(&key);
-                return Ok(matches!(handle.shared.clerk.commit(keep).await?, Transacted::Done { .. }));
+                return Ok(matches!(handle.clerk().commit(keep).await?, Transacted::Done { .. }));
             };
-            Ok(handle.shared.clerk.touch(key, ttl).await?)
+            Ok(handle.clerk().touch(key, ttl).await?)
         })
     }
 
     fn delete(&self, key: Key) -> Call {
-        self.call(Length::Short, async |handle| Ok(handle.shared.clerk.delete(handle.stored(key)).await?))
+        self.call(Length::Short, async |handle| Ok(handle.clerk().delete(handle.stored(key)).await?))
     }
 
     /// Removes `keys` in as few transactions as hold them. If one is outside the map's limits, none is removed.
     fn delete_many(&self, keys: Vec<Key>) -> Call {
         let rows = Vec::from_iter(keys.into_iter().map(|key| (self.stored(key), Vec::new())));
         self.call(Length::Short, async move |handle| {
-            let clerk = &handle.shared.clerk;
+            let clerk = handle.clerk();
             check_rows(clerk, &rows).await?;
 
             let longest = rows.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
@@ -308,7 +337,7 @@ impl Handle {
 
     fn clear(&self, prefix: Key) -> Call {
         self.call(Length::Short, async |handle| {
-            Ok(handle.shared.clerk.delete_all(handle.range(prefix, None)).await?)
+            Ok(handle.clerk().delete_all(handle.range(prefix, None)).await?)
         })
     }
 
@@ -316,7 +345,7 @@ impl Handle {
     fn load(&self, rows: Vec<(Key, Value)>, ttl: Option<Ttl>) -> Call {
         let rows = Vec::from_iter(rows.into_iter().map(|(key, value)| (self.stored(key), value.0)));
         self.call(Length::Short, async move |handle| {
-            let clerk = &handle.shared.clerk;
+            let clerk = handle.clerk();
             check_rows(clerk, &rows).await?;
             match ttl {
                 Some(Ttl(ttl)) => Ok(clerk.load_for(rows, ttl).await?),
@@ -328,7 +357,7 @@ impl Handle {
     /// The call returns the backup's log index, pairs and bytes.
     fn backup(&self, file: PathBuf) -> Call {
         self.call(Length::Long, |handle| {
-            let clerk = handle.shared.clerk.clone();
+            let clerk = handle.clerk().clone();
             with_sockets(async move {
                 let backup = clerk.backup(file).await?;
                 Ok((backup.index, backup.pairs, backup.bytes))
@@ -337,15 +366,11 @@ impl Handle {
     }
 
     fn remove_member(&self, id: u64) -> Call {
-        self.call(Length::Short, async move |handle| {
-            Ok(handle.shared.clerk.remove_member(id).await.map(drop)?)
-        })
+        self.call(Length::Short, async move |handle| Ok(handle.clerk().remove_member(id).await.map(drop)?))
     }
 
     fn allow_member(&self, id: u64) -> Call {
-        self.call(Length::Short, async move |handle| {
-            Ok(handle.shared.clerk.allow_member(id).await.map(drop)?)
-        })
+        self.call(Length::Short, async move |handle| Ok(handle.clerk().allow_member(id).await.map(drop)?))
     }
 
     /// The call returns the transaction's first attempt.
@@ -356,7 +381,9 @@ impl Handle {
 
     /// The call returns the lock, or `None` if another has held it for all of `timeout`.
     fn lock(&self, name: Key, ttl: Ttl, timeout: Option<Seconds>) -> Call {
-        let name = self.stored(name);
+        // Where keys can be hidden, so are the library's locks.
+        let head: &[u8] = if self.is_hidden { &[] } else { &[LOCK_KEY_BYTE] };
+        let name = [head, &self.stored(name)].concat();
         let timeout = timeout.map_or(Duration::MAX, |timeout| timeout.0);
         self.call(Length::Long, |handle| Lock::acquire(handle.shared, name, ttl.0, timeout))
     }
@@ -364,13 +391,13 @@ impl Handle {
     /// Leaves a mark under the name of a lock, for the lock's waiters. Like the lock, it is not in the mapping.
     fn mark(&self, name: Key, ttl: Ttl) -> Call {
         self.call(Length::Short, async move |handle| {
-            Ok(handle.shared.clerk.put_for(handle.key_of_mark(name), "", ttl.0).await?)
+            Ok(handle.clerk().put_for(handle.key_of_mark(name), "", ttl.0).await?)
         })
     }
 
     fn is_marked(&self, name: Key) -> Call {
         self.call(Length::Short, async |handle| {
-            Ok(handle.shared.clerk.get(handle.key_of_mark(name)).await?.is_some())
+            Ok(handle.clerk().get(handle.key_of_mark(name)).await?.is_some())
         })
     }
 

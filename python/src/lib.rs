@@ -22,6 +22,7 @@ mod lock;
 mod logs;
 mod member;
 mod runtime;
+mod survey;
 mod transaction;
 mod watch;
 
@@ -52,6 +53,8 @@ mod _native {
     use crate::run_command;
     #[pymodule_export]
     use crate::runtime::Origin;
+    #[pymodule_export]
+    use crate::survey::Survey;
     #[pymodule_export]
     use crate::transaction::Attempt;
     #[pymodule_export]

@@ -57,7 +57,7 @@ impl Listing {
         let (progress, has_values) = (Arc::clone(&self.progress), self.has_values);
         self.handle.call(Length::Short, async move |handle| {
             let mut progress = progress.lock().await;
-            let pairs = progress.next_page(&handle.shared.clerk, has_values).await?;
+            let pairs = progress.next_page(handle.clerk(), has_values).await?;
             Ok((handle.shown_pairs(pairs), progress.rest.is_some()))
         })
     }

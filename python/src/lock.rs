@@ -1,6 +1,7 @@
 //! Locks, and the leases that renew them.
 //!
-//! A lock's name in the map is the byte [`LOCK_KEY_BYTE`], then the handle's prefix, and then the name that Python gave.
+//! A lock's name in the map is the byte [`LOCK_KEY_BYTE`](crate::arguments::LOCK_KEY_BYTE), then the handle's prefix,
+//! and then the name that Python gave. The locks of a hidden handle lack that byte.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use pyo3::prelude::*;
 use raftmap::{Clerk, Condition, Error, Lease};
 
-use crate::arguments::{LOCK_KEY_BYTE, Seconds};
+use crate::arguments::Seconds;
 use crate::call::{Call, Length};
 use crate::failure::Failure;
 use crate::handle::Shared;
@@ -85,7 +86,7 @@ impl Lock {
 
             // A timeout that has run out must not become zero, which has a longer limit.
             let left = timeout.saturating_sub(began.elapsed()).max(timeout.min(Duration::from_nanos(1)));
-            let lock = lease.lock_timeout([&[LOCK_KEY_BYTE], &name[..]].concat(), left).await?;
+            let lock = lease.lock_timeout(name, left).await?;
             Ok((lock, lease))
         };
         let (lock, lease) = tokio::select! {

@@ -55,7 +55,7 @@ pub(crate) async fn begin(handle: Handle, condition: Option<Condition>) -> Resul
         async { outcome.await.unwrap_or(Err(Stop::Body)) }
     };
 
-    let clerk = handle.shared.clerk.clone();
+    let clerk = handle.clerk().clone();
     let call = Box::pin(async move { clerk.transact(body).await });
     next_attempt(handle, RunningTransaction { call, attempts }).await
 }

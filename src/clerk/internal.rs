@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::Clerk;
 use super::error::{Error, Result};
-use crate::kv::{INTERNAL_PREFIX, InternalSpace, is_internal};
-use crate::wire::client::Query;
+use super::{Clerk, unexpected_response};
+use crate::kv::{INTERNAL_PREFIX, InternalSpace, Outline, Scan, SelectTarget, is_internal};
+use crate::wire::client::{OLD_CLIENTS_GAUGE, Query};
 
 impl Clerk {
     /// Returns a handle whose keys are those of `space`, under this handle's prefix. Write through it only if
@@ -40,6 +40,29 @@ impl Clerk {
             self.shared.apply_input(|state, _| state.internal_space_in = Some(changes));
         }
         Ok(has_space)
+    }
+
+    /// Returns how many clients of the last release are connected to the leader. They know nothing of internal keys.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    #[doc(hidden)]
+    pub async fn old_clients(&self) -> Result<u64> {
+        self.read_index().await?;
+        Ok(self.server_metrics().await?.counters.get(OLD_CLIENTS_GAUGE).copied().unwrap_or_default())
+    }
+
+    /// Returns one page of `scan` as outlines, and the scan of the next page. The cluster must have
+    /// [the internal space](Self::has_internal_space).
+    ///
+    /// # Errors
+    /// As [`scan`](Self::scan).
+    #[doc(hidden)]
+    pub async fn outlines(&self, scan: Scan) -> Result<(Vec<Outline>, Option<Scan>)> {
+        let page = self.select_page(SelectTarget::Outlines(scan.clone())).await?;
+        let next = scan.next(&page);
+        let outlines = page.pairs.into_iter().map(Outline::decode).collect::<Option<_>>();
+        Ok((outlines.ok_or_else(|| unexpected_response(&"an outline that is too short"))?, next))
     }
 
     /// Returns whether [`Self::has_internal_space`] has been true for the present cluster.

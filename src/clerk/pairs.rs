@@ -109,7 +109,7 @@ impl Clerk {
 
     /// Reads a page in a single request. The request leaves no state on its server, and so can be resent to any other
     /// server.
-    async fn select_page(&self, wanted: SelectTarget) -> Result<Page> {
+    pub(super) async fn select_page(&self, wanted: SelectTarget) -> Result<Page> {
         match self.conditional_read(ConditionalSelect { conditions: Vec::new(), wanted }).await? {
             (_, SelectResult::Page(page)) => Ok(page),
             (_, other) => Err(unexpected_response(&other)),

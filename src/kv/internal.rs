@@ -36,6 +36,8 @@ pub enum InternalSpace {
     TypedMaps = b't',
     /// The prefixes under which each member serves Redis clients.
     RedisPrefixes = b'r',
+    /// What the Python package keeps for Django, `limits` and `memoize`.
+    Python = b'p',
     /// Never stored. The condition of a held lock has such a key until the client commits it.
     HeldLocks = b'h',
 }

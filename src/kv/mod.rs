@@ -73,6 +73,7 @@ pub(crate) use self::overdue::HiddenKeys;
 pub use self::prefix::PrefixableKeys;
 pub use self::query::changed_keys::ChangedKeys;
 pub use self::query::history::{ChangeHistory, KeyChangeObserver, KeyEffect};
+pub use self::query::outline::Outline;
 pub use self::query::read_snapshot::{
     ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,
     ReadSnapshotStates, ReadSnapshots,

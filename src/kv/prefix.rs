@@ -190,9 +190,10 @@ impl PrefixableKeys for ConditionalSelect {
                     key.0.prepend_prefix(prefix);
                 }
             }
-            SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
-                scan.prepend_prefix(prefix)
-            }
+            SelectTarget::Page(scan)
+            | SelectTarget::PageBack(scan)
+            | SelectTarget::KeyPage(scan)
+            | SelectTarget::Outlines(scan) => scan.prepend_prefix(prefix),
         }
     }
 }

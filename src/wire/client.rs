@@ -55,6 +55,9 @@ pub const BACKUP_IMAGE_PART_BYTES: usize = 1 << 20;
 /// The name in [`Metrics`] of the cluster version below which the node's log can no longer fall.
 pub const SETTLED_CLUSTER_VERSION_COUNTER: &str = "raft_settled_cluster_version";
 
+/// The name in [`Metrics`] of the number of connected clients that speak an older protocol than this build.
+pub const OLD_CLIENTS_GAUGE: &str = "node_old_clients_now";
+
 impl Metrics {
     /// Returns [that version](SETTLED_CLUSTER_VERSION_COUNTER). A node of release 0.8.0 reports none, and has at most 6.
     pub(crate) fn settled_cluster_version(&self) -> Version {

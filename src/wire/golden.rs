@@ -615,6 +615,7 @@ fn transactions_and_atomic_reads_have_their_golden_bytes() {
     for (wanted, bytes) in [
         (SelectTarget::PageBack(scan()), "050303000300016b0009"),
         (SelectTarget::KeyPage(scan()), "050303000400016b0009"),
+        (SelectTarget::Outlines(scan()), "050303000500016b0009"),
     ] {
         let select = ConditionalSelect { conditions: Vec::new(), wanted };
         check_request(RequestBody::Read(Query::Select(select)), bytes);

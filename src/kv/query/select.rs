@@ -54,6 +54,8 @@ pub enum SelectTarget {
     PageBack(Scan),
     /// A page of pairs whose values are left empty. Requires client protocol 5.
     KeyPage(Scan),
+    /// A page of [outlines](super::outline). Requires cluster version 7.
+    Outlines(Scan),
 }
 
 impl SelectTarget {
@@ -61,7 +63,7 @@ impl SelectTarget {
     pub fn keys(&self) -> &[SelectedKey] {
         match self {
             Self::Keys(keys) | Self::Ttls(keys) => keys,
-            Self::Page(_) | Self::PageBack(_) | Self::KeyPage(_) => &[],
+            Self::Page(_) | Self::PageBack(_) | Self::KeyPage(_) | Self::Outlines(_) => &[],
         }
     }
 
@@ -69,7 +71,9 @@ impl SelectTarget {
     pub fn scan(&self) -> Option<&Scan> {
         match self {
             Self::Keys(_) | Self::Ttls(_) => None,
-            Self::Page(scan) | Self::PageBack(scan) | Self::KeyPage(scan) => Some(scan),
+            Self::Page(scan) | Self::PageBack(scan) | Self::KeyPage(scan) | Self::Outlines(scan) => {
+                Some(scan)
+            }
         }
     }
 }
@@ -132,9 +136,10 @@ impl ConditionalSelect {
             SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                 keys.iter().map(|key| key.0.len()).max().unwrap_or_default()
             }
-            SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
-                scan.longest_key()
-            }
+            SelectTarget::Page(scan)
+            | SelectTarget::PageBack(scan)
+            | SelectTarget::KeyPage(scan)
+            | SelectTarget::Outlines(scan) => scan.longest_key(),
         })
     }
 
@@ -169,6 +174,7 @@ impl StateMachine {
             SelectTarget::Page(scan) => SelectResult::Page(self.scan(scan)?),
             SelectTarget::PageBack(scan) => SelectResult::Page(self.serve_scan_back(scan)?),
             SelectTarget::KeyPage(scan) => SelectResult::Page(self.pairs.scan_keys(scan)?),
+            SelectTarget::Outlines(scan) => SelectResult::Page(self.scan_outlines(scan)?),
             SelectTarget::Keys(keys) => {
                 let values = self.pairs.get_each(keys, |_, found| Ok(found))?;
                 values.map_or(SelectResult::TooLong, SelectResult::Values)

@@ -36,6 +36,12 @@ const KEY_COPIES_PER_TTL: u64 = 2;
 /// The length of the longest number that an add step stores: a sign and 19 digits.
 const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
 
+/// Returns the footprint of one pair.
+pub(in crate::kv) fn pair_footprint(key: &[u8], value: &[u8], has_ttl: bool) -> u64 {
+    let of_ttl = if has_ttl { TTL_FOOTPRINT_BYTES + KEY_COPIES_PER_TTL * key.len() as u64 } else { 0 };
+    PAIR_FOOTPRINT_BYTES + (key.len() + value.len()) as u64 + of_ttl
+}
+
 /// What a write would do to [`StateMachine::footprint`] if it were applied next and its conditions were met. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FootprintGrowth {

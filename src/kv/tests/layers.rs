@@ -474,6 +474,7 @@ fn pages_counts_and_clears_jump_over_internal_keys_in_memory_and_in_tables() {
         for limit in 1..=5 {
             assert_eq!(keys_by_pages(&layered.map, SelectTarget::Page, limit), visible);
             assert_eq!(keys_by_pages(&layered.map, SelectTarget::KeyPage, limit), visible);
+            assert_eq!(keys_by_pages(&layered.map, SelectTarget::Outlines, limit), visible);
             assert!(keys_by_pages(&layered.map, SelectTarget::PageBack, limit).iter().rev().eq(&visible));
         }
 

@@ -104,7 +104,9 @@ impl Replica {
                         SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                             keys.iter().any(|key| meets_key(&key.0))
                         }
-                        SelectTarget::Page(scan) | SelectTarget::KeyPage(scan) => {
+                        SelectTarget::Page(scan)
+                        | SelectTarget::KeyPage(scan)
+                        | SelectTarget::Outlines(scan) => {
                             map.may_scan_overdue(scan, Direction::Ascending, through)
                         }
                         SelectTarget::PageBack(scan) => {

@@ -28,6 +28,11 @@ pub trait ResponseSink: Send + Sync {
     /// Tells the client that the replica has ended, and whether the replica has answered every request that reached its
     /// inbox. The default does nothing, because a remote client learns of the end from its connection.
     fn notify_node_stopped(&self, _has_answered_all: bool) {}
+
+    /// Returns whether the client speaks an older protocol than this build. Only a remote client tells.
+    fn is_old(&self) -> bool {
+        false
+    }
 }
 
 /// The connected clients. Their number is bounded by the connections that the network layer accepts.
@@ -144,6 +149,11 @@ impl ConnectedClients {
         {
             *refusal = Refusal::Leaderless { why };
         }
+    }
+
+    /// Returns the number of [old](ResponseSink::is_old) clients.
+    pub fn old_count(&self) -> u64 {
+        lock(&self.connected).values().filter(|sink| sink.is_old()).count() as u64
     }
 
     /// Returns the number of refusals by the name of their metric. The kinds that alerts look for are listed even while

@@ -47,6 +47,7 @@ use crate::server::io::log_threads::LogWriterHandle;
 use crate::server::io::memory;
 use crate::server::io::node_state::{SharedNodeState, lock};
 use crate::server::io::snapshot::receive::{SnapshotProgressGauge, SnapshotReceiveProgress};
+use crate::wire::client::OLD_CLIENTS_GAUGE;
 use crate::wire::client::Response;
 use crate::wire::footprint::RESIDENT_MEMORY_GAUGE;
 use crate::wire::handshake::PeerNote;
@@ -370,6 +371,7 @@ impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
             ("node_boot", self.hello.boot),
             // The newest protocol version that this node supports.
             ("node_speaks", self.hello.protocol_max.0.into()),
+            (OLD_CLIENTS_GAUGE, self.shared.clients.old_count()),
             // The progress of an incoming snapshot, which "fills" the node.
             ("node_filled_bytes_now", received_bytes),
             ("node_fill_bytes_now", total_bytes),

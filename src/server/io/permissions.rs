@@ -198,9 +198,10 @@ impl KeyPermissionChecker<'_> {
                     SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                         keys.iter().try_for_each(|key| self.check_key(&key.0, KeyAccess::Read))
                     }
-                    SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
-                        self.check_range(&scan.keys, KeyAccess::Read)
-                    }
+                    SelectTarget::Page(scan)
+                    | SelectTarget::PageBack(scan)
+                    | SelectTarget::KeyPage(scan)
+                    | SelectTarget::Outlines(scan) => self.check_range(&scan.keys, KeyAccess::Read),
                 }
             }
             Query::WatchRequest(watch) | Query::Entry { watch, .. } => {

@@ -30,6 +30,8 @@ pub(super) struct RemoteSink {
     pub(super) notifier: ClusterNotifier,
     /// `None` if the client's certificate is not a node's.
     pub(super) removal: Option<RemovalCheck>,
+    /// Whether the client speaks an older protocol than this build.
+    pub(super) is_old: bool,
     /// Whether the client has sent a pack, and so can read packs too.
     pub(super) accepts_packs: AtomicBool,
 }
@@ -106,6 +108,10 @@ impl ClusterNotifier {
 }
 
 impl ResponseSink for RemoteSink {
+    fn is_old(&self) -> bool {
+        self.is_old
+    }
+
     fn reply(&self, response: Response) {
         self.reply_all(&mut std::iter::once(response));
     }

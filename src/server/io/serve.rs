@@ -72,8 +72,9 @@ impl ClientService for ClientAcceptor {
             CertificateRole::Node(id) => Some(RemovalCheck::new(self.shared.clone(), NodeId(id))),
             CertificateRole::Client(_) => None,
         };
-        let replies =
-            Arc::new(RemoteSink { replies, notifier, removal, accepts_packs: AtomicBool::new(false) });
+        let is_old = hello.protocol_max < ClientHello::CURRENT.protocol_max;
+        let accepts_packs = AtomicBool::new(false);
+        let replies = Arc::new(RemoteSink { replies, notifier, removal, is_old, accepts_packs });
 
         let connection = RequestHandler {
             client: self.shared.clients.add(replies.clone()),
