@@ -40,6 +40,8 @@ mod _native {
     #[pymodule_export]
     use crate::getter::Getter;
     #[pymodule_export]
+    use crate::glob_matches;
+    #[pymodule_export]
     use crate::handle::Handle;
     #[pymodule_export]
     use crate::listing::Listing;
@@ -69,6 +71,12 @@ mod _native {
 #[pyo3::pyfunction]
 fn run_command(py: pyo3::Python<'_>, launcher: Vec<OsString>, arguments: Vec<OsString>) -> u8 {
     py.detach(|| cli::run_within(launcher, arguments))
+}
+
+/// Returns whether a pattern in Redis's syntax matches all of `key`.
+#[pyo3::pyfunction]
+fn glob_matches(pattern: arguments::Key, key: arguments::Key) -> bool {
+    raftmap::redis::glob_matches(&pattern.0, &key.0)
 }
 
 /// Locks `mutex`, ignoring poison. No code of this module leaves a value half changed when it panics.

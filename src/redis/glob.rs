@@ -35,34 +35,37 @@ impl Glob {
     }
 
     /// Returns whether the pattern matches all of `text`.
-    pub(super) fn matches(&self, mut text: &[u8]) -> bool {
-        let mut pattern = &self.0[..];
+    pub(super) fn matches(&self, text: &[u8]) -> bool {
+        glob_matches(&self.0, text)
+    }
+}
 
-        // The latest star: the pattern after it, and the text after what it has consumed so far. Only this star is ever
-        // retried, because it can consume whatever an earlier star could.
-        let mut star = None;
+/// Returns whether `pattern` matches all of `text`.
+pub fn glob_matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
+    // The latest star: the pattern after it, and the text after what it has consumed so far. Only this star is ever
+    // retried, because it can consume whatever an earlier star could.
+    let mut star = None;
 
-        loop {
-            if let [b'*', rest @ ..] = pattern {
+    loop {
+        if let [b'*', rest @ ..] = pattern {
+            pattern = rest;
+            star = Some((rest, text));
+            continue;
+        }
+
+        let [byte, later_text @ ..] = text else { return pattern.is_empty() };
+        match (match_glob_byte(pattern, *byte), star) {
+            (Some(rest), _) => {
                 pattern = rest;
-                star = Some((rest, text));
-                continue;
+                text = later_text;
             }
-
-            let [byte, later_text @ ..] = text else { return pattern.is_empty() };
-            match (match_glob_byte(pattern, *byte), star) {
-                (Some(rest), _) => {
-                    pattern = rest;
-                    text = later_text;
-                }
-                // After a mismatch, let the star consume one more byte, and try again from there.
-                (None, Some((rest, [_, retry_text @ ..]))) => {
-                    pattern = rest;
-                    text = retry_text;
-                    star = Some((rest, retry_text));
-                }
-                (None, _) => return false,
+            // After a mismatch, let the star consume one more byte, and try again from there.
+            (None, Some((rest, [_, retry_text @ ..]))) => {
+                pattern = rest;
+                text = retry_text;
+                star = Some((rest, retry_text));
             }
+            (None, _) => return false,
         }
     }
 }

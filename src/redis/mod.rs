@@ -230,6 +230,8 @@ use tokio::task::{JoinHandle, JoinSet};
 use self::certificates::CertificateChecker;
 use self::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use self::database::RedisDatabase;
+#[doc(hidden)]
+pub use self::glob::glob_matches;
 use self::handlers::cursors::ScanCursors;
 use self::handlers::sentinel::HostAndPort;
 use self::health::QuorumHealth;
