@@ -1,9 +1,8 @@
-"""What the backends for frameworks share: the map that a setting names, and keys of any length."""
+"""What the backends for frameworks share: the map that a setting names, and the guard around each call."""
 
 import functools
 import hashlib
 import inspect
-import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -12,15 +11,15 @@ from typing import Any, TypeVar, cast
 
 import raftmap
 
-from ._commands import is_in_command
-from ._outage import Outage
+from . import _native
+from ._client import log
+from ._outage import Outage, is_outage
+from ._upgrade import OldKeys, Upgrade
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-log = logging.getLogger("raftmap")
-
-_SERVERS = re.compile(r"[^/,]+:\d+(,[^/,]+:\d+)*/?")
-_URL = re.compile(r"([a-z][a-z0-9+.-]*)://|(unix):/", re.IGNORECASE)
+_SERVERS = re.compile(r"[^/,@]+:\d+(,[^/,@]+:\d+)*/?")
+_URL = re.compile(r"[a-z][a-z0-9+.-]*://|unix:/", re.IGNORECASE)
 # The options of `start` that `connect` lacks.
 _MEMBER_OPTIONS = "id", "members", "listen", "memory", "allow_ephemeral_storage"
 # A map's keys have up to 4,096 bytes, with their prefix.
@@ -32,32 +31,40 @@ _PATIENCE_SECONDS = 5.0
 _locations: "dict[str, Location]" = {}
 
 
-class Location:
-    """The keys under `prefix` in a map: on a path, at `HOST:PORT,…`, or with the option `members` of a member."""
+class _HiddenMap(raftmap.Map[Any]):
+    """Keys that the program's own dict neither lists nor clears."""
 
-    def __init__(self, place: str, options: Mapping[str, Any], prefix: str, is_for_command: bool) -> None:
-        self.place = place
-        self.is_for_command = is_for_command
+    def _reader(self) -> _native.Handle:
+        return super()._reader().hidden()
+
+
+class Location:
+    """A backend's keys in a map: on a path, at `HOST:PORT,…`, or with the option `members` of a member.
+
+    `starter` names the call that creates a member. A location itself runs one only on a directory that holds one,
+    because a job may have the site's settings but not its volume, and would take the real member's id.
+    """
+
+    def __init__(self, place: str, options: Mapping[str, Any], old: type[OldKeys], starter: str) -> None:
         self.is_path = not _SERVERS.fullmatch(place)
+        self.is_member = self.is_path and "members" in options
         # Each handle is opened at its first use, by when the process may have changed its directory.
-        self._path = os.path.abspath(place)
-        self.outage = Outage(lambda: "probe" in self.map("bytes", reads="newest"))
+        self.place = os.path.abspath(place) if self.is_path else place.rstrip("/")
+        self.outage = Outage(lambda: "probe" in self.map("bytes", "newest", is_hidden=False))
+        self.upgrade = Upgrade(old(self.place), lambda is_hidden: self.map("bytes", "newest", is_hidden))
+        # Why this process is a mere client although it has the options of a member.
+        self.lack: str | None = None
+        self._starter = starter
         # `timeout` is to bound a whole call.
         self._options = {"resolve_timeout": 0, **options}
-        self._prefix = prefix
+        self._prefix = old.prefix
         self._maps: dict[object, raftmap.Map[Any]] = {}
 
-        if url := _URL.match(place):
-            # The rest of the URL may hold a password.
-            raise ValueError(
-                f"the location begins with {url[0]!r}: give a directory, or the 'host:port' of raftmap's members"
-            )
-        if not place:
-            raise ValueError(
-                "the location is empty: give a directory, or the 'host:port' of raftmap's members"
-            )
         # A wrong option is found even if the map is never opened.
-        inspect.signature(self._opener()).bind(place, **self._options)
+        opener = raftmap.start if self.is_member else raftmap.open if self.is_path else raftmap.connect
+        inspect.signature(opener).bind(place, **self._options)
+        if "values" in options:
+            raise TypeError("the backend chooses the option 'values' itself: remove it")
 
     @property
     def has_weak_reads(self) -> bool:
@@ -69,50 +76,77 @@ class Location:
         timeout = self._options.get("timeout") or _PATIENCE_SECONDS
         return min(timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout), 3600)
 
-    def map(self, values: Any, reads: str | None = None) -> raftmap.Map[Any]:
+    def map(self, values: Any, reads: str | None = None, is_hidden: bool = True) -> raftmap.Map[Any]:
         """Returns a handle with these options. The first one opens the map."""
-        if (values, reads) not in self._maps:
-            options = {**self._options, "values": values, **({"reads": reads} if reads else {})}
-            self._maps[values, reads] = self._open(options).within(self._prefix)
-        return self._maps[values, reads]
+        key = values, reads, is_hidden
+        if (found := self._maps.get(key)) is None:
+            opened = self._open({**self._options, **({"reads": reads} if reads else {})})
+            kind = _HiddenMap if is_hidden else raftmap.Map
+            found = self._maps[key] = kind(opened._client, values, self._prefix)
+        return found
 
-    def _opener(self) -> Callable[..., raftmap.Map[Any]]:
-        if not self.is_path:
-            return raftmap.connect
-        return raftmap.start if "members" in self._options else raftmap.open
+    def start_member(self) -> raftmap.Map[Any]:
+        """Runs the member, even on an empty directory. Handles of a mere client are replaced."""
+        member: raftmap.Map[Any] = raftmap.start(self.place, **self._options)
+        self._maps, self.lack = {}, None
+        return member
+
+    def resume_member(self) -> None:
+        """Runs the member if its directory holds one. The first call would raise a failure again."""
+        if self.is_member and self._holds_member():
+            try:
+                self.map("bytes")
+            except raftmap.Error as error:
+                log.warning("the member in %s could not be started: %s", self.place, error)
+
+    def _holds_member(self) -> bool:
+        return os.path.exists(f"{self.place}/NODE")
 
     def _open(self, options: dict[str, Any]) -> raftmap.Map[Any]:
         if not self.is_path:
-            return raftmap.connect(self.place.rstrip("/").split(","), **options)
+            return raftmap.connect(self.place.split(","), **options)
+        if not self.is_member:
+            return raftmap.open(self.place, **options)
+        if self._holds_member():
+            return raftmap.start(self.place, **options)
 
-        # Each map has this file. Without it, the command would start an empty member under the real one's id.
-        if self.is_for_command and "members" in options and not os.path.exists(f"{self._path}/NODE"):
-            if not self._maps:
-                log.warning(
-                    "%s has no member's data, so this command is a mere client of the cluster", self.place
-                )
-            own = {name: value for name, value in options.items() if name not in _MEMBER_OPTIONS}
-            return raftmap.connect(options["members"], **own)
-        return self._opener()(self._path, **options)
+        if self.lack is None:
+            self.lack = (
+                f"{self.place} holds no member, so this process is a mere client: "
+                f"the web server creates its member with {self._starter} in wsgi.py"
+            )
+            log.warning("%s", self.lack)
+        own = {name: value for name, value in options.items() if name not in _MEMBER_OPTIONS}
+        return raftmap.connect(options["members"], **own)
 
 
-def find_location(
-    location: str | os.PathLike[str] | Iterable[str], options: Mapping[str, Any], prefix: str
-) -> Location:
+def place_of(location: str | os.PathLike[str] | Iterable[str]) -> str:
+    """Returns the directory or the addresses that a setting names."""
+    text = os.fspath(location) if isinstance(location, (str, os.PathLike)) else ",".join(location)
+    return text.removeprefix("raftmap://")
+
+
+def find_location(place: str, options: Mapping[str, Any], old: type[OldKeys], starter: str) -> Location:
     """Returns the process's `Location` for these settings. Raises `ValueError` or `TypeError` if they are wrong."""
-    if not isinstance(location, (str, os.PathLike)):
-        location = ",".join(location)
-    place = os.fspath(location).removeprefix("raftmap://")
-
-    is_for_command = is_in_command()
-    settings = repr([place, sorted(options.items()), prefix, is_for_command])
+    settings = repr([place, sorted(options.items()), old.prefix])
     if settings not in _locations:
-        _locations.setdefault(settings, Location(place, options, prefix, is_for_command))
+        # The rest of a URL may hold a password.
+        advice = "give a directory, or the 'host:port' of raftmap's members"
+        if url := _URL.match(place):
+            raise ValueError(f"the location begins with {url[0]!r}: {advice}")
+        if not place:
+            raise ValueError(f"the location is empty: {advice}")
+        if ":" in place.partition("/")[0] and not _SERVERS.fullmatch(place):
+            raise ValueError(f"the location has more than addresses, such as a database's number: {advice}")
+        _locations.setdefault(settings, Location(place, options, old, starter)).resume_member()
     return _locations[settings]
 
 
-def failing_fast(method: F, *, is_read: bool = False) -> F:
-    """Lets a method of a backend, whose `_location` is its map, take part in noticing an `Outage`."""
+def guarded(method: F, *, is_read: bool = False, lists: bool = False) -> F:
+    """Lets a method of a backend, whose `_location` is its map, take part in an `Outage` and in the `Upgrade`.
+
+    A method that `lists` the keys of one cache waits for the upgrade, because old keys do not show their cache.
+    """
 
     @functools.wraps(method)
     def call(self: Any, *arguments: Any, **named: Any) -> Any:
@@ -121,15 +155,19 @@ def failing_fast(method: F, *, is_read: bool = False) -> F:
         if location.outage.cause is not None and not (is_read and location.has_weak_reads):
             location.outage.check()
         try:
-            return method(self, *arguments, **named)
+            if location.upgrade.is_done or location.upgrade.finish(location.patience if lists else None):
+                return method(self, *arguments, **named)
+            return location.upgrade.run_on_old_keys(lambda: method(self, *arguments, **named))
         except raftmap.Error as error:
+            if location.lack and is_outage(error) and location.lack not in str(error):
+                error.args = (f"{error}; {location.lack}",)
             location.outage.note(error)
             raise
 
     return cast(F, call)
 
 
-def storable(key: str) -> str:
-    """Returns `key`, or its hash if it is too long. A request may have chosen it."""
+def hash_if_long(key: str) -> str | None:
+    """Returns the hash of `key` if the key is too long for a map. A request may have chosen it."""
     data = key.encode(errors="surrogatepass")
-    return key if len(data) <= _KEY_BYTES_MAX else hashlib.sha256(data).hexdigest()
+    return None if len(data) <= _KEY_BYTES_MAX else hashlib.sha256(data).hexdigest()

@@ -3,86 +3,91 @@
 Unlike the map's own lock, it is not renewed, and its waiters poll. In return `has_key`, `ttl` and `delete` see it.
 """
 
+import functools
 import importlib
-import pickle
 import threading
 import time
 import uuid
 from collections.abc import Callable
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
 import raftmap
 
-from ._backends import Location, failing_fast
+from ._backends import Location, guarded
+from ._cache_layout import LOCK, Entry, unpack
+from ._eviction import evictor_of
 
-_VALUE_PREFIX = "raftmap lock "
-# A pickle's own bytes before a string are fewer than this.
-_PICKLE_HEAD_BYTES = 24
-
-
-def is_lock(data: bytes) -> bool:
-    """Returns whether `data` is the stored value of a lock, which must not be evicted."""
-    return _VALUE_PREFIX.encode() in data[: _PICKLE_HEAD_BYTES + len(_VALUE_PREFIX)]
+VALUE_PREFIX = "raftmap lock "
+Token = str | bytes
 
 
+class _ThreadLocal(threading.local):
+    token = None
+
+
+@dataclass(eq=False)
 class CacheLock:
-    """The result of `Cache.lock`. It has the calls of redis-py's `Lock`, and is not reentrant."""
+    """The result of `Cache.lock`. It has the calls of redis-py's `Lock`, and is not reentrant.
 
-    def __init__(
-        self,
-        location: Location,
-        key: str,
-        claim: Callable[[bytes, float | None], bool],
-        timeout: float | None,
-        sleep: float,
-        blocking: bool,
-        blocking_timeout: float | None,
-        thread_local: bool,
-    ) -> None:
-        self._location = location
-        self._claim = claim
-        # Its `value` is what the lock's entry holds while the caller has the lock.
-        self._local: Any = threading.local() if thread_local else SimpleNamespace()
-        self.name = key
-        self.timeout = timeout
-        self.sleep = sleep
-        self.blocking = blocking
-        self.blocking_timeout = blocking_timeout
+    `local.token` is the caller's token. To hand the lock over, pass that token to `do_release` of another lock of
+    the same name, or assign it to that lock's `local.token`.
+    """
+
+    _location: Location
+    _entry: Callable[[], Entry]
+    name: str
+    timeout: float | None
+    sleep: float
+    blocking: bool
+    blocking_timeout: float | None
+    thread_local: bool
+
+    def __post_init__(self) -> None:
+        self.local: Any = _ThreadLocal() if self.thread_local else SimpleNamespace(token=None)
 
     def acquire(
         self,
         sleep: float | None = None,
         blocking: bool | None = None,
         blocking_timeout: float | None = None,
-        token: str | bytes | None = None,
+        token: Token | None = None,
     ) -> bool:
         """Takes the lock, or returns `False` if it is not free: at once, or else within `blocking_timeout`."""
-        value = pickle.dumps(f"{_VALUE_PREFIX}{token or uuid.uuid4().hex!r}", protocol=5)
+        token = _as_bytes(token or uuid.uuid4().hex)
         pause = self.sleep if sleep is None else sleep
         waits = self.blocking if blocking is None else blocking
         limit = self.blocking_timeout if blocking_timeout is None else blocking_timeout
 
         begun_at = time.monotonic()
-        while not self._try(value):
+        # A read spares the disk a sync for each poll.
+        while self.locked() or not self._try(token):
             if not waits or (limit is not None and time.monotonic() + pause > begun_at + limit):
                 return False
             time.sleep(pause)
-        self._local.value = value
+        self.local.token = token
         return True
 
     def release(self) -> None:
         """Releases the lock. Raises `LockLost` if it has expired, or if the caller has not taken it."""
         # After any other failure the caller may still hold the lock, and can release it again.
-        self._if_owned(lambda transaction: transaction.delete(self.name))
-        self._local.value = None
+        token = self.local.token
+        self.do_release(token)
+        # Without `thread_local`, the next holder may have stored its token already.
+        if self.local.token == token:
+            self.local.token = None
+
+    def do_release(self, expected_token: Token) -> None:
+        """Releases the lock that was taken with this token, by whichever process. Raises as `release` does."""
+        self._set_time_left(expected_token, 0)
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
         """Adds to the lock's time, or with `replace_ttl` sets it. Raises as `release` does."""
         if not self.timeout:
             raise _failure(raftmap.Error, "LockError", f"the lock {self.name!r} has no timeout to extend")
         ttl = additional_time if replace_ttl else additional_time + (self._found()[1] or 0)
-        self._if_owned(lambda transaction: transaction.set(self.name, self._local.value, ttl=ttl))
+        self._set_time_left(self.local.token, ttl if ttl > 0 else None)
         return True
 
     def reacquire(self) -> bool:
@@ -95,8 +100,7 @@ class CacheLock:
 
     def owned(self) -> bool:
         """Returns whether the caller holds the lock."""
-        value = getattr(self._local, "value", None)
-        return value is not None and self._found()[0] == value
+        return self.local.token is not None and _is_of(self._found()[0], self.local.token)
 
     def __enter__(self) -> "CacheLock":  # noqa: PYI034 - `Self` needs Python 3.11.
         if not self.acquire():
@@ -106,31 +110,47 @@ class CacheLock:
     def __exit__(self, *_: object) -> None:
         self.release()
 
-    @failing_fast
+    @guarded
     def _found(self) -> tuple[bytes | None, float | None]:
-        found = self._location.map("bytes", reads="newest").get_with_ttl([self.name])
-        return found.get(self.name, (None, None))
+        entries, key, _ = self._entry()
+        return entries.map(reads="newest").get_with_ttl([key]).get(key, (None, None))
 
-    @failing_fast
-    def _try(self, value: bytes) -> bool:
-        # A read spares the disk a sync for each poll.
-        return not self.locked() and self._claim(value, self.timeout or None)
+    @guarded
+    def _try(self, token: Token) -> bool:
+        entry = self._entry()
+        data = entry.pack(LOCK, _value_for(token))
+        add = functools.partial(entry.map.add, entry.key, data, ttl=self.timeout or None)
+        return evictor_of(self._location).write(add, {entry.key: data}, is_state=True)
 
-    @failing_fast
-    def _if_owned(self, change: Callable[[raftmap.Transaction[bytes]], object]) -> None:
-        value = getattr(self._local, "value", None)
-        if value is None:
+    @guarded
+    def _set_time_left(self, token: Token | None, seconds: float | None) -> None:
+        """If `token` holds the lock, releases it for 0 seconds, and leaves it as it is for `None`."""
+        if token is None:
             raise _failure(raftmap.LockLost, "LockError", f"the lock {self.name!r} has not been acquired")
+        entries, key, _ = self._entry()
 
-        def body(transaction: raftmap.Transaction[bytes]) -> None:
-            if transaction.get(self.name) != value:
+        def body(transaction: raftmap.Transaction[Any]) -> None:
+            if not _is_of(data := transaction.get(key), token):
                 message = (
                     f"the lock {self.name!r} has expired or was deleted: another process may have held it"
                 )
                 raise _failure(raftmap.LockLost, "LockNotOwnedError", message)
-            change(transaction)
+            if seconds is not None:
+                transaction.set(key, data, ttl=seconds) if seconds else transaction.delete(key)
 
-        self._location.map("bytes").transact(body)
+        entries.map().transact(body)
+
+
+def _as_bytes(token: Token) -> bytes:
+    return token if isinstance(token, bytes) else str(token).encode()
+
+
+def _value_for(token: Token) -> str:
+    return f"{VALUE_PREFIX}{_as_bytes(token)!r}"
+
+
+def _is_of(data: bytes | None, token: Token) -> bool:
+    return data is not None and bool(unpack(data) == _value_for(token))
 
 
 def _failure(kind: type[raftmap.Error], name_in_redis: str, message: str) -> raftmap.Error:

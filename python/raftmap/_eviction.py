@@ -1,196 +1,180 @@
-"""Evicts the entries of one Django cache, since the map itself never drops a key.
+"""Evicts the entries of all Django caches in a map, since the map itself never drops a key.
 
-A cache evicts for three reasons: the map has refused a write, the map is near its quota, or the cache has more than
-`MAX_ENTRIES`. Keeping away from the quota leaves space for sessions, for other caches and for the program's own keys.
-Only some writes check the last two, so that a write costs the same at any size.
+Within a kind of entry, the oldest write goes first. Computed entries go when the map is near its quota, or has refused a
+write. *State* is what cannot be computed again: added entries and sessions. It goes only for other state, and only when it
+has nearly filled its *room*, the part of the quota that the program's own keys leave. Locks never go.
 
-An eviction reads all of the cache's keys, and the TTLs of a sample. It removes a share of the sample, soonest first.
-Sessions go last, and only for the sake of another session. One process evicts at a time, on a thread, so a caller
-can stop waiting for a large cache.
+Only some writes check the size, and an eviction frees a share of it, so a write costs the same at any size. One process
+evicts at a time, on a thread, so that a caller can stop waiting for a large cache.
 """
 
 import functools
-import itertools
 import math
 import random
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 import raftmap
 
-from ._backends import Location, log
-from ._cache_keys import OwnKeys, with_tagged_entries
-from ._cache_lock import is_lock
+from ._backends import Location
+from ._cache_layout import ALL_CACHES, FIRST_BYTES
+from ._client import log
+from ._wait import block
 
 T = TypeVar("T")
 
-# The share of the quota at which a cache evicts. The map warns from 0.8 on.
-_NEARLY_FULL = 0.75
-# A write that is refused beyond this share has met the quota, and not a full disk.
-_AT_QUOTA = 0.9
-# The share of the quota that a cache keeps until a write is refused. Evicting that would gain little.
+# The shares of the quota from which, and down to which, computed entries go. The map warns from 0.8 on.
+_MARK, _LOW_MARK = 0.75, 0.65
+# The same for state, as shares of its room.
+_STATE_MARK, _STATE_LOW_MARK = 0.85, 0.8
+# The share of the quota that computed entries keep until a write is refused. Evicting that would gain little.
 _KEPT_SHARE = 0.02
-# A write that has succeeded waits for an eviction for this share of its time.
-_SHARE_OF_WAIT = 0.2
-# The checks that are made while writes add up to the quota, or to `MAX_ENTRIES`.
-_CHECKS_PER_FILL = 200
+# The share of the room that added entries keep beside sessions, so that a flood of sessions resets no rate limit.
+_ADDED_SHARE = 0.1
+# The share of the quota by which a map above the mark grows between two evictions.
+_STEP_SHARE = 0.01
+# The checks that are made while writes add up to the quota, and to `MAX_ENTRIES`.
+_QUOTA_CHECKS, _COUNT_CHECKS = 400, 200
 # Up to this `MAX_ENTRIES`, each write counts the entries.
 _EXACT_ENTRIES_MAX = 1000
-# What the quota counts for an entry besides its value, roughly.
-_ENTRY_BYTES = 400
-# A sample has up to this many keys, and one in so many of all keys.
-_SAMPLE_KEYS = 8192
-_SAMPLE_DIVISOR = 16
-# One eviction removes one in so many sessions, whatever `CULL_FREQUENCY` is.
-_SESSION_DIVISOR = 16
-# One eviction keeps the entries that live more than twice as long as the first, plus these seconds.
-_SAME_KIND_SECONDS = 60
+# What the quota counts for an entry besides its value and the three copies of its key.
+_ENTRY_BYTES = 300
+# A write that has succeeded waits for an eviction for this share of its time.
+_SHARE_OF_WAIT = 0.2
 # After a search that has found nothing to evict, refused writes do not search for a second, plus this many times as long.
 _PAUSE_RATIO = 10
-_KEYS_PER_READ = 64
-_KEYS_PER_DELETE = 1024
+
+# Chance needs no count that all workers share. A view may seed the generator of the module.
+_random = random.Random()
 
 
-@dataclass
-class _Knowledge:
-    """What a process has learned about one cache. Django makes a backend for each thread or request."""
+class Evictor:
+    """Evicts for the writes of this process to one map. A `size` is at least what the quota counts for a write."""
 
-    quota: int = 1 << 20
-    # Until when a refused write does not search: one of a page, and one of a session.
-    page_pause_end: float = -math.inf
-    session_pause_end: float = -math.inf
+    def __init__(self, location: Location) -> None:
+        self._location = location
+        self._quota = 1 << 20
+        # The least size of the map since the last eviction.
+        self._least_used = 0
+        # Until when a refused write does not search, by whether it stores state.
+        self._pause_ends: dict[bool, float] = {}
 
+    def write(
+        self,
+        write: Callable[[], T],
+        rows: Mapping[str, bytes],
+        is_state: bool,
+        bound: tuple[str, int, int] | None = None,
+    ) -> T:
+        """Calls `write`, which stores `rows`, and then keeps the map below its mark, and the cache to its `bound`."""
+        if not self._location.upgrade.is_done:
+            return write()
+        size = sum(len(data) + 3 * len(key) + _ENTRY_BYTES for key, data in rows.items())
+        result = self._write_until_it_fits(write, size, is_state)
+        if result is not False:
+            self._pause_ends[True] = self._pause_ends[is_state] = -math.inf
+            try:
+                self._keep_below_mark(size, is_state)
+                if bound:
+                    self._keep_to(*bound, len(rows), is_state)
+            except raftmap.Error as error:
+                # The write itself has succeeded.
+                self._location.outage.note(error)
+        return result
 
-@functools.cache
-def _knowledge_of(location: Location, key_prefix: str) -> _Knowledge:
-    return _Knowledge()
-
-
-@dataclass
-class Eviction:
-    """Makes space for one write of a cache."""
-
-    location: Location
-    key_prefix: str
-    own_keys: Callable[[], OwnKeys]
-    max_entries: int | None
-    cull_frequency: int
-    is_for_session: bool
-
-    def __post_init__(self) -> None:
-        self._end = time.monotonic() + self.location.patience
-        self._known = _knowledge_of(self.location, self.key_prefix)
-        self._entries = self.location.map("bytes")
-
-    def write(self, write: Callable[[], T]) -> T:
-        """Calls `write` until it fits. Raises `Full` if nothing is left to evict, or the time is up."""
-        is_retry = False
+    def _write_until_it_fits(self, write: Callable[[], T], size: int, is_state: bool) -> T:
+        end, is_retry = time.monotonic() + self._location.patience, False
         while True:
             try:
                 return write()
             except raftmap.Full:
-                known = self._known
-                pause_end = known.session_pause_end if self.is_for_session else known.page_pause_end
-                if not pause_end < time.monotonic() < self._end:
+                if not self._pause_ends.get(is_state, -math.inf) < time.monotonic() < end:
                     raise
-                own = self.own_keys()
-                if not self._run(
-                    functools.partial(self._evict_for_write, own, is_retry), own, is_awaited=True
-                ):
-                    raise
+            evict = functools.partial(self._evict_for_refused, size, is_state, is_retry)
+            if not self._run(evict, end - time.monotonic(), is_awaited=True):
+                return write()
             is_retry = True
 
-    def after_write(self, keys: Collection[str], size: int) -> None:
-        """Keeps the cache within its bounds, after `keys` were stored with `size` bytes."""
-        self._known.session_pause_end = -math.inf
-        if not self.is_for_session:
-            self._known.page_pause_end = -math.inf
+    def _keep_below_mark(self, size: int, is_state: bool) -> None:
+        if _random.random() * self._quota < size * _QUOTA_CHECKS:
+            used, limit = self._used_and_limit()
+            self._least_used = min(self._least_used, used)
+            if used > max(_MARK * limit, self._least_used + _STEP_SHARE * limit):
+                self._run(lambda _: self._evict(size, is_state, is_refused=False), self._location.patience)
 
-        try:
-            if self.max_entries is not None and self._is_count_due(len(keys), self.max_entries):
-                self._keep_to(self.max_entries, keys)
-            if not self.is_for_session and self._is_check_due(
-                size + len(keys) * _ENTRY_BYTES, self._known.quota
-            ):
-                self._keep_from_quota(keys)
-        except raftmap.Error as error:
-            # The write itself has succeeded.
-            self.location.outage.note(error)
-            log.debug("the size of the cache could not be checked: %s", error)
-
-    def _is_check_due(self, added: int, bound: int) -> bool:
-        # Chance needs no count that all workers share.
-        return random.random() * bound < added * _CHECKS_PER_FILL
-
-    def _is_count_due(self, added: int, bound: int) -> bool:
-        return bound <= _EXACT_ENTRIES_MAX or self._is_check_due(added, bound)
-
-    def _keep_to(self, bound: int, written: Collection[str]) -> None:
-        own = self.own_keys()
-
-        def evict_some() -> bool:
-            if self._evict(own, spared=written, bound=bound):
-                return True
-            if self.is_for_session:
-                return self._evict(own, of_sessions=True, spared=written, bound=bound)
-            # The keys that were just written are too many by themselves.
-            return len(written) > 1 and self._evict(own, bound=bound)
+    def _keep_to(self, head: str, bound: int, divisor: int, written: int, is_state: bool) -> None:
+        """Keeps the cache under `head` to `MAX_ENTRIES`, and spares the `written` newest entries."""
 
         def evict(_has_waited: bool) -> bool:
-            while own.may_exceed(self._entries, bound) and evict_some():
-                pass
+            survey = block(self._map._reader().survey(head, FIRST_BYTES))
+            computed, added, sessions, locks = (count for count, _ in survey.totals())
+            room = bound - added - sessions - locks
+            if computed > room:
+                older = max(0, computed - (0 if is_state else min(written, max(room, 1))))
+                goals = [min(older, max(computed - room, older // max(divisor, 1))), 0, 0]
+                if is_state and room < 0:
+                    goals[1:] = _of_state(max(-room, bound // 16), added, max(1, _ADDED_SHARE * bound))
+                _report(block(survey.remove_oldest([(goal, 0) for goal in goals])), "MAX_ENTRIES")
             return True
 
-        if own.may_exceed(self._entries, bound):
-            self._run(evict, own, is_awaited=False)
+        is_due = bound <= _EXACT_ENTRIES_MAX or _random.random() * bound < written * _COUNT_CHECKS
+        if is_due and len(self._map.keys(head)) > bound:
+            self._run(evict, self._location.patience)
 
-    def _keep_from_quota(self, written: Collection[str]) -> None:
-        used, limit = self._quota()
-        if used > _NEARLY_FULL * limit:
-            own, kept_bytes = self.own_keys(), _KEPT_SHARE * limit
-            self._run(
-                lambda _: self._evict(own, spared=written, kept_bytes=kept_bytes), own, is_awaited=False
-            )
+    @property
+    def _map(self) -> raftmap.Map[bytes]:
+        return self._location.map("bytes", "newest")
 
-    def _quota(self) -> tuple[int, float]:
-        used, limit = self._entries.quota()
-        self._known.quota = limit or self._known.quota
-        return used, limit or math.inf
+    def _used_and_limit(self) -> tuple[int, int]:
+        used, limit = self._map.quota()
+        self._quota = limit or 1 << 62
+        return used, self._quota
 
-    def _evict_for_write(self, own: OwnKeys, is_retry: bool, has_waited: bool) -> bool:
-        used, limit = self._quota()
-        is_at_quota = used > _AT_QUOTA * limit
-        # Another process has probably made the space meanwhile.
-        if has_waited and not is_at_quota and not is_retry:
-            return True
-
+    def _evict_for_refused(self, size: int, is_state: bool, is_retry: bool, has_waited: bool) -> bool:
         begun_at = time.monotonic()
-        if self._evict(own):
+        # After a wait, another process has probably made the space.
+        if (has_waited and not is_retry) or self._evict(size, is_state, is_refused=True):
             return True
-        # All sessions might go in vain on a disk that other programs have filled, or if other keys exceed the quota.
-        may_help = self.is_for_session and is_at_quota and limit > _ENTRY_BYTES
-        if may_help and self._evict(own, of_sessions=True, kept_bytes=used - limit):
-            return True
-
         now = time.monotonic()
-        self._known.page_pause_end = now + 1 + _PAUSE_RATIO * (now - begun_at)
-        if self.is_for_session:
-            self._known.session_pause_end = self._known.page_pause_end
+        self._pause_ends[False] = self._pause_ends[is_state] = now + 1 + _PAUSE_RATIO * (now - begun_at)
         return False
 
-    def _run(self, evict: Callable[[bool], bool], own: OwnKeys, is_awaited: bool) -> bool:
+    def _evict(self, size: int, is_state: bool, is_refused: bool) -> bool:
+        """Evicts down to the low marks, and returns whether it has removed anything."""
+        used, limit = self._used_and_limit()
+        survey = block(self._map._reader().survey(ALL_CACHES, FIRST_BYTES))
+        computed, added, sessions, _ = (size for _, size in survey.totals())
+        # What has come or gone during the survey must not count as the program's own keys.
+        used = min(used, self._used_and_limit()[0])
+
+        goals = [used - _LOW_MARK * limit, 0, 0]
+        if is_refused:
+            # Far below the quota, the disk is full.
+            goals[0] = max(goals[0] + size, computed / 3)
+        else:
+            goals[0] = min(goals[0], computed - max(_KEPT_SHARE * limit, size))
+
+        room, state = limit - (used - computed - added - sessions), added + sessions + size * is_refused
+        if is_state and state > _STATE_MARK * room and size < _STATE_LOW_MARK * room:
+            kept = max(_ADDED_SHARE * room, size * (not is_refused))
+            goals = [computed, *_of_state(state - _STATE_LOW_MARK * room, added, kept)]
+
+        removed = block(survey.remove_oldest([(0, max(0, math.ceil(goal))) for goal in goals]))
+        _report(removed, "the map's quota, or let its other keys take less")
+        self._least_used = self._used_and_limit()[0]
+        return any(removed)
+
+    def _run(self, evict: Callable[[bool], bool], seconds: float, is_awaited: bool = False) -> bool:
         """Runs `evict` while no other process evicts, and returns whether it has succeeded in time.
 
         `is_awaited` tells whether a write needs the space, and so waits for such a process. `evict` is told if it has.
         """
-        left = max(0.0, self._end - time.monotonic())
         results = []
 
         def run() -> None:
-            lock = self._entries.lock(f"evicting/{own.head[:256]}", timeout=left)
+            lock = self._map.lock("evicting", timeout=max(0.0, seconds))
             try:
                 is_first = lock.acquire(blocking=False)
                 if is_first or (is_awaited and lock.acquire()):
@@ -202,87 +186,26 @@ class Eviction:
                 log.warning("the cache could not evict: %s", error)
 
         thread = threading.Thread(target=run, name="raftmap-evict", daemon=True)
-        thread.start()
-        thread.join(left if is_awaited else left * _SHARE_OF_WAIT)
+        try:
+            thread.start()
+        except RuntimeError:
+            # Python 3.12 starts no thread at its exit.
+            run()
+        else:
+            thread.join(seconds if is_awaited else seconds * _SHARE_OF_WAIT)
         return any(results)
 
-    def _evict(
-        self,
-        own: OwnKeys,
-        *,
-        of_sessions: bool = False,
-        spared: Collection[str] = (),
-        bound: int | None = None,
-        kept_bytes: float = 0,
-    ) -> bool:
-        """Removes a share of the sessions, or of the other entries, and returns whether it has.
 
-        With a `bound`, it does so only if the cache has more entries, and removes at least those. It removes none if all
-        that it could take have less than `kept_bytes`.
-        """
-        total = itertools.count()
-        keys = (key for key, _ in zip(own.among(self._entries), total, strict=False))
-        sample, share = _sample(
-            key for key in keys if own.is_session(key) == of_sessions and key not in spared
-        )
-        excess = 1 if bound is None else next(total) - bound
-        if excess <= 0:
-            return False
-
-        by_ttl, size = self._by_ttl(sample)
-        if not by_ttl or size / share < kept_bytes:
-            return False
-
-        victims = _choose(by_ttl, _SESSION_DIVISOR if of_sessions else self.cull_frequency, excess)
-        remove(self._entries, victims)
-        if of_sessions:
-            remedy = "MAX_ENTRIES" if bound else "the map's quota, or let its other keys take less"
-            log.warning(
-                "the cache had only sessions to evict, and has ended %d: raise %s", len(victims), remedy
-            )
-        return True
-
-    def _by_ttl(self, keys: list[str]) -> tuple[list[tuple[float, str]], int]:
-        """Returns those of `keys` that exist and are no locks, each after its TTL and sorted, and their size."""
-        found, size = [], 0
-        for part in _parts(keys, _KEYS_PER_READ):
-            for key, (data, ttl) in self._entries.get_with_ttl(part).items():
-                if not is_lock(data):
-                    found.append((math.inf if ttl is None else ttl, key))
-                    size += len(data) + _ENTRY_BYTES
-        return sorted(found), size
+evictor_of = functools.cache(Evictor)
 
 
-def remove(entries: raftmap.Map[bytes], keys: Iterable[str]) -> int:
-    """Removes `keys`, with the entries that they tag. Returns the number of `keys`."""
-    count = 0
-    for part in _parts(keys, _KEYS_PER_DELETE):
-        entries.delete_many(with_tagged_entries(part))
-        count += len(part)
-    return count
+def _of_state(excess: float, added: int, kept: float) -> list[int]:
+    """Divides `excess` between added entries, which go first but keep `kept`, and sessions."""
+    of_added = max(0, min(math.ceil(excess), math.floor(added - kept)))
+    return [of_added, math.ceil(excess) - of_added]
 
 
-def _choose(by_ttl: list[tuple[float, str]], divisor: int, at_least: int) -> list[str]:
-    """Returns the first keys: one in `divisor` or with 0 all, but only of the first one's kind, and `at_least`."""
-    of_same_kind = sum(ttl <= 2 * by_ttl[0][0] + _SAME_KIND_SECONDS for ttl, _ in by_ttl)
-    share = len(by_ttl) // max(divisor, 1)
-    return [key for _, key in by_ttl[: max(min(share, of_same_kind), at_least)]]
-
-
-def _sample(keys: Iterable[str]) -> tuple[list[str], float]:
-    """Returns all `keys` if they are few, and otherwise a random part. Also returns the share of that part."""
-    sample: list[str] = []
-    chance = 1.0
-    for seen, key in enumerate(keys):
-        if random.random() < chance:
-            sample.append(key)
-            if len(sample) > _SAMPLE_KEYS + seen // _SAMPLE_DIVISOR:
-                chance /= 2
-                sample = [kept for kept in sample if random.random() < 0.5]
-    return sample, chance
-
-
-def _parts(keys: Iterable[str], length: int) -> Iterator[list[str]]:
-    rest = iter(keys)
-    while part := list(itertools.islice(rest, length)):
-        yield part
+def _report(removed: list[int], remedy: str) -> None:
+    if any(removed[1:]):
+        text = "the cache had only state to evict, and has removed %d added entries and %d sessions: raise %s"
+        log.warning(text, *removed[1:], remedy)

@@ -44,7 +44,8 @@ class Outage:
             return
 
         thread, begun_at = self._probe_unless_probing()
-        thread.join(max(0.0, begun_at + _ANSWER_SECONDS - time.monotonic()))
+        if thread.is_alive():
+            thread.join(max(0.0, begun_at + _ANSWER_SECONDS - time.monotonic()))
         if (cause := self.cause) is not None:
             error = raftmap.Timeout(
                 f"the call was not sent, because the map is down; another call was told: {cause}"
@@ -57,7 +58,11 @@ class Outage:
         latest = self._latest
         if latest is None or latest[1] != os.getpid() or not latest[0].is_alive():
             thread = threading.Thread(target=self._run_probe, name="raftmap-probe", daemon=True)
-            thread.start()
+            try:
+                thread.start()
+            except RuntimeError:
+                # Python 3.12 starts no thread at its exit. Without a probe, each call tries for itself.
+                self.cause = None
             latest = self._latest = thread, os.getpid(), time.monotonic()
         return latest[0], latest[2]
 

@@ -5,17 +5,18 @@
 
 All three strategies are exact: a hit is checked and counted in one write.
 
-The keys are under `limits/`. A fixed window ends when its key expires, which may be slightly late. A moving
-window holds about 45,000 hits. Counts are never evicted, so if the map is full, the first request from a new
-client raises an exception.
+The program's own dict does not see the counts. A fixed window ends when its key expires, which may be slightly
+late. A moving window holds about 45,000 hits. Counts are never evicted, so if the map is full, the first request
+from a new client raises an exception.
 
-A command such as `flask db upgrade` opens the map only if it uses the limiter. If the member's directory has
-no data, the command connects as a client. `flask run` counts as a server, and starts a member.
+With the option `members`, the storage runs a member if the directory holds one, and is otherwise a client.
+`raftmap.start` creates the member.
 """
 
 import functools
 import re
 import time
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 import limits
@@ -25,7 +26,8 @@ from limits.storage import Storage as BaseStorage
 
 import raftmap
 
-from ._backends import failing_fast, find_location, storable
+from ._backends import find_location, guarded, hash_if_long, place_of
+from ._upgrade import Bytes, OldKeys
 
 if tuple(map(int, re.findall(r"\d+", limits.__version__)[:2])) < (3, 13):
     raise ImportError(f"raftmap.limits needs limits 3.13 or later, not {limits.__version__}: upgrade it")
@@ -36,7 +38,15 @@ _SLIDING_WINDOW_BASES: Any = [
     for name in ("SlidingWindowCounterSupport", "TimestampedSlidingWindow")
     if hasattr(limits.storage.base, name)
 ]
-_read = functools.partial(failing_fast, is_read=True)
+_read = functools.partial(guarded, is_read=True)
+_STRATEGIES = "fixed/", "moving/", "sliding/"
+
+
+class _OldCounts(OldKeys):
+    prefix = "limits/"
+
+    def converter(self, old: Bytes) -> Callable[[str, bytes], dict[str, bytes] | None]:
+        return lambda key, data: {key: data} if key.startswith(_STRATEGIES) else None
 
 
 class Storage(BaseStorage, MovingWindowSupport, *_SLIDING_WINDOW_BASES):  # type: ignore[misc]
@@ -47,14 +57,11 @@ class Storage(BaseStorage, MovingWindowSupport, *_SLIDING_WINDOW_BASES):  # type
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._location = find_location(uri, options, "limits/")
-        # A server starts its member at once. A command opens the map only to use it.
-        if not self._location.is_for_command:
-            self._location.map("json")
+        self._location = find_location(place_of(uri), options, _OldCounts, "raftmap.start")
 
     @property
     def _map(self) -> raftmap.Map[Any]:
-        return self._location.map("json")
+        return self._location.map("json", is_hidden=self._location.upgrade.is_done)
 
     def check(self) -> bool:
         try:
@@ -63,84 +70,87 @@ class Storage(BaseStorage, MovingWindowSupport, *_SLIDING_WINDOW_BASES):  # type
             return False
         return True
 
-    @failing_fast
+    @guarded
     def _probe(self) -> None:
         self._map.get("check")
 
-    @failing_fast
+    @guarded
     def reset(self) -> int:
-        count = len(self._map)
-        self._map.clear()
+        count = sum(len(self._map.keys(strategy)) for strategy in _STRATEGIES)
+        for strategy in _STRATEGIES:
+            self._map.clear(strategy)
         return count
 
-    @failing_fast
+    @guarded
     def clear(self, key: str) -> None:
-        self._map.delete_many(f"{strategy}/{storable(key)}" for strategy in ("fixed", "moving", "sliding"))
+        self._map.delete_many(_key(strategy, key) for strategy in _STRATEGIES)
 
     # A fixed window is a counter with a TTL.
 
-    @failing_fast
+    @guarded
     def incr(self, key: str, expiry: int, amount: int = 1, *, elastic_expiry: bool = False) -> int:
-        count = self._map.incr(f"fixed/{storable(key)}", amount, ttl=expiry)
+        count = self._map.incr(_key("fixed/", key), amount, ttl=expiry)
         # Only `limits` before 5 has this strategy, in which each hit begins the window anew.
         if elastic_expiry:
-            self._map.touch(f"fixed/{storable(key)}", expiry)
+            self._map.touch(_key("fixed/", key), expiry)
         return count
 
     @_read
     def get(self, key: str) -> int:
-        count: int = self._map.get(f"fixed/{storable(key)}", 0)
+        count: int = self._map.get(_key("fixed/", key), 0)
         return count
 
     @_read
     def get_expiry(self, key: str) -> float:
         try:
-            return time.time() + (self._map.ttl(f"fixed/{storable(key)}") or 0)
+            return time.time() + (self._map.ttl(_key("fixed/", key)) or 0)
         except KeyError:
             return time.time()
 
     # A moving window is a list with the time and the amount of each hit.
 
-    @failing_fast
+    @guarded
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         def hit(transaction: raftmap.Transaction[Any]) -> bool:
-            hits = [*_recent(transaction.get(f"moving/{storable(key)}", []), expiry), [time.time(), amount]]
+            hits = [*_recent(transaction.get(_key("moving/", key), []), expiry), [time.time(), amount]]
             fits = sum(count for _, count in hits) <= limit
             if fits:
-                transaction.set(f"moving/{storable(key)}", hits, ttl=expiry)
+                transaction.set(_key("moving/", key), hits, ttl=expiry)
             return fits
 
         return self._map.transact(hit)
 
     @_read
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        hits = _recent(self._map.get(f"moving/{storable(key)}", []), expiry)
+        hits = _recent(self._map.get(_key("moving/", key), []), expiry)
         return min((at for at, _ in hits), default=time.time()), sum(count for _, count in hits)
 
     # A sliding window counter has the counts of two periods, by the periods' numbers.
 
-    @failing_fast
+    @guarded
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         def hit(transaction: raftmap.Transaction[Any]) -> bool:
-            period, previous, current, left = _periods(
-                transaction.get(f"sliding/{storable(key)}", {}), expiry
-            )
+            period, previous, current, left = _periods(transaction.get(_key("sliding/", key), {}), expiry)
             fits = int(previous * left / expiry) + current + amount <= limit
             if fits:
                 counts = {str(period - 1): previous, str(period): current + amount}
-                transaction.set(f"sliding/{storable(key)}", counts, ttl=left + expiry)
+                transaction.set(_key("sliding/", key), counts, ttl=left + expiry)
             return fits
 
         return self._map.transact(hit)
 
     @_read
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        _, previous, current, left = _periods(self._map.get(f"sliding/{storable(key)}", {}), expiry)
+        _, previous, current, left = _periods(self._map.get(_key("sliding/", key), {}), expiry)
         return previous, left if previous else 0.0, current, left + expiry
 
-    @failing_fast
+    @guarded
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self._map.delete(f"sliding/{storable(key)}")
+        self._map.delete(_key("sliding/", key))
+
+
+def _key(strategy: str, key: str) -> str:
+    return strategy + (hash_if_long(key) or key)
 
 
 def _recent(hits: list[Any], expiry: int) -> list[Any]:

@@ -1,7 +1,13 @@
 """The Django backend when its map is full or down, beside other caches, and in management commands."""
 
+import asyncio
+import functools
+import hashlib
 import logging
+import operator
 import os
+import pickle
+import random
 import signal
 import subprocess
 import sys
@@ -9,16 +15,24 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from conftest import free_ports
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
 from support import LONG_TTL, PATIENCE, Programs, command, wait_for
 
 import raftmap
+import raftmap.limits
+from raftmap._cache_layout import ALL_CACHES, FIRST_BYTES
 from raftmap.django import Cache
 
-pytestmark = pytest.mark.filterwarnings("ignore:Cache key will cause errors")
+if not settings.configured:
+    settings.configure(SECRET_KEY="of a test")
+
+pytestmark = pytest.mark.filterwarnings("ignore:Cache key ")
 
 QUOTA = 2 << 20
 PAGE = "x" * 20_000
@@ -46,6 +60,7 @@ def cache_with(path):
 def small(cache_with, path):
     """A cache whose map has a small quota."""
     cache = cache_with()
+    cache.get("first")
     command("quota", str(QUOTA), "--dir", path)
     return cache
 
@@ -60,24 +75,126 @@ def fill(path):
         return set(own.keys("own/"))
 
 
-def test_a_crawl_evicts_pages_and_keeps_logins_later_entries_locks_and_all_keys_of_others(
+def test_a_crawl_evicts_the_oldest_pages_of_all_caches_and_keeps_state_and_the_programs_keys(
     small, cache_with, path
 ):
-    other, own = cache_with("other"), raftmap.open(path)
-    other.set("soon", 1, 600)
+    earlier, own = cache_with("earlier deploy"), raftmap.open(path)
+    earlier.set("page", PAGE, None)
     own.set("own", 1, ttl=600)
-    # These sessions end before the pages do.
-    kept = {session(number): number for number in range(300)}
-    small.set_many(kept, LONG_TTL // 2)
-    small.set_many(later := {f"token{number}": number for number in range(300)}, 100 * LONG_TTL)
-    lock = small.lock("job", timeout=600)
+    # All state ends before the pages do.
+    small.set_many(state := {session(number): number for number in range(300)}, 600)
+    for key, value in {"job": "owner", "tries": 0, LONG_KEY: 0}.items():
+        assert small.add(key, value, 600)
+        state[key] = value
+    small.set_many({"sum": 1, "price": 1, "half": 0.5}, 600)
+    state |= {"sum": small.incr("sum"), "half": small.incr("half")}
+    small.get_or_set("computed", 1, 600)
+    asyncio.run(small.aget_or_set("computed later", 1, 600))
+    lock = small.lock("lock", timeout=600)
     assert lock.acquire()
 
-    for number in range(5 * QUOTA // len(PAGE)):
-        assert small.set(f"page{number}", PAGE, LONG_TTL)
-    assert small.get(f"page{number}") == PAGE and small.get("page0") is None
-    assert small.get_many(kept | later) == kept | later
-    assert (lock.owned(), other.get("soon"), own["own"]) == (True, 1, 1)
+    pages = [f"page{number}" for number in range(5 * QUOTA // len(PAGE))]
+    for number, page in enumerate(pages):
+        assert small.set(page, PAGE, 10 * LONG_TTL - number)
+    left = list(small.get_many(pages))
+    assert left == pages[-len(left) :] and len(left) > 40
+    assert small.get_many([*state, "price", "computed", "computed later"]) == state
+    assert (lock.owned(), earlier.get("page"), own["own"]) == (True, None, 1)
+
+
+MIXES = {
+    "pages and short entries": lambda cache, n: (
+        cache.set(f"page{n}", PAGE),
+        cache.set(f"menu{n % 20}", 1, 60),
+    ),
+    "added pages": lambda cache, n: cache.add(f"page{n}", PAGE),
+    "sessions": lambda cache, n: cache.add(session(n), PAGE),
+    "all": lambda cache, n: (cache.set(f"p{n}", PAGE), cache.add(f"a{n}", PAGE), cache.add(session(n), PAGE)),
+}
+
+
+@pytest.mark.parametrize("mix", MIXES)
+def test_any_mix_of_entries_leaves_space_for_the_program(small, path, mix):
+    own, used = raftmap.open(path), []
+    for number in range(2 * QUOTA // len(PAGE)):
+        MIXES[mix](small, number)
+        used.append(own.quota().used)
+    assert 0.7 * QUOTA < max(used) < 0.9 * QUOTA
+
+
+def test_a_flood_of_one_kind_of_state_leaves_the_other_kind_and_locks(small):
+    lock = small.lock("job")
+    assert lock.acquire() and small.add(session(0), "ada")
+    for number in range(2 * QUOTA // len(PAGE)):
+        assert small.add(f"page{number}", PAGE)
+    assert small.get(session(0)) == "ada" and small.add("tries", 5)
+
+    for number in range(1, 2 * QUOTA // len(PAGE)):
+        assert small.add(session(number), PAGE)
+    assert (small.get(session(0)), small.get("tries"), lock.owned()) == (None, 5, True)
+
+
+def test_sessions_push_out_the_pages_of_another_cache_before_any_session(small, cache_with):
+    small.set_many({f"page{number}": PAGE for number in range(70)})
+    logins = cache_with("sessions")
+    for number in range(80):
+        assert logins.add(session(number), PAGE)
+    assert len(logins.keys("*")) == 80 and len(small.keys("*")) < 5
+
+
+def test_state_stays_while_it_has_room_beside_the_programs_keys(small, path):
+    raftmap.open(path).update({f"own/{number}": PAGE for number in range(85)})
+    for number in range(12):
+        assert small.add(session(number), PAGE)
+    assert len(small.keys("*")) == 12
+
+
+def hashed(key, prefix, version):
+    return hashlib.md5(f"{prefix}:{version}:{key}".encode()).hexdigest()
+
+
+def test_a_session_is_known_by_its_engine_whatever_the_key_function(small, path, monkeypatch):
+    engine = SimpleNamespace(SessionStore=SimpleNamespace(cache_key_prefix="login/"))
+    monkeypatch.setitem(sys.modules, "engine", engine)
+    cache = Cache(path, {"KEY_FUNCTION": hashed, "OPTIONS": {"timeout": PATIENCE}})
+    with override_settings(SESSION_ENGINE="engine"):
+        cache.set_many({"login/ada": 1, session(1): 1, "django.contrib.sessions.cached_db1": 1})
+    for number in range(2 * QUOTA // len(PAGE)):
+        cache.set(f"page{number}", PAGE)
+    assert list(cache.get_many(["login/ada", session(1), "django.contrib.sessions.cached_db1"])) == [
+        "login/ada",
+        session(1),
+    ]
+
+
+def test_an_eviction_spares_an_entry_that_was_written_since_its_survey(cache_with):
+    cache = cache_with()
+    cache.set_many(dict.fromkeys("abc", 1))
+    survey = cache._entries().map()._reader().survey(ALL_CACHES, FIRST_BYTES).wait()
+    cache.set("b", 2)
+    survey.remove_oldest([(3, 0)]).wait()
+    assert cache.get_many("abc") == {"b": 2}
+
+
+def test_a_survey_counts_what_the_quota_counts(cache_with, path):
+    cache, own = cache_with(), raftmap.open(path)
+    # The first call takes a lock, whose lease may still have a key.
+    cache.get("first")
+    before = own.quota().used
+    cache.set("page", PAGE, None)
+    cache.add("tries", 0)
+    totals = cache._entries().map()._reader().survey(ALL_CACHES, FIRST_BYTES).wait().totals()
+    assert [count for count, _ in totals] == [1, 1, 0, 0]
+    assert sum(size for _, size in totals) == own.quota().used - before
+
+
+def test_of_more_writes_than_a_survey_tells_apart_the_oldest_go(cache_with):
+    cache, keys = cache_with(), random.Random(1).sample(list(map(str, range(5000))), 5000)
+    for key in keys:
+        cache.set(key, 1)
+    survey = cache._entries().map()._reader().survey(ALL_CACHES, FIRST_BYTES).wait()
+    assert survey.remove_oldest([(2001, 0)]).wait()[0] == 2001
+    assert not cache.get_many(keys[:1990]) and len(cache.get_many(keys[2010:])) == 2990
 
 
 def test_a_crawl_leaves_space_for_the_program_and_for_another_cache(small, path):
@@ -104,12 +221,12 @@ def test_a_refused_write_of_any_kind_evicts_and_succeeds(small, path):
         "incr": lambda: small.incr("n" * 200, ignore_key_check=True) == 1,
         "session": lambda: small.set(session(1), PAGE),
     }
-    small.set_many({f"page{number}": PAGE for number in range(80)}, 250)
-    own = set()
+    own = raftmap.open(path)
     for name, write in writes.items():
-        own |= fill(path)
-        assert write(), name
-    assert set(raftmap.open(path).keys("own/")) == own
+        own.clear()
+        small.set_many({f"page{number}": PAGE for number in range(40)}, 250)
+        keys = fill(path)
+        assert write() and set(own) == keys, name
 
 
 def test_with_nothing_to_evict_a_page_is_dropped_with_its_old_value_and_a_log_line(small, path, caplog):
@@ -192,7 +309,7 @@ def test_max_entries_bounds_one_prefix_and_spares_its_sessions(cache_with):
     pages.set_many(sessions := {session(number): 1 for number in range(40)}, 100)
     for number in range(60):
         pages.set(f"page{number}", 1)
-        assert 41 <= len(pages.keys("*")) <= 50
+        assert 41 <= len(pages.keys("*")) <= 50 and pages.has_key(f"page{number}")
     assert (pages.get_many(sessions), other.get_many(of_other)) == (sessions, of_other)
 
 
@@ -215,11 +332,22 @@ def test_clear_removes_the_entries_of_earlier_named_versions_but_no_long_lock_or
     assert (old.get("a"), lock.owned(), other.get(LONG_KEY)) == (None, True, 1)
 
 
-def test_a_relative_location_stays_the_same_map_after_a_change_of_directory(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    cache = Cache(f"map-of-{tmp_path.name}", {})
-    monkeypatch.chdir(tmp_path.parent)
-    assert cache.set("a", 1) and cache.incr("a") == cache.get("a") == 2
+def test_a_view_that_seeds_random_neither_stops_the_eviction_nor_loses_numbers_to_it(cache_with):
+    cache = cache_with(MAX_ENTRIES=1100)
+    for number in range(1500):
+        random.seed(20270105)
+        cache.set(f"pick{number}", 1)
+    assert len(cache.keys("*")) < 1300 and random.random() == random.Random(20270105).random()
+
+
+def test_an_eviction_works_where_no_thread_can_be_started(cache_with, monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    cache = cache_with(MAX_ENTRIES=3)
+    cache.set("first", 1)
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    assert all(cache.set(key, 1) for key in "abcd") and len(cache.keys("*")) <= 3
 
 
 def test_a_large_bound_is_kept_although_few_writes_count_the_entries(cache_with, monkeypatch):
@@ -236,26 +364,74 @@ def test_a_large_bound_is_kept_although_few_writes_count_the_entries(cache_with,
     assert len(counts) < 30
 
 
-def test_clear_removes_all_versions_and_long_keys_of_its_own_prefix_alone(cache_with, path):
-    caches = [cache_with(prefix) for prefix in ("", "shop", "shop:pages", "shopping")]
+@pytest.mark.parametrize("key_function", [None, hashed])
+def test_clear_removes_all_versions_and_long_keys_of_its_own_prefix_alone(path, key_function):
+    prefixes = "", "shop", "shop:7", "shop/", "shopping"
+    caches = [Cache(path, {"KEY_PREFIX": prefix, "KEY_FUNCTION": key_function}) for prefix in prefixes]
+    caches[0].get("first")
+    before = raftmap.open(path).quota().used
     for cache in caches:
         cache.set(LONG_KEY, 1)
-        cache.set_many({"short": 1, LONG_KEY + "2": 1}, version=7)
+        cache.set_many({"short": 1, LONG_KEY + "2": 1}, version="blue")
 
     for cleared, cache in enumerate(caches, 1):
         cache.clear()
-        left = [(it.get(LONG_KEY), len(it.get_many(["short", LONG_KEY + "2"], version=7))) for it in caches]
+        left = [(it.get(LONG_KEY), len(it.get_many(["short", LONG_KEY + "2"], "blue"))) for it in caches]
         assert left == [(None, 0)] * cleared + [(1, 2)] * (len(caches) - cleared)
-    assert not raftmap.open(path)
+    assert raftmap.open(path).quota().used <= before
 
 
-def test_long_keys_count_towards_the_bound_and_match_by_their_beginning(cache_with, path):
+def test_long_keys_count_towards_the_bound_and_match_as_a_whole(cache_with, path):
     cache = cache_with(MAX_ENTRIES=10)
+    cache.get("first")
+    before = raftmap.open(path).quota().used
     for number in range(30):
         cache.set(f"{LONG_KEY}{number}", 1)
-    assert 0 < len(cache.get_many(f"{LONG_KEY}{number}" for number in range(30))) <= 10
-    cache.delete_pattern("long-*")
-    assert not raftmap.open(path)
+    assert 0 < len(cache.keys("long-*")) <= 10 and cache.incr(f"{LONG_KEY}29") == 2
+    assert cache.keys("*x29") == cache.keys(f"{LONG_KEY}29") == [f"{LONG_KEY}29"]
+    assert cache.delete(f"{LONG_KEY}29") and cache.delete_pattern("*x2?")
+    assert raftmap.open(path).quota().used <= before
+
+
+def test_the_dict_and_the_backends_do_not_see_each_others_keys(cache_with, path):
+    mine = {"django/mine": 1, "limits/max": 5}
+    m, cache, counts = raftmap.open(path), cache_with(), raftmap.limits.Storage(f"raftmap://{path}")
+    m.update(mine)
+    assert cache.add(session(1), "ada") and counts.incr("ada", LONG_TTL) == 1
+    assert dict(m) == mine and len(m) == 2
+
+    m.clear()
+    assert (cache.get(session(1)), counts.get("ada")) == ("ada", 1)
+    m.update(mine | {"django/:1:a": 1, "limits/fixed/a": 1})
+    cache.clear()
+    assert counts.reset() == 1 and len(m) == 4 and cache_with(timeout=99).get("a") is None
+
+
+def test_a_key_with_a_space_warns_only_on_request(cache_with):
+    code = f"""
+import warnings, raftmap.django as it
+it.Cache({cache_with()._location.place!r}, {{}}).get("red shoes")
+with warnings.catch_warnings(record=True) as asked:
+    warnings.simplefilter("default")
+    it.Cache({cache_with()._location.place!r}, {{}}).get("red shoes")
+assert len(asked) == 1 and not hasattr(it, "__warningregistry__")
+"""
+    ended = python("-c", code)
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+class Unreadable:
+    def __reduce__(self):
+        return int, ("no number",)
+
+
+def test_an_entry_that_cannot_be_unpickled_raises_the_unpicklers_error(cache_with):
+    cache = cache_with(IGNORE_EXCEPTIONS=True)
+    cache.set("entry", Unreadable())
+    for read in lambda: cache.get("entry"), lambda: cache.get_many(["entry"]):
+        with pytest.raises(ValueError, match="no number") as raised:
+            read()
+        assert not isinstance(raised.value, raftmap.Error)
 
 
 @pytest.mark.parametrize(
@@ -267,6 +443,9 @@ def test_long_keys_count_towards_the_bound_and_match_by_their_beginning(cache_wi
         ("a[b-c]", "ab ac"),
         ("?[^*?b[]", "ac"),
         ("*:*", "b:1"),
+        ("a[!b]", "ab"),
+        ("a[c-b]", "ab ac"),
+        (r"a[b\-z]", "ab"),
     ],
 )
 def test_patterns_have_the_syntax_of_redis_also_under_a_prefix_with_wildcards(cache_with, pattern, found):
@@ -278,7 +457,7 @@ def test_patterns_have_the_syntax_of_redis_also_under_a_prefix_with_wildcards(ca
 
 def test_concurrent_increments_run_no_transaction_and_keep_the_timeout(cache_with, monkeypatch):
     cache = cache_with()
-    cache.set("n", 0, LONG_TTL)
+    cache.add("n", 0, LONG_TTL)
     monkeypatch.delattr(raftmap.Map, "transact")
     threads = [threading.Thread(target=lambda: [cache.incr("n") for _ in range(10)]) for _ in range(8)]
     for thread in threads:
@@ -302,6 +481,21 @@ def test_a_lock_that_was_deleted_releases_nobody_elses(cache_with):
     assert second.owned() and not first.owned()
 
 
+def test_a_lock_is_handed_over_by_its_token(cache_with):
+    cache = cache_with()
+    taken, other = cache.lock("job", timeout=LONG_TTL), cache.lock("job", timeout=LONG_TTL)
+    assert taken.acquire() and other.local.token is None
+    with pytest.raises(raftmap.LockLost):
+        other.do_release("wrong")
+    other.local.token = taken.local.token
+    assert other.owned() and other.reacquire()
+    other.release()
+
+    assert taken.acquire(blocking=False, token="job-7")
+    other.do_release(b"job-7")
+    assert not taken.locked()
+
+
 @pytest.mark.parametrize(
     ("location", "options", "message"),
     [
@@ -310,6 +504,11 @@ def test_a_lock_that_was_deleted_releases_nobody_elses(cache_with):
         ("unix:/run/redis.sock", {}, "begins with 'unix:/'"),
         ("", {}, "is empty"),
         ("map", {"memroy": 1}, "memroy"),
+        ("data/map", {}, "absolute"),
+        ("raftmap://db:7001/0", {}, "more than addresses"),
+        ("ada:secret@db:7001", {}, "more than addresses"),
+        ("db:7001", {"SERIALIZER": "django_redis.serializers.json.JSONSerializer"}, "pickles all values"),
+        ("db:7001", {"values": "json"}, "'values'"),
     ],
 )
 def test_a_wrong_setting_is_refused_and_makes_no_directory(tmp_path, monkeypatch, location, options, message):
@@ -349,9 +548,20 @@ def test_in_an_outage_calls_are_not_sent_and_may_be_ignored_until_the_map_answer
                 lenient.set_many({"n": 9}),
             )
         assert misses == (7, {}, False, ["n"]) and sum("ignored" in line for line in caplog.messages) == 4
-        for write in lambda: lenient.add(key=session(1), value="ada"), lambda: lenient.delete(session(1)):
-            with pytest.raises(raftmap.Timeout):
-                write()
+        for key in session(1), "django.contrib.sessions.cached_db1":
+            unread = lenient.get(key)
+            for call in (
+                functools.partial(lenient.add, key=key, value="ada"),
+                functools.partial(lenient.set, key, "ada"),
+                functools.partial(lenient.delete, key),
+                functools.partial(lenient.delete_many, {key}),
+                functools.partial(bool, unread),
+                functools.partial(operator.getitem, unread, "user"),
+                functools.partial(getattr, unread, "get"),
+                functools.partial(pickle.dumps, unread),
+            ):
+                with pytest.raises(raftmap.Timeout):
+                    call()
         with pytest.raises(raftmap.Timeout):
             lock.release()
         # Each new thread or request constructs its cache, also for a page that does not use it.
@@ -367,18 +577,32 @@ SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF, WSGI_APPLICATION = "of a test", ["*"], 
 CACHES = {{"default": {{"BACKEND": "raftmap.django.Cache", "LOCATION": {location!r}, "OPTIONS": {options!r}}}}}
 """
 WSGI = """
-from django.core.cache import caches
-from django.core.management import call_command
+import raftmap.django
 from django.core.wsgi import get_wsgi_application
 
 application = get_wsgi_application()
-call_command("check")
+raftmap.django.start_member()
+"""
+# The line that the manual of 0.8.0 gave.
+OLD_WSGI = """
+from django.core.cache import caches
+from django.core.wsgi import get_wsgi_application
+
+application = get_wsgi_application()
 caches["default"]
 """
 FLASK = """
 import flask, flask_limiter, raftmap.limits
 app = flask.Flask(__name__)
-flask_limiter.Limiter(lambda: "", app=app, storage_uri="raftmap://{location}", storage_options={options!r})
+limiter = flask_limiter.Limiter(
+    lambda: "", app=app, storage_uri="raftmap://{location}", storage_options={options!r}
+)
+"""
+FLASK_WSGI = """
+import raftmap
+from app import app
+
+raftmap.start({location!r}, **{options!r})
 """
 
 
@@ -387,7 +611,8 @@ def project(tmp_path, path, monkeypatch):
     """A Django and a Flask project, whose one member has no data yet. Returns the member's options."""
     raftmap.new_secret(tmp_path / "secret")
     options = {"id": 1, "members": {1: f"127.0.0.1:{free_ports(1)[0]}"}, "identity": str(tmp_path / "secret")}
-    files = {"settings": SETTINGS, "urls": "urlpatterns = []", "wsgi": WSGI, "app": FLASK}
+    files = {"settings": SETTINGS, "urls": "urlpatterns = []", "wsgi": WSGI, "old_wsgi": OLD_WSGI}
+    files |= {"app": FLASK, "flask_wsgi": FLASK_WSGI}
     for name, code in files.items():
         (tmp_path / f"{name}.py").write_text(
             code.format(location=str(path), options=options | {"timeout": 1})
@@ -405,23 +630,44 @@ def python(*arguments):
 
 
 USE = "from django.core.cache import cache; cache.set('a', 1)"
-COMMANDS = {
+JOBS = {
     "checks": (0, "-m", "django", "check", "--deploy"),
-    "an import of wsgi.py": (0, "-m", "django", "shell", "-c", "import wsgi"),
-    "a write": (1, "-m", "django", "shell", "-c", USE),
-    "a write from a thread": (0, "-m", "django", "shell", "-c", f"import threading as t; (it := t.Thread(target=exec, args=[{USE!r}])).start(); it.join()"),
-    "a write at the exit": (0, "-m", "django", "shell", "-c", f"import atexit; atexit.register(exec, {USE!r}, {{}})"),
-    "checks without a command": (0, "-c", "import django, django.core.checks as it; django.setup(); it.run_checks()"),
+    "the old wsgi.py": (0, "-c", "import old_wsgi"),
     "Flask": (0, "-m", "flask", "--app", "app", "routes"),
-}  # fmt: skip
+    "a command's write": (1, "-m", "django", "shell", "-c", USE),
+    "a script's write": (1, "-c", f"import django; django.setup(); {USE}"),
+    "a limiter's write": (1, "-c", "import app; app.limiter.storage.incr('ada', 60)"),
+}
 
 
-@pytest.mark.parametrize("name", COMMANDS)
-def test_a_command_starts_no_member_without_its_data(project, path, name):
-    code, *arguments = COMMANDS[name]
+@pytest.mark.parametrize("name", JOBS)
+def test_a_job_starts_no_member_without_its_data_and_its_error_names_the_call_that_does(project, path, name):
+    code, *arguments = JOBS[name]
     ended = python(*arguments)
     assert (ended.returncode, path.exists()) == (code, False), ended.stderr
-    assert ("mere client" in ended.stderr) == name.startswith("a write")
+    starter = "raftmap.start" if "limiter" in name else "raftmap.django.start_member()"
+    assert not code or f"with {starter} in wsgi.py" in ended.stderr.splitlines()[-1]
+
+
+def test_start_member_refuses_a_cache_that_describes_no_member(path):
+    caches = {"default": {"BACKEND": "raftmap.django.Cache", "LOCATION": path}}
+    with (
+        override_settings(CACHES=caches),
+        pytest.raises(ImproperlyConfigured, match="id, members and identity"),
+    ):
+        raftmap.django.start_member()
+
+
+@pytest.mark.parametrize("site", ["old_wsgi", "app:app"])
+def test_a_site_of_the_last_release_runs_its_member_without_a_change_or_a_request(
+    project, path, tmp_path, site
+):
+    with raftmap.start(path, **project):
+        raftmap.init(project["members"], identity=project["identity"], timeout=PATIENCE)
+    client = raftmap.connect(project["members"], identity=project["identity"], timeout=PATIENCE)
+    with Programs(tmp_path) as programs, client:
+        programs.start(sys.executable, "-m", "gunicorn", "--bind=127.0.0.1:0", "--no-control-socket", site)
+        assert client.incr("n") == 1
 
 
 def test_a_command_starts_the_member_that_has_its_data(project, path):
@@ -434,7 +680,7 @@ SERVERS = {
     "runserver": ("-m", "django", "runserver", "127.0.0.1:0"),
     "runserver without a reloader": ("-m", "django", "runserver", "--noreload", "127.0.0.1:0"),
     "gunicorn": ("-m", "gunicorn", "--bind=127.0.0.1:0", "--no-control-socket", "wsgi"),
-    "Flask": ("-m", "flask", "--app", "app", "run", "--port=0"),
+    "Flask": ("-m", "flask", "--app", "flask_wsgi", "run", "--port=0"),
 }
 
 
@@ -445,8 +691,7 @@ def test_a_server_starts_its_member_for_the_first_time_without_a_request(project
         assert raftmap.init(project["members"], identity=project["identity"], timeout=PATIENCE)
 
 
-def test_the_checks_warn_of_a_relative_location_and_open_no_map(project, tmp_path):
-    (tmp_path / "settings.py").write_text(SETTINGS.format(location="data/map", options={"CLIENT_CLASS": ""}))
+def test_the_checks_warn_of_foreign_options_and_open_no_map(project, tmp_path, path):
+    (tmp_path / "settings.py").write_text(SETTINGS.format(location=str(path), options={"CLIENT_CLASS": ""}))
     ended = python("-m", "django", "check")
-    assert ended.returncode == 0 and not (tmp_path / "data").exists()
-    assert "'data/map' is relative" in ended.stderr and "CLIENT_CLASS" in ended.stderr
+    assert ended.returncode == 0 and not path.exists() and "CLIENT_CLASS" in ended.stderr

@@ -25,19 +25,21 @@ SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "of a test", ["*"], "urls"
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth"]
 DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}}}
 MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+MIDDLEWARE += ["django.contrib.auth.middleware.AuthenticationMiddleware"]
 SESSION_ENGINE = "django.contrib.sessions.backends.cache"
 OPTIONS = {{"id": int(os.environ["MEMBER"]), "members": {members!r}, "identity": "secret"}}
 CACHES = {{"default": {{"BACKEND": "raftmap.django.Cache", "LOCATION": os.environ["VOLUME"], "OPTIONS": OPTIONS}}}}
 """
 WSGI = """
-from django.core.cache import caches
+import raftmap.django
 from django.core.wsgi import get_wsgi_application
 
 application = get_wsgi_application()
-caches["default"]
+raftmap.django.start_member()
 """
 URLS = f"""
 import os
+from django.contrib import auth
 from django.http import HttpResponse
 from django.urls import path
 from django.views.decorators.cache import cache_page
@@ -49,6 +51,7 @@ def login(request, name):
 urlpatterns = [
     path("plain", lambda request: HttpResponse(os.getpid())),
     path("login/<name>", login),
+    path("logout", lambda request: HttpResponse(auth.logout(request))),
     path("who", lambda request: HttpResponse(request.session.get("user"))),
     path("page/<n>", cache_page(3600)(lambda request, n: HttpResponse(os.urandom({PAGE_BYTES // 2}).hex()))),
 ]
@@ -146,6 +149,9 @@ def test_a_site_on_three_members_outlasts_a_crawl_a_migration_and_an_outage(tmp_
         end = time.monotonic() + OUTAGE_SECONDS
         status, seconds = first.timed_get("/login/first")
         assert status == 500 and seconds < 12
+        # Neither a visit nor a logout may end a session in the browser alone.
+        for path in "/who", "/logout":
+            assert first.get(path, cookies["user-0"])[::2] == (500, "")
         waits = []
         while time.monotonic() < end:
             of_cache = [pool.submit(first.get, path) for path in (f"/page/{len(waits)}", "/login/late")]
@@ -177,8 +183,8 @@ def test_a_set_costs_the_same_beside_a_million_entries_as_beside_a_thousand(tmp_
             cache.set(f"new-{number}", "value", 3600)
         return (time.process_time() - begun_at) / writes
 
-    # An eviction from the large cache makes space for about 20,000.
-    small, large = cost(1_000, 5_000), cost(1_000_000, 40_000)
+    # An eviction makes space for a third of the entries.
+    small, large = cost(1_000, 5_000), cost(1_000_000, 340_000)
     print(
         f"a set takes {small * 1e6:.0f} us of CPU beside a thousand, and {large * 1e6:.0f} beside a million"
     )

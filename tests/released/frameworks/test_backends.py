@@ -4,13 +4,17 @@ Nothing here may be changed for a change elsewhere: that change would end the se
 applications too. These tests need Django and `limits`, and fail without them.
 """
 
+import hashlib
 import pickle
 import subprocess
+import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from django.contrib.sessions.backends.cache import SessionStore
-from django.core.cache import cache
+from django.core.cache import cache, caches
+from django.test import override_settings
 
 import raftmap
 from backends import (
@@ -29,8 +33,8 @@ from backends import (
     clock_at,
     django_on,
     limiter_on,
-    write,
 )
+from raftmap.django import Cache
 
 pytestmark = pytest.mark.filterwarnings(f"ignore:{LONG_KEY_WARNING}")
 
@@ -53,9 +57,9 @@ def test_the_released_cache_has_its_values_with_their_types_and_versions(stored:
 
 
 def test_the_released_counter_goes_on_and_keeps_its_timeout(stored: Path) -> None:
-    with django_on(stored), raftmap.open(stored) as m:
+    with django_on(stored):
         assert (cache.incr("hits"), cache.decr("negative")) == (42, -8)
-        assert m["django/shop:1:hits"] == 42 and 0 < (m.ttl("django/shop:1:hits") or 0) <= CENTURY
+        assert cache.get("hits") == 42 and 0 < cache.ttl("hits") <= CENTURY
 
 
 def test_the_released_session_is_loaded_and_can_be_ended(stored: Path) -> None:
@@ -96,28 +100,86 @@ def test_a_released_moving_window_opens_again_by_the_time_of_its_oldest_hit(stor
 
 
 def test_a_tagged_long_key_is_found_by_a_pattern_and_cleared_with_its_cache(tmp_path: Path) -> None:
-    stored = unpack(LAST_ARCHIVE, tmp_path)
-    with django_on(stored), raftmap.open(stored, values="bytes") as raw:
-        assert len(list(raw.keys(prefix="django/shop:1:long-"))) == 1
+    with django_on(unpack(LAST_ARCHIVE, tmp_path)):
         assert cache.delete_pattern("long-*") == 1 and cache.get(LONG_KEY) is None
 
     (tmp_path / "again").mkdir()
-    stored = unpack(LAST_ARCHIVE, tmp_path / "again")
-    with django_on(stored), raftmap.open(stored, values="bytes") as raw:
+    with django_on(unpack(LAST_ARCHIVE, tmp_path / "again")):
         cache.clear()
-        assert list(raw.keys(prefix="django/")) == []
+        assert cache.get_many(VALUES) == {}
 
 
-def test_the_backends_store_the_keys_and_bytes_of_the_last_release(tmp_path: Path) -> None:
-    """So the release's workers can read what the new ones beside them write."""
+def test_the_released_keys_leave_the_dict_once_and_the_programs_own_keys_stay(stored: Path) -> None:
+    own = {"django/theme": b"1", "limits/max": b"5"}
+    with django_on(stored), raftmap.open(stored, values="bytes") as raw:
+        raw.update(own)
+        old_session = dict(raw.items("django/shop:1:django.contrib.sessions"))
+        assert cache.keys("hit?") == ["hits"]
+        SessionStore(SESSION_KEY).flush()
+        limiter_on(stored, "fixed-window").test(LIMIT, CLIENTS[0])
+        assert dict(raw) == own and len(old_session) == 1
 
-    def read(path: Path) -> dict[str, object]:
-        with raftmap.open(path, values="bytes") as raw:
-            return {key: (comparable(data), raw.ttl(key) is None) for key, data in raw.items()}
+        # Other options stand for another process, which must not bring back what a late worker has written.
+        raw.update(old_session)
+        late = Cache(stored, {"KEY_PREFIX": "shop", "OPTIONS": {"timeout": 99}})
+        assert late.keys("django.contrib.*") == []
 
-    # A pickle's bytes depend on the interpreter, except for its protocol.
-    def comparable(data: bytes) -> object:
-        return (data[:2], pickle.loads(data)) if data.startswith(pickle.PROTO) else data
 
-    write(tmp_path / "new")
-    assert read(tmp_path / "new") == read(unpack(LAST_ARCHIVE, tmp_path))
+def hashed(key: str, prefix: str, version: object) -> str:
+    return hashlib.sha256(f"{prefix}:{version}:{key}".encode()).hexdigest()
+
+
+def test_each_cache_finds_its_old_entries_and_a_full_map_gives_up_only_pages(tmp_path: Path) -> None:
+    path, page = tmp_path / "map", pickle.dumps("x" * 1000, protocol=5)
+    backend = {"BACKEND": "raftmap.django.Cache", "LOCATION": str(path)}
+    configured = {
+        "default": {**backend, "KEY_PREFIX": "shop:2"},
+        "sessions": {**backend, "KEY_PREFIX": "logins", "KEY_FUNCTION": hashed},
+    }
+    logins = {f"django.contrib.sessions.cache{number:032}": SESSION for number in range(100)}
+    with raftmap.open(path, values="bytes") as raw:
+        old = raw.within("django/")
+        old.update({hashed(key, "logins", 1): pickle.dumps(SESSION, protocol=5) for key in logins})
+        old.update({f"shop:2:1:page{number}": page for number in range(500)} | {"shop:2:1:tries": b"4"})
+        quota = "-m", "raftmap", "quota", str(raw.quota().used), "--dir", str(path)
+        subprocess.run([sys.executable, *quota], check=True)
+
+        with django_on(path), override_settings(CACHES=configured, SESSION_CACHE_ALIAS="sessions"):
+            assert cache.keys("trie?") == ["tries"]
+            for number in range(1000):
+                assert cache.set(f"new{number}", "x" * 1000)
+            assert (caches["sessions"].get_many(logins), cache.incr("tries")) == (logins, 5)
+        assert not raw
+
+
+def test_a_move_that_was_interrupted_goes_on(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with django_on(stored):
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(raftmap.Map, "delete_many", mock.Mock(side_effect=KeyboardInterrupt))
+            cache.keys("*")
+        assert cache.get_many(VALUES) == VALUES
+
+
+def test_the_hidden_keys_and_values_have_their_golden_bytes(tmp_path: Path) -> None:
+    with django_on(tmp_path / "map"):
+        cache.set("page", None)
+        cache.add("job", None)
+        cache.add("tries", -7)
+        cache.set(LONG_KEY, None)
+        cache.set(f"django.contrib.sessions.cache{SESSION_KEY}", None)
+        cache.lock("lock").acquire(token="t")
+        limiter = limiter_on(tmp_path / "map", "fixed-window")
+        limiter.hit(LIMIT, "ada")
+
+        none, name = b"\x80\x05N.", f"shop:1:{LONG_KEY}".encode()
+        assert dict(cache._location.map("bytes")) == {
+            "layout": b"2",
+            "of/4:shop/shop:1:page": b"c0:" + none,
+            "of/4:shop/shop:1:job": b"a0:" + none,
+            "of/4:shop/shop:1:tries": b"-7",
+            f"of/4:shop#{hashlib.sha256(name).hexdigest()}": b"c3012:" + name + none,
+            f"of/4:shop/shop:1:django.contrib.sessions.cache{SESSION_KEY}": b"s0:" + none,
+            "of/4:shop/shop:1:lock": b"l0:" + pickle.dumps("raftmap lock b't'", protocol=5),
+        }
+        counts = dict(limiter.storage._location.map("bytes"))
+        assert counts == {"layout": b"2", f"fixed/{LIMIT.key_for('ada')}": b"1"}

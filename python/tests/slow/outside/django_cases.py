@@ -39,7 +39,7 @@ class CacheTests(BaseCacheTests, TestCase):
     async def test_aincr_keeps_the_timeout(self):
         await cache.aset("n", 1, timeout=None)
         self.assertEqual(await cache.aincr("n"), 2)
-        self.assertIsNone(cache._map.ttl(cache.make_key("n")))
+        self.assertIsNone(cache.ttl("n"))
 
 
 @override_settings(CACHES=CACHES)

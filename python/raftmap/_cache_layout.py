@@ -1,0 +1,110 @@
+"""How the entries of a Django cache are stored. An entry's *name* is its key after Django's key function.
+
+These are the hidden keys under `django/` of a cache with the `KEY_PREFIX` "shop". Its length ends the prefix for sure.
+
+    of/4:shop/NAME      an entry
+    of/4:shop#HASH      an entry whose name is too long for a key
+
+A counter's value is its digits, so that the map can add to it. Any other value is its *kind*, the length of a long
+name or 0, a colon, that name, and a pickle: `c0:PICKLE`.
+"""
+
+import pickle
+import re
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import raftmap
+
+from . import _native
+from ._backends import Location, hash_if_long
+from ._sessions import is_only_copy
+
+ALL_CACHES = "of/"
+# What can be computed again; what `add` or `incr` has written; a session that is nowhere else; a lock.
+COMPUTED, ADDED, SESSION, LOCK = b"c", b"a", b"s", b"l"
+# The first bytes of the values of those four kinds.
+FIRST_BYTES = [COMPUTED, ADDED + b"-0123456789", SESSION, LOCK]
+
+
+def head_of(key_prefix: str) -> str:
+    """Returns what the keys of one cache begin with, and those of no other."""
+    return f"{ALL_CACHES}{len(key_prefix)}:{key_prefix}"
+
+
+def is_counter(value: object) -> bool:
+    return type(value) is int and value.bit_length() < 64
+
+
+def framed(kind: bytes, long_name: str, pickled: bytes) -> bytes:
+    name = long_name.encode(errors="surrogatepass")
+    return b"%b%d:%b%b" % (kind, len(name), name, pickled)
+
+
+def _name_bounds(data: bytes) -> tuple[int, int]:
+    colon = data.index(b":")
+    return colon + 1, colon + 1 + int(data[1:colon])
+
+
+def unpack(data: bytes) -> Any:
+    """Returns the value of an entry, whose key may be an old one."""
+    if data[:1].isalpha():
+        return pickle.loads(memoryview(data)[_name_bounds(data)[1] :])
+    return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+
+
+def kind_of(data: bytes) -> bytes:
+    return next((first[:1] for first in FIRST_BYTES if data[:1] in first), COMPUTED)
+
+
+def kind_for(key: object, usual: bytes) -> bytes:
+    """Returns the kind of a new entry, by the key that Django's caller has given."""
+    is_only = is_only_copy(key)
+    return usual if is_only is None else SESSION if is_only else COMPUTED
+
+
+class Entry(NamedTuple):
+    """The place of one entry."""
+
+    entries: "Entries"
+    key: str
+    long_name: str = ""
+
+    @property
+    def map(self) -> raftmap.Map[bytes]:
+        return self.entries.map()
+
+    def pack(self, kind: bytes, value: object) -> bytes:
+        if is_counter(value) and (not self.entries.is_hidden or (kind == ADDED and not self.long_name)):
+            return b"%d" % value  # type: ignore[str-format]
+        pickled = pickle.dumps(value, protocol=5)
+        return framed(kind, self.long_name, pickled) if self.entries.is_hidden else pickled
+
+
+class Entries:
+    """The entries of one cache. Until the upgrade is done, they have the keys and values of 0.8.0."""
+
+    def __init__(self, location: Location, key_prefix: str) -> None:
+        self._location = location
+        self.head = head_of(key_prefix)
+        self.is_hidden = location.upgrade.is_done
+
+    def map(self, values: str = "bytes", reads: str | None = None) -> raftmap.Map[Any]:
+        return self._location.map(values, reads, self.is_hidden)
+
+    def entry(self, name: str) -> Entry:
+        hashed = hash_if_long(name)
+        if not self.is_hidden:
+            return Entry(self, hashed or name)
+        return Entry(self, f"{self.head}#{hashed}", name) if hashed else Entry(self, f"{self.head}/{name}")
+
+    def matching(self, pattern: str) -> Iterator[tuple[str, str]]:
+        """Yields the key and the name of each entry whose name matches a pattern in Redis's syntax."""
+        literal = re.split(r"[*?\[\\]", pattern)[0]
+        for key in () if hash_if_long(literal) else self.map().keys(f"{self.head}/{literal}"):
+            if _native.glob_matches(pattern, name := key[len(self.head) + 1 :]):
+                yield key, name
+        for key, data in self.map().items(f"{self.head}#"):
+            name = data[slice(*_name_bounds(data))].decode(errors="replace")
+            if _native.glob_matches(pattern, name):
+                yield key, name

@@ -1,0 +1,141 @@
+"""Moves a backend's keys out of the mapping, where 0.8.0 and earlier releases stored them, to the hidden keys.
+
+While a process of 0.8.0 uses the map, all calls use the old keys, so that old and new workers agree on each login and
+count. Then one process moves the keys, once, and the others wait for it. The hidden key `layout` tells how far that is.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import raftmap
+
+from ._client import log
+from ._wait import block
+
+T = TypeVar("T")
+Bytes = raftmap.Map[bytes]
+
+# The values of `layout`. After the announcement no call begins on the old keys, and those under way get time to end.
+_ANNOUNCED, _MOVING, _MOVED = b"2 announced", b"2 moving", b"2"
+_GRACE_SECONDS = 0.25
+_BATCH_KEYS = 512
+_BATCH_BYTES = 128 << 10
+
+
+class OldKeys:
+    """What earlier releases stored for one backend, in the map at `place`."""
+
+    prefix = ""
+    """What the backend's keys begin with, both in the mapping and among the hidden keys."""
+
+    def __init__(self, place: str) -> None:
+        self.place = place
+
+    def converter(self, old: Bytes) -> Callable[[str, bytes], dict[str, bytes] | None]:
+        """Returns a function that gives the hidden pairs for an old pair, or `None` for one of the program's own."""
+        raise NotImplementedError
+
+    def make_space(self, old: Bytes, hidden: Bytes) -> None:
+        """Removes what can be computed again."""
+
+
+class Upgrade:
+    """The move in one map. `map_for` returns the handle for the old keys, or with `True` for the hidden ones."""
+
+    def __init__(self, keys: OldKeys, map_for: Callable[[bool], Bytes]) -> None:
+        self.is_done = False
+        self._keys = keys
+        self._map_for = map_for
+
+    def finish(self, patience: float | None) -> bool:
+        """Moves the keys, or returns `False` if it is too early. With `patience`, it waits, and then raises."""
+        old, hidden = self._map_for(False), self._map_for(True)
+        end = time.monotonic() + (patience or 0)
+        while not ((step := _step_of(hidden)) or _may_begin(old, hidden)):
+            if patience is None:
+                return False
+            if time.monotonic() > end:
+                raise raftmap.NotDone(
+                    "a cache cannot be listed or cleared while a process of raftmap 0.8.0 uses its map: "
+                    "upgrade all members, workers and other clients, and try again after a minute"
+                )
+            time.sleep(_GRACE_SECONDS)
+
+        if step != _MOVED:
+            with hidden.lock("moving", ttl=5, timeout=hidden._client.timeout) as lock:
+                try:
+                    self._move(old, hidden, lock)
+                except raftmap.Full:
+                    self._keys.make_space(old, hidden)
+                    self._move(old, hidden, lock)
+        self.is_done = True
+        return True
+
+    def run_on_old_keys(self, call: Callable[[], T]) -> T:
+        try:
+            return call()
+        finally:
+            if _step_of(self._map_for(True)) not in (None, _ANNOUNCED):
+                raise raftmap.UnknownOutcome("the upgrade from 0.8.0 has moved the keys during this call")
+
+    def _move(self, old: Bytes, hidden: Bytes, lock: raftmap.Lock) -> None:
+        def store(rows: list[tuple[str, bytes, float | None]]) -> None:
+            def body(transaction: raftmap.Transaction[bytes]) -> None:
+                for key, data, ttl in rows:
+                    transaction.set(key, data, ttl=ttl)
+
+            hidden.transact(body, holding=lock)
+
+        step = hidden.get("layout")
+        if step not in (None, _ANNOUNCED, _MOVING):
+            return
+        if step != _MOVING and old:
+            store([("layout", _ANNOUNCED, None)])
+            time.sleep(_GRACE_SECONDS)
+        store([("layout", _MOVING, None)])
+
+        # Nobody uses either kind of key meanwhile, so a batch that is stored again after a crash undoes nothing.
+        convert = self._keys.converter(old)
+        for keys in _batches(old):
+            rows, moved = [], []
+            for key, (data, ttl) in old.get_with_ttl(keys).items():
+                if (pairs := convert(key, data)) is not None:
+                    rows += [(*pair, ttl) for pair in pairs.items() if ttl != 0]
+                    moved.append(key)
+            try:
+                store(rows)
+            except raftmap.TooLarge:
+                for key, data, ttl in rows:
+                    try:
+                        hidden.set(key, data, ttl=ttl)
+                    except raftmap.TooLarge as error:
+                        log.warning("the upgrade has dropped an entry at the limit of a value: %s", error)
+            old.delete_many(moved)
+        store([("layout", _MOVED, None)])
+
+
+def _may_begin(old: Bytes, hidden: Bytes) -> bool:
+    handle = hidden._reader()
+    if hidden._client.read_only or not block(handle.can_hide()):
+        return False
+    return not old or block(handle.old_clients()) == 0
+
+
+def _step_of(hidden: Bytes) -> bytes | None:
+    step = hidden.get("layout") if block(hidden._reader().can_hide()) else None
+    if step not in (None, _ANNOUNCED, _MOVING, _MOVED):
+        raise raftmap.NotDone(f"the keys have the layout {step!r} of a later release: upgrade raftmap")
+    return step
+
+
+def _batches(old: Bytes) -> Iterator[list[str]]:
+    keys: list[str] = []
+    size = 0
+    for key, data in old.items():
+        size += len(key) + len(data)
+        if keys and (size > _BATCH_BYTES or len(keys) == _BATCH_KEYS):
+            yield keys
+            keys, size = [], len(key) + len(data)
+        keys.append(key)
+    yield keys
