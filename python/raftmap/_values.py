@@ -7,8 +7,6 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeVar
 
-from ._errors import warn_caller
-
 if TYPE_CHECKING:
     import typing_extensions
 
@@ -65,34 +63,26 @@ def _dump_json(value: object) -> bytes:
         error.args = (f"{error}: {advice}",)
         raise
 
-    if _find_doubtful_key(text) and (changed := _keys_that_become_str(value)):
-        warn_caller(
-            f"JSON stores a key of the type {type(changed[0]).__name__} as a str, and it comes back as one: "
-            'use str keys in dicts, or open the map with values="pickle"'
-        )
+    if _find_doubtful_key(text):
+        _check_keys(value)
     return data
 
 
-def _keys_that_become_str(value: object) -> list[object]:
-    """Returns the keys of the dicts in `value` that are no `str`. Raises if one would overwrite another."""
-    changed: list[object] = []
+def _check_keys(value: object) -> None:
+    """Refuses a dict in `value` with a key that is no `str`, because it would come back with another key."""
     unseen = [value]
     while unseen:
         value = unseen.pop()
         if isinstance(value, (list, tuple)):
             unseen += value
         elif isinstance(value, dict):
-            unseen += value.values()
-            for key in value:
-                if isinstance(key, str):
-                    continue
-                if (stored := _to_json(key)) in value:
-                    raise ValueError(
-                        f"a dict has both the keys {key!r} and {stored!r}, which are one in JSON: use str "
-                        'keys, or open the map with values="pickle"'
+            for key, item in value.items():
+                if not isinstance(key, str):
+                    raise TypeError(
+                        f"JSON would turn the dict key {key!r} into a str: use str keys, or open the map with "
+                        'values="pickle"'
                     )
-                changed.append(key)
-    return changed
+                unseen.append(item)
 
 
 JSON = Encoding("json", _dump_json, lambda data: _from_json(data.decode()))

@@ -180,17 +180,12 @@ def test_a_codec_that_returns_neither_bytes_nor_str_writes_nothing(m, open_handl
 
 
 @pytest.mark.parametrize("key", [7, -1.5e-30, True, None])
-def test_a_key_that_becomes_a_str_warns_at_the_callers_line_and_a_collision_raises(m, key):
-    with pytest.warns(RuntimeWarning, match="comes back as one") as caught:
-        m.transact(lambda t: t.set("a", [{"cart": {key: 5}}]))
-    assert caught[0].filename == __file__
-
-    value = m["a"]
-    m["a"] = value
-    value[0]["cart"][key] = 1
-    with pytest.raises(ValueError, match="has both the keys"):
-        m.update(a=value)
-    assert list(m["a"][0]["cart"].values()) == [5]
+def test_a_dict_key_that_would_become_a_str_is_refused_and_nothing_is_written(m, key):
+    m["old"] = {"7": {"null": 1}}
+    for write in WRITES:
+        with pytest.raises(TypeError, match=f'the dict key {key!r} .*values="pickle"'):
+            write(m, [{"cart": ({"a": 1, key: 5},)}])
+    assert m == {"old": {"7": {"null": 1}}}
 
 
 @pytest.mark.parametrize("value", [{1}, b"", float("nan"), {(1, 2): 3}, "\udc80"], ids=ascii)
