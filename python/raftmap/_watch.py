@@ -63,7 +63,7 @@ class Watch(Generic[V]):
 
 
 class AsyncWatch(Generic[V]):
-    """A `Watch` for asyncio. It begins at `async with`, or else when the first change is asked for."""
+    """A `Watch` for asyncio. It begins at `async with`, and raises `RuntimeError` if it is used before that."""
 
     def __init__(self, scope: Scope[V], prefix: str) -> None:
         self._scope = scope
@@ -73,7 +73,10 @@ class AsyncWatch(Generic[V]):
 
     async def next(self, timeout: Seconds | None = None) -> Change[V] | None:
         """Returns the next change, or `None` after `timeout` seconds or a close."""
-        await self.__aenter__()
+        if not (self._native or self._is_closed):
+            raise RuntimeError(
+                "this watch has not begun, and would miss changes: write `async with m.aio.watch() as changes`"
+            )
         return _change(self._scope, await finish(self._native.next(timeout))) if self._native else None
 
     def close(self) -> None:

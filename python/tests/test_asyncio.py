@@ -266,14 +266,15 @@ async def test_a_cancelled_wait_for_a_change_loses_none(m):
         assert (await anext(changes)).key == "a"
 
 
-async def test_a_watch_without_a_block_begins_when_a_change_is_first_asked_for(m):
+async def test_a_watch_that_is_used_before_its_block_raises(m):
     changes = m.aio.watch()
-    m["before"] = 1
-    assert await changes.next(0) is None
+    for use in changes.next(0), anext(changes):
+        with pytest.raises(RuntimeError, match="async with"):
+            await use
 
-    m["after"] = 1
-    assert (await changes.next(PATIENCE)).key == "after"
-    changes.close()
+    async with changes:
+        m["after"] = 1
+        assert (await changes.next(PATIENCE)).key == "after"
 
 
 @pytest.mark.parametrize("closed", ["watch", "map"])
