@@ -3,11 +3,12 @@
 Ctrl-C may strike before the first line of `__exit__`, so no Python code can promise a release. But a `with`
 statement looks its `__exit__` up before it begins, and drops it when it is over, however it ends. So each statement
 gets an `__exit__` of its own, and a weak reference to that calls native code, which releases what is still held.
+`async with` drops its `__aexit__` before it awaits the coroutine, so the weak reference moves on to that.
 """
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -34,7 +35,12 @@ _taken_in_context: ContextVar[tuple["ref[Lock]", ...]] = ContextVar("taken_locks
 _taken_by_tasks: "WeakValueDictionary[object, Lock]" = WeakValueDictionary()
 
 # What a program gets that calls these methods itself.
-_DIRECT_METHODS = {"__enter__": "_enter_and_keep", "__aenter__": "_aenter_and_keep", "__exit__": "_exit"}
+_DIRECT_METHODS = {
+    "__enter__": "_enter_and_keep",
+    "__aenter__": "_aenter_and_keep",
+    "__exit__": "_exit",
+    "__aexit__": "_aexit",
+}
 
 # Its `exit` refers weakly to the `__exit__` of the `with` statement that is about to call `__enter__`.
 _beginning_statement = threading.local()
@@ -43,10 +49,14 @@ _beginning_statement = threading.local()
 class _ExitOfStatement:
     """Gives each `with` statement an `__exit__` of its own, which no traceback keeps alive."""
 
-    def __get__(self, locking: "Locking | None", _class: object = None) -> Callable[..., None]:
+    def __init__(self, of_class: Callable[..., object], of_statement: Callable[..., object]) -> None:
+        self._of_class = of_class
+        self._of_statement = of_statement
+
+    def __get__(self, locking: "Locking | None", _class: object = None) -> Callable[..., object]:
         if locking is None:
-            return Locking._exit
-        own = partial(Locking._exit, locking)
+            return self._of_class
+        own = partial(self._of_statement, locking)
         _beginning_statement.exit = ref(own)
         return own
 
@@ -117,9 +127,8 @@ class Locking:
 
     In the host itself, a slow disk is waited for until the map's `timeout`, even if the lock's is shorter.
 
-    Ctrl-C at any point of a `with` statement releases the lock. For `async with`, this needs `asyncio.run` of
-    Python 3.11 or later. As with a lock of `threading`, Ctrl-C just before `release` leaves the lock held.
-    The same can happen to the lock of a memoized call.
+    Ctrl-C at any point of a `with` or `async with` statement releases the lock. As with a lock of `threading`,
+    Ctrl-C just before `release` leaves the lock held.
     """
 
     def __init__(self, scope: Scope[Any], name: str, ttl: Seconds, timeout: Seconds | None) -> None:
@@ -168,7 +177,9 @@ class Locking:
         return self._take(self._request(True, MISSING, blocks_thread=True), self._or_timeout, statement)
 
     async def __aenter__(self) -> Lock:
-        return await self._take_async(self._request(True, MISSING, blocks_thread=False), self._or_timeout)
+        statement = vars(_beginning_statement).pop("exit", None)
+        request = self._request(True, MISSING, blocks_thread=False)
+        return await self._take_async(request, self._or_timeout, statement)
 
     def _enter_and_keep(self) -> Lock:
         self._keep(lock := Locking.__enter__(self))
@@ -184,13 +195,30 @@ class Locking:
         if release := self._release(lock, raised):
             self._report(block(release), raised)
 
-    _exit = __exit__
-    if not TYPE_CHECKING:
-        __exit__ = _ExitOfStatement()
-
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        if release := self._release(self._hold_to_release(), raised):
+        await self._release_async(self._hold_to_release(), raised)
+
+    def _aexit_of_statement(self, raised: type[BaseException] | None, *_: object) -> Awaitable[None]:
+        lock = self._hold_to_release()
+        native, releasing = self._holds[lock], None
+        try:
+            releasing = self._release_async(lock, raised)
+            lock._statement = ref(releasing, native.abandon)
+            return releasing
+        except BaseException:
+            native.abandon(None)
+            if releasing:
+                releasing.close()
+            raise
+
+    async def _release_async(self, lock: Lock, raised: type[BaseException] | None) -> None:
+        if release := self._release(lock, raised):
             self._report(await finish(release), raised)
+
+    _exit, _aexit = __exit__, __aexit__
+    if not TYPE_CHECKING:
+        __exit__ = _ExitOfStatement(_exit, _exit)
+        __aexit__ = _ExitOfStatement(_aexit, _aexit_of_statement)
 
     def _callers_hold(self) -> Lock | None:
         return next(filter(Lock._is_callers, [*self._holds][::-1]), None)
@@ -234,12 +262,15 @@ class Locking:
             raise
 
     async def _take_async(
-        self, request: "_native.Call[_native.Lock | None]", result_of: Callable[[Lock | None], T]
+        self,
+        request: "_native.Call[_native.Lock | None]",
+        result_of: Callable[[Lock | None], T],
+        statement: "ref[object] | None" = None,
     ) -> T:
         native = None
         try:
             native = await finish(request)
-            return result_of(self._hold(native, None))
+            return result_of(self._hold(native, statement))
         except BaseException:
             if native:
                 native.abandon(None)

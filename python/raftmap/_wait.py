@@ -67,16 +67,21 @@ def _yield_to_greenlets(call: "_native.Call[T]", hub: Any) -> T:
     woken = importlib.import_module("gevent.event").Event()
     waiters.wakers[token] = woken.set
     try:
-        while (ended := call.poll(waiters.wakeups, token)) is None:
-            if not woken.wait(_SLOW_CALL):
-                call.note_slow()
-            woken.clear()
+        try:
+            while (ended := call.poll(waiters.wakeups, token)) is None:
+                if not woken.wait(_SLOW_CALL):
+                    call.note_slow()
+                woken.clear()
+        finally:
+            call.cancel()
+            del waiters.wakers[token]
+            if not waiters.wakers:
+                waiters.gevent_watcher.stop()
         return ended[0]
-    finally:
-        call.cancel()
-        del waiters.wakers[token]
-        if not waiters.wakers:
-            waiters.gevent_watcher.stop()
+    except BaseException:
+        # After Ctrl-C, a traceback keeps this frame. It must not keep a lock that the call has taken.
+        ended = None
+        raise
 
 
 async def finish(call: "_native.Call[T]") -> T:
@@ -95,16 +100,21 @@ async def finish(call: "_native.Call[T]") -> T:
     token = waiters.next_token()
     slow = None
     try:
-        if token % _CALLS_PER_YIELD == 0:
-            await asyncio.sleep(0)
-        while (ended := call.poll(waiters.wakeups, token)) is None:
-            slow = slow or loop.call_later(_SLOW_CALL, call.note_slow)
-            woken: asyncio.Future[None] = loop.create_future()
-            waiters.wakers[token] = wake
-            await woken
+        try:
+            if token % _CALLS_PER_YIELD == 0:
+                await asyncio.sleep(0)
+            while (ended := call.poll(waiters.wakeups, token)) is None:
+                slow = slow or loop.call_later(_SLOW_CALL, call.note_slow)
+                woken: asyncio.Future[None] = loop.create_future()
+                waiters.wakers[token] = wake
+                await woken
+        finally:
+            call.cancel()
+            waiters.wakers.pop(token, None)
+            if slow:
+                slow.cancel()
         return ended[0]
-    finally:
-        call.cancel()
-        waiters.wakers.pop(token, None)
-        if slow:
-            slow.cancel()
+    except BaseException:
+        # After Ctrl-C, a traceback keeps this frame. It must not keep a lock that the call has taken.
+        ended = None
+        raise

@@ -15,6 +15,7 @@ The programs import this module too, so it does not import pytest, which is slow
 """
 
 import inspect
+import itertools
 import json
 import logging
 import os
@@ -253,6 +254,22 @@ def threads_of(pid):
             fields = re.findall(r"(\w+):\s*(.*)", (directory / "status").read_text())
             threads[int(directory.name)] = dict(fields)
     return threads
+
+
+def interrupt_at(step, *modules):
+    """Returns a trace function that raises as Ctrl-C does, at one of the calls and lines of `modules`."""
+    steps = itertools.count()
+
+    def trace(frame, event, _):
+        if frame.f_globals["__name__"] not in modules:
+            return None
+        # A coroutine that resumes is reported as a call too, but Python handles no signal there.
+        is_step = event == "line" or (event == "call" and frame.f_trace is None)
+        if is_step and next(steps) == step:
+            raise KeyboardInterrupt
+        return trace
+
+    return trace
 
 
 def is_free(m, name):

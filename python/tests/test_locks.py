@@ -1,5 +1,6 @@
 """Locks among the threads and handles of one process. test_asyncio.py has those among tasks."""
 
+import asyncio
 import contextvars
 import gc
 import itertools
@@ -10,7 +11,7 @@ from datetime import timedelta
 
 import pytest
 from conftest import LONG, PATIENCE, in_thread, in_threads, wait_until
-from programs import holders_and_waiters
+from programs import holders_and_waiters, interrupt_at
 
 import raftmap
 
@@ -140,24 +141,10 @@ def test_a_block_that_is_cut_short_releases_its_lock_although_its_variable_lives
     assert not lock.held
 
 
-def interrupt_at(step):
-    """Returns a trace function that raises as Ctrl-C does, at one of the calls and lines of the lock's module."""
-    steps = itertools.count()
-
-    def trace(frame, event, _):
-        if frame.f_globals["__name__"] != "raftmap._lock":
-            return None
-        if event in ("call", "line") and next(steps) == step:
-            raise KeyboardInterrupt
-        return trace
-
-    return trace
-
-
 def test_ctrl_c_at_any_step_of_a_with_statement_releases_a_lock_whose_object_and_traceback_live(m):
     locking, kept, earlier_trace = m.lock("job", ttl=LONG), [], sys.gettrace()
     for step in itertools.count():
-        sys.settrace(interrupt_at(step))
+        sys.settrace(interrupt_at(step, "raftmap._lock"))
         try:
             with locking:
                 pass
@@ -169,6 +156,25 @@ def test_ctrl_c_at_any_step_of_a_with_statement_releases_a_lock_whose_object_and
             sys.settrace(earlier_trace)
         assert not locking.held, step
         take(m, "job")
+    assert len(kept) > 20
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_ctrl_c_at_any_step_of_async_with_releases_a_lock_whose_object_and_traceback_live(m):
+    locking, kept, earlier_trace = m.aio.lock("job", ttl=LONG), [], sys.gettrace()
+    for step in itertools.count():
+        sys.settrace(interrupt_at(step, "raftmap._lock"))
+        try:
+            async with locking:
+                pass
+        except KeyboardInterrupt as interrupt:
+            kept.append(interrupt)
+        else:
+            break
+        finally:
+            sys.settrace(earlier_trace)
+        assert not locking.held, step
+    await asyncio.to_thread(take, m, "job")
     assert len(kept) > 20
 
 
