@@ -7,7 +7,7 @@
 `open`, `start` and `connect` return a `Map`. They have these options:
 
 - `values`: "json", "bytes", "str", "pickle", or an object with `dumps` and `loads`. Only "pickle" unpickles.
-  JSON turns the keys of a dict into `str`, with a warning. If two keys would collide, it raises `ValueError`.
+  With JSON, a tuple comes back as a list, and a dict with a key that is not a `str` raises `TypeError`.
 - `memory`: the bytes that the map may use in this process. A larger map goes on in files.
 - `timeout`: the seconds after which a call raises `Timeout`, or a write perhaps `UnknownOutcome`.
 - `resolve_timeout`: the seconds beyond `timeout` for which a write tries to learn its outcome. The default is 30
@@ -163,8 +163,8 @@ def connect(
     `identity` is the cluster's secret or a client's certificate. Without one, only loopback addresses work.
 
     Calls in one process share a connection if they have the same identity and the same addresses, in any
-    order. `reads="own"` sees all writes of that connection. Weaker reads try the servers in the order of the
-    first call's list.
+    order. Weaker reads try the servers in the order of the first call's list. Once a process has made a second
+    connection, by `connect` or `start`, `reads="own"` works as "newest" does, so that it sees the writes of both.
     """
     if isinstance(servers, str):
         servers = [servers]

@@ -21,7 +21,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import TypeVar
 
 from . import _errors, _gevent, _native
-from ._places import Directory, Member, Place, for_pickle, map_in
+from ._places import Directory, Member, Place, for_pickle, map_in, once_opened
 from ._values import Seconds
 from ._wording import with_python_names
 
@@ -37,7 +37,7 @@ _EXIT_SECONDS = 1.0
 _FAULTS = {signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGTRAP}
 _PROGRAMS_SIGNALS = signal.valid_signals() - _FAULTS
 
-# Guards the five collections below, and each connection's `clients`. Nothing waits while it is held. The
+# Guards the variables below, and each connection's `clients`. Nothing waits while it is held. The
 # garbage collector may close a client at any point, so the lock is reentrant.
 _registry_lock = threading.RLock()
 _connections: "weakref.WeakValueDictionary[Hashable, Connection]" = weakref.WeakValueDictionary()
@@ -48,6 +48,9 @@ _turns: "weakref.WeakValueDictionary[Hashable, threading.RLock]" = weakref.WeakV
 _members: "dict[Connection, Member]" = {}
 # The locks that are held, each with its client. This keeps both alive, whatever the program keeps.
 held_locks: "dict[object, Client]" = {}
+# How many connections to clusters this process has made. Each knows only of its own writes, and any two may lead
+# to the same cluster. So from the second on, `reads="own"` is served as "newest".
+_cluster_connections = 0
 
 # The process to which all of the above belongs, and by process id a lock that no lost thread can hold.
 _origin = _native.Origin()
@@ -81,6 +84,17 @@ def _forward_logs(reader: _native.LogReader) -> None:
         log.log(record[0], "%s", with_python_names(record[1]))
 
 
+def _start_forwarding_logs(reader: _native.LogReader) -> Callable[[float], object]:
+    """Returns a function that waits some seconds for the last record, once `reader` has been stopped."""
+    try:
+        return with_signals_blocked(
+            lambda: _gevent.start_thread("raftmap-logs", lambda: _forward_logs(reader))
+        )
+    except RuntimeError:
+        # Python 3.12.1 starts no thread in an exit handler. The records then wait until the close.
+        return lambda _seconds: _forward_logs(reader)
+
+
 class Connection:
     """An open map, and the thread that passes its log to `logging`."""
 
@@ -91,9 +105,7 @@ class Connection:
         reader = _native.LogReader()
         self._stop_logs = reader.stop
         weakref.finalize(self, reader.stop).atexit = False
-        self._await_logs = with_signals_blocked(
-            lambda: _gevent.start_thread("raftmap-logs", lambda: _forward_logs(reader))
-        )
+        self._await_logs = _start_forwarding_logs(reader)
 
         shared_dir = place.path if isinstance(place, Directory) else None
         try:
@@ -153,6 +165,8 @@ class Client:
 
     def disconnect(self) -> None:
         self.handle: _native.Handle | None = None
+        # `handle`, and the one that it has replaced, which may still have locks and watches.
+        self._handles: list[_native.Handle] = []
         self._connection: Connection | None = None
         self._connecting = threading.RLock()
 
@@ -177,6 +191,7 @@ class Client:
             if self._connection is None:
                 with _turn_to_connect(self.place):
                     self._connection = self._join_connection()
+                self.place = once_opened(self.place)
             return self._connection
 
     def connect(self) -> _native.Handle:
@@ -184,8 +199,18 @@ class Client:
         _notice_fork()
         with self._connecting:
             native = self.connection().native
-            self.handle = self.handle or native.handle(self._options)
-            return self.handle
+            with _registry_lock:
+                handle = self.handle
+                if not handle:
+                    options = self._options
+                    if self._reads_own_of_cluster() and _cluster_connections > 1:
+                        options = _native.Options(self.timeout, self.resolve_timeout, "newest")
+                    handle = self.handle = native.handle(options)
+                    self._handles.append(handle)
+                return handle
+
+    def _reads_own_of_cluster(self) -> bool:
+        return self.reads == "own" and not isinstance(self.place, Directory)
 
     def _join_connection(self) -> Connection:
         key = self.place.sharing_key()
@@ -206,17 +231,19 @@ class Client:
             if isinstance(self.place, Member):
                 _forget_stopped_members()
                 _members[connection] = self.place
+            if not isinstance(self.place, Directory):
+                _count_cluster_connection()
         return connection
 
     def release(self, patience: float) -> None:
         """Refuses further calls, ends the watches, and releases the locks."""
         _notice_fork()
         self.is_closed = True
-        handle, self.handle = self.handle, None
+        handles, self._handles, self.handle = self._handles, [], None
         for lock in [lock for lock, client in held_locks.copy().items() if client is self]:
             held_locks.pop(lock, None)
-        if handle:
-            handle.close(patience).wait()
+        for handle in handles:
+            handle.close(patience / len(handles)).wait()
 
     def close(self, patience: float = math.inf, keeps_member: bool = False) -> None:
         try:
@@ -241,8 +268,16 @@ class Client:
             self.close_unasked(_EXIT_SECONDS)
 
 
+def _count_cluster_connection() -> None:
+    global _cluster_connections
+    _cluster_connections += 1
+    if _cluster_connections == 2:
+        for client in filter(Client._reads_own_of_cluster, list(_clients)):
+            client.handle = None
+
+
 def _turn_to_connect(place: Place) -> AbstractContextManager[object]:
-    """Keeps two threads from making two connections to a cluster: `reads="own"` sees the writes of only one."""
+    """Keeps two threads from making two connections to a cluster: `reads="own"` is fast only with one."""
     # All reads of a map on a path see all writes, and each `open` may wait only as long as its own timeout.
     if isinstance(place, Directory):
         return nullcontext()
@@ -268,13 +303,14 @@ def _forget_stopped_members() -> None:
 
 def _notice_fork() -> None:
     """Forgets all that belongs to the parent, if this process is a fork."""
-    global _origin, _registry_lock
+    global _origin, _registry_lock, _cluster_connections
     if not _origin.is_ancestor():
         return
 
     with _fork_locks.setdefault(os.getpid(), threading.RLock()):
         if _origin.is_ancestor():
             _registry_lock = threading.RLock()
+            _cluster_connections = 0
             for collection in _connections, _turns, _members, held_locks:
                 collection.clear()
             for client in list(_clients):

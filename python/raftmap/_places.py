@@ -2,9 +2,10 @@
 
 import os
 from collections.abc import Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from . import _native
+from ._errors import NotDone
 from ._values import Seconds
 
 
@@ -50,8 +51,11 @@ class Member:
     memory: int
     listen: str | None
     allow_ephemeral_storage: bool
+    may_create: bool = True
 
     def connect(self, connector: _native.Connector) -> _native.Connection:
+        if not self.may_create and map_in(self.path) is None:
+            raise NotDone(f"{self.path} no longer holds member {self.id}: check the path and its volume")
         settings = self.memory, self.listen, self.allow_ephemeral_storage
         return connector.start(self.path, self.id, self.members, self.identity, *settings).wait()
 
@@ -90,6 +94,13 @@ def map_in(path: str) -> tuple[int, int] | None:
     return status.st_ino, status.st_mtime_ns
 
 
+def once_opened(place: Place) -> Place:
+    """Returns how a forked child reaches the same map. If the files have gone by then, it must not make new ones."""
+    if isinstance(place, Servers) or (isinstance(place, Member) and map_in(place.path) is None):
+        return place
+    return replace(place, may_create=False)
+
+
 def for_pickle(place: Place) -> Place:
-    """Returns how any process reaches the same map. It may be on another machine, so it starts no member."""
-    return place.as_servers() if isinstance(place, Member) else place
+    """Returns how any process reaches the same map. It may be on another machine, so it creates no files."""
+    return place.as_servers() if isinstance(place, Member) else once_opened(place)

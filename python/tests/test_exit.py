@@ -293,3 +293,20 @@ def test_ttls_run_on_while_no_process_has_the_map_open(tmp_path, end):
         left = m.ttl("long")
         assert LONG_TTL - (time.monotonic() - began) <= left <= LONG_TTL - 0.4
         wait_until(lambda: "short" not in m)
+
+
+def test_a_map_opens_where_python_starts_no_thread_as_in_an_exit_handler_of_3_12_1(tmp_path):
+    def program(path):
+        def refuse(_thread):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+
+        def count():
+            threading.Thread.start = refuse
+            with raftmap.open(path) as m, m.lock("job"):
+                say(m.memoize(60, name="count")(lambda: m.incr("n"))())
+
+        atexit.register(count)
+
+    with Program(program, tmp_path) as running:
+        assert running.hear() == 1
+        running.finish()

@@ -5,11 +5,13 @@ import ctypes
 import gc
 import multiprocessing
 import os
+import pickle
 import sys
 import threading
 from contextlib import ExitStack, nullcontext
 
 import pytest
+from conftest import free_ports
 from programs import (
     LONG_TTL,
     PATIENCE,
@@ -355,3 +357,34 @@ def test_a_host_that_holds_the_gil_serves_its_guests(tmp_path):
 
         program.proceed()
         program.finish()
+
+
+def test_a_pickled_handle_and_a_forked_child_create_no_map_where_theirs_has_gone(tmp_path):
+    def program(path):
+        m = raftmap.open(path)
+        message = pickle.dumps(m)
+        os.rename(path, path + "-moved")
+        if os.fork() == 0:
+            for handle in m, pickle.loads(message):
+                with raises(raftmap.NotDone, "there is no map"):
+                    handle.incr("balance")
+            os._exit(0)
+        join_child()
+
+    run(program, tmp_path / "map")
+    assert not (tmp_path / "map").exists()
+
+
+def test_a_forked_child_starts_no_empty_member_where_its_member_has_gone(tmp_path):
+    def program(path, address):
+        raftmap.new_secret(path + "-secret")
+        m = raftmap.start(path, id=1, members={1: address}, identity=path + "-secret")
+        os.rename(path, path + "-moved")
+        if os.fork() == 0:
+            with raises(raftmap.NotDone, "no longer holds member 1"):
+                m.status()
+            os._exit(0)
+        join_child()
+
+    run(program, tmp_path / "member", f"127.0.0.1:{free_ports(1)[0]}")
+    assert not (tmp_path / "member").exists()

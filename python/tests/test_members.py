@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from conftest import PATIENCE, free_ports, in_threads, started_members, wait_until
+from programs import LONG_TTL, is_free, run
 
 import raftmap
 
@@ -109,3 +110,20 @@ def test_a_member_for_other_machines_refuses_memory_unless_that_is_allowed(tmp_p
             start()
         assert not os.listdir(memory)
         start(allow_ephemeral_storage=True).close()
+
+
+def test_own_reads_ask_the_leader_once_the_process_has_a_second_connection(pair):
+    def program(addresses, secret):
+        levels, options = [], raftmap._native.Options
+        m = raftmap.connect(addresses, identity=secret, reads="own", timeout=PATIENCE)
+        raftmap._native.Options = lambda *settings: levels.append(settings[-1]) or options(*settings)
+        m.lock("job", ttl=LONG_TTL).acquire()
+        assert m.get("own") is None and levels == []
+
+        other = raftmap.connect(addresses[:1], identity=secret, reads="any", timeout=PATIENCE)
+        other["own"] = 1
+        assert m["own"] == 1 and levels == ["any", "newest"]
+        m.close()
+        assert is_free(other, "job")
+
+    run(program, list(pair[0].values()), pair[1])
