@@ -5,9 +5,10 @@ import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
+from ._call_keys import KeyFunction
 from ._lock import AsyncLocking, Holding
 from ._member import Readiness, Status, to_reason, to_status
-from ._memoize import F, KeyFunction, forget, forget_all, memoize
+from ._memoize import F, forget, forget_all, memoize
 from ._scope import MISSING, Backup, Quota, Scope, list_of_keys, remaining_ttl, sum_of
 from ._transaction import AsyncTransaction, Transaction, transact_async
 from ._values import Seconds, V
@@ -137,10 +138,10 @@ class AsyncMap(Scope[V]):
         return memoize(self, ttl, name, key)
 
     async def forget(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> bool:
-        return await finish(forget(function, args, kwargs))
+        return await forget(function, args, kwargs, finish)
 
     async def forget_all(self, function: Callable[..., object]) -> None:
-        await finish(forget_all(function))
+        await forget_all(function, finish)
 
     async def backup(self, file: str | os.PathLike[str]) -> Backup:
         return Backup(*await finish(self._reader().backup(os.path.abspath(file))))

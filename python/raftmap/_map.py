@@ -5,9 +5,11 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, M
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
 from ._aio import AsyncMap
+from ._call_keys import KeyFunction
 from ._lock import Holding, Locking
 from ._member import Readiness, Status, to_reason, to_status
-from ._memoize import F, KeyFunction, forget, forget_all, memoize
+from ._memoize import F, forget, forget_all, memoize
+from ._miss import blocking, complete
 from ._native import Getter
 from ._scope import MISSING, Backup, Quota, Scope, list_of_keys, remaining_ttl, sum_of
 from ._transaction import Transaction, transact
@@ -177,38 +179,43 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         return Watch(self, prefix)
 
     def memoize(self, ttl: Seconds, *, name: str | None = None, key: KeyFunction = None) -> Callable[[F], F]:
-        """Returns a decorator that keeps a function's results for `ttl`, under `memoize/NAME/`.
+        """Returns a decorator that keeps a function's results for `ttl`. They are not in the mapping.
 
         The function may be `async`, or a method. Of callers that miss together, only one runs it.
 
-        Two calls are the same if their arguments are equal as JSON, with `self` by its class and attributes.
-        `key` is a function of the same arguments that returns other JSON to go by. Functions with the same
-        `name` share their results. Without one, a function shares only with itself in other processes.
+        Two calls are the same if their arguments have the same types and contents, in the same order. An
+        argument may consist of JSON values, tuples, bytes, their subclasses, and enums. `self` counts by its
+        class and attributes. Any other argument raises `TypeError`, unless you pass `key`: a function of the
+        same arguments that returns such values to go by.
 
-        A function is identified by its module and its name. In a script, the script's path counts too. For a
-        nested function, so do its code and the constants and functions that it closes over. A closed-over
-        variable counts with its value at the decoration, so pass changing values as arguments. A function
-        that cannot be identified, as in a notebook, causes a warning and shares no results: give it a `name`.
-        Two programs that use one map also need `name` if their modules and functions have the same names.
-        Otherwise each program gets the other's results.
+        A function counts by its code, the path and text of its file, and the present values of the variables
+        that it and its decorators close over. Global variables, attributes of classes and other files do not
+        count: call `forget` when they change. A nested function that closes over hidden state, such as a
+        connection, warns and runs at every call. One in no file, as in a notebook, warns and shares nothing.
+        `name` replaces all of this: functions with the same `name` and `values` share their results.
 
-        Editing a function does not remove its results. Call `forget_all`, or pass a new `name`.
+        A result that would not come back equal and with the same types, such as a tuple from JSON, is returned
+        with a warning, and not stored. A stored result that cannot be decoded is computed again.
 
-        Callers wait for another caller's run for up to five minutes. If that caller dies, the next one runs
-        the function after five seconds. If the function raises, all waiting callers run it at once.
+        If the caller that runs the function dies, the next one runs it after five seconds. If the function
+        raises, all waiting callers run it at once. A call does not wait for a run that has called it or started
+        its task, nor in a cycle of memoized calls. A run may also be waiting for a thread or a program that
+        makes the same call. So one more caller runs the function after 10 seconds, another after 20, after 40,
+        and so on, and all do after five minutes.
         """
         return memoize(self, ttl, name, key)
 
     def forget(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Removes the result that a memoized function has for these arguments. Returns whether there was one.
 
-        A run of the function that has already begun still stores its result.
+        A run that has already begun stores nothing. The results for equal arguments in another order or of a
+        subclass are removed too, and so are those of other versions of the function.
         """
-        return block(forget(function, args, kwargs))
+        return complete(forget(function, args, kwargs, blocking))
 
     def forget_all(self, function: Callable[..., object]) -> None:
-        """Removes all results of a memoized function."""
-        block(forget_all(function))
+        """Removes all results of a memoized function. The runs that have already begun store nothing."""
+        complete(forget_all(function, blocking))
 
     def backup(self, file: str | os.PathLike[str]) -> Backup:
         """Writes the whole map, as of one moment, to a file that `raftmap restore` reads. Writes go on."""

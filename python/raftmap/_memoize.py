@@ -1,168 +1,139 @@
-"""A function's results, kept in the map for all processes.
+"""A function's results, kept in the map's hidden keys for all processes.
 
-A caller that misses takes a lock of the result's name, and looks again before it runs the function. Many callers
-that miss together therefore cause one run. If that caller dies, its lock expires and the next one runs. If its
-run has no result that can be stored, it leaves a mark, and those who have waited all run at once.
+A call gets a stored result only if its own run would have made the same of the same inputs. In any doubt, it runs
+the function. `_call_keys.py` says which calls are the same, `_results.py` which results can be stored, and
+`_miss.py` how callers take turns.
 """
 
 import functools
-import hashlib
 import inspect
-import json
 import math
-import uuid
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
-from . import _native
-from ._errors import Error, NotDone, warn_caller
-from ._function_names import MEMO_ATTRIBUTE, Indistinct, class_name, distinction_of, is_local, name_of
-from ._lock import AsyncLocking, Locking
-from ._scope import Scope
+from ._call_keys import CallKeys, KeyFunction
+from ._descriptions import MEMO_ATTRIBUTE
+from ._errors import Error, warn_caller
+from ._miss import Miss, Wait, blocking, complete, enclosing_misses
+from ._results import decode, encode, is_ticket
+from ._scope import MISSING, Scope
 from ._values import Seconds
-from ._wait import block, finish
+from ._wait import finish
 
 F = TypeVar("F", bound=Callable[..., Any])
-KeyFunction = Callable[..., object] | None
-
-# How long the others wait after the death of the caller that runs the function.
-_LOCK_TTL = 5.0
-# How long a caller waits for another's run before it runs the function too. That run may be waiting for it.
-_WAIT_SECONDS = 300.0
-# The start of the distinction of a function that shares nothing.
-_UNSHARED = "unshared "
 
 
 class Memo:
     """The results of one function."""
 
     def __init__(
-        self,
-        scope: Scope[Any],
-        function: Callable[..., Any],
-        ttl: Seconds,
-        name: str | None,
-        key: KeyFunction,
+        self, scope: Scope[Any], function: Callable[..., Any], ttl: float, name: str | None, key: KeyFunction
     ) -> None:
         self.scope = scope
+        self.keys = CallKeys(function, name, key, scope._values)
         self._function = function
         self._ttl = ttl
-        self._key = key
-        self._name = name_of(function) if name is None else name
-        self._signature = inspect.signature(function)
-        self.prefix = f"memoize/{self._name}/"
-        self._distinction = self._at_decoration = self._find_distinction() if name is None else ""
-        self._awaits_first_call = name is None and is_local(function)
 
-    def _find_distinction(self) -> str:
-        try:
-            return distinction_of(self._function)
-        except Indistinct as why:
-            warn_caller(
-                f"memoize cannot tell {self._name} from other functions, because {why}: its results are not "
-                "shared with other processes unless you pass name="
-            )
-            return _UNSHARED + uuid.uuid4().hex
-
-    def key_for(self, args: Any, kwargs: Any) -> str:
-        if self._awaits_first_call:
-            # A variable that the function closes over may have got its value after the decoration.
-            if not self._at_decoration.startswith(_UNSHARED):
-                self._distinction = self._at_decoration + self._find_distinction()
-            self._awaits_first_call = False
-
-        call = self._signature.bind(*args, **kwargs)
-        call.apply_defaults()
-        arguments = self._key(*call.args, **call.kwargs) if self._key else call.arguments
-        try:
-            if not self._key:
-                arguments = {name: _as_json(name, value) for name, value in call.arguments.items()}
-            text = json.dumps(arguments, sort_keys=True)
-            _check_dict_keys(arguments)
-        except (TypeError, ValueError, RecursionError) as error:
-            if self._key:
-                raise TypeError(f"the key function of {self._name} must return JSON: {error}") from None
-            advice = "pass key=, a function that gives the JSON by which two calls differ"
-            raise TypeError(
-                f"memoize needs the arguments of {self._name} as JSON: {error}; {advice}"
-            ) from None
-        return self.prefix + hashlib.sha256((self._distinction + text).encode()).hexdigest()
-
-    # A miss returns the decoded value too, so that a tuple is never a list only from the second call on.
     def call(self, args: Any, kwargs: Any) -> Any:
-        key = self.key_for(args, kwargs)
-        data = self.scope._reader().get_blocking(key)
-        if data is None and not self._may_store():
-            data = self.scope._encoding.dumps(self._function(*args, **kwargs))
-        elif data is None:
-            data = self._run_once(key, args, kwargs)
-        return self.scope._decode(key, data)
+        key = self.keys.key_for(args, kwargs)
+        if key is None:
+            return self._function(*args, **kwargs)
+        result = decode(self.scope._encoding, self.scope._reader().hidden().get_blocking(key))
+        if result is not MISSING:
+            return result
+
+        enclosing = enclosing_misses.get()
+        run = _Run(self, key, blocking)
+        try:
+            result = complete(run.begin())
+            if result is MISSING:
+                enclosing_misses.set((*enclosing, run.miss))
+                result = self._function(*args, **kwargs)
+                complete(run.store(result, args, kwargs))
+            complete(run.miss.release())
+        except Exception:
+            complete(run.fail())
+            raise
+        finally:
+            # A traceback may keep the lock alive after Ctrl-C.
+            run.miss.abandon()
+            enclosing_misses.set(enclosing)
+        return result
 
     async def call_async(self, args: Any, kwargs: Any) -> Any:
-        key = self.key_for(args, kwargs)
-        data = await finish(self.scope._reader().get(key))
-        if data is None and not self._may_store():
-            data = self.scope._encoding.dumps(await self._function(*args, **kwargs))
-        elif data is None:
-            data = await self._run_once_async(key, args, kwargs)
-        return self.scope._decode(key, data)
+        key = self.keys.key_for(args, kwargs)
+        if key is None:
+            return await self._function(*args, **kwargs)
+        result = decode(self.scope._encoding, await finish(self.scope._reader().hidden().get(key)))
+        if result is not MISSING:
+            return result
 
-    def _may_store(self) -> bool:
-        return not (self.scope._client.read_only or self.scope._is_within_transaction())
-
-    def _run_once(self, key: str, args: Any, kwargs: Any) -> bytes:
-        handle, lock = self.scope._writer(), Locking(self.scope, key, _LOCK_TTL, _WAIT_SECONDS)
+        enclosing = enclosing_misses.get()
+        run = _Run(self, key, finish)
         try:
-            # The lock only saves work, so the caller does without one that cannot be had, or that it holds
-            # already. Unlike a wait, the first attempt does not outlast an outage.
-            with suppress(Error, RuntimeError):
-                if not lock.acquire(blocking=False) and lock.acquire() and block(handle.is_marked(key)):
-                    lock.release()
-
-            data = handle.get_blocking(key)
-            try:
-                if data is None:
-                    data = self.scope._encoding.dumps(self._function(*args, **kwargs))
-                    block(handle.set(key, data, self._ttl))
-            except Exception as error:  # noqa: BLE001 - `_unstored` raises it.
-                with suppress(Error):
-                    block(handle.mark(key, _LOCK_TTL))
-                return self._unstored(data, error)
-            return data
+            result = await run.begin()
+            if result is MISSING:
+                enclosing_misses.set((*enclosing, run.miss))
+                result = await self._function(*args, **kwargs)
+                await run.store(result, args, kwargs)
+            await run.miss.release()
+        except Exception:
+            await run.fail()
+            raise
         finally:
-            with suppress(Error, RuntimeError):
-                lock.release()
+            run.miss.abandon()
+            enclosing_misses.set(enclosing)
+        return result
 
-    async def _run_once_async(self, key: str, args: Any, kwargs: Any) -> bytes:
-        handle, lock = self.scope._writer(), AsyncLocking(self.scope, key, _LOCK_TTL, _WAIT_SECONDS)
+
+class _Run:
+    """The steps around one run of a function. If the map cannot take its result, the caller still gets it."""
+
+    def __init__(self, memo: Memo, key: str, wait: Wait) -> None:
+        self.miss = Miss(memo.scope, key, wait)
+        self._memo = memo
+        self._key = key
+        self._wait = wait
+        self._may_store = False
+
+    async def begin(self) -> Any:
+        """Returns the result of another caller's run, or `MISSING`."""
+        scope = self._memo.scope
+        if scope._client.read_only or scope._is_within_transaction():
+            return MISSING
         try:
-            with suppress(Error, RuntimeError):
-                has_waited = not await lock.acquire(blocking=False) and await lock.acquire()
-                if has_waited and await finish(handle.is_marked(key)):
-                    await lock.release()
+            if not await self._wait(scope._reader().can_hide()):
+                return MISSING
+            result = await self.miss.begin()
+        except Error as error:
+            self._warn(error)
+            return MISSING
+        self._may_store = True
+        return result
 
-            data = await finish(handle.get(key))
-            try:
-                if data is None:
-                    data = self.scope._encoding.dumps(await self._function(*args, **kwargs))
-                    await finish(handle.set(key, data, self._ttl))
-            except Exception as error:  # noqa: BLE001 - `_unstored` raises it.
-                with suppress(Error):
-                    await finish(handle.mark(key, _LOCK_TTL))
-                return self._unstored(data, error)
-            return data
-        finally:
-            with suppress(Error, RuntimeError):
-                await lock.release()
+    async def store(self, result: object, args: Any, kwargs: Any) -> None:
+        if not self._may_store:
+            return
+        try:
+            if self._memo.keys.key_for(args, kwargs) != self._key:
+                raise ValueError(
+                    "its arguments, or the variables that it closes over, changed while it ran: if that does "
+                    "not affect the result, pass key= for an argument or name= for a variable"
+                )
+            await self.miss.store(encode(self._memo.scope._encoding, result), self._memo._ttl)
+        except Exception as error:  # noqa: BLE001 - An encoding may raise anything.
+            await self.fail()
+            self._warn(error)
 
-    def _unstored(self, data: bytes | None, error: Exception) -> bytes:
-        """Lets the caller have a result that is too large, or that the map has no space for. Raises otherwise."""
-        if data is None or not isinstance(error, NotDone):
-            raise error
-        warn_caller(f"a result of memoize/{self._name} was not stored: {error}")
-        return data
+    async def fail(self) -> None:
+        if self._may_store:
+            self._may_store = False
+            await self.miss.fail()
+            await self.miss.release()
+
+    def _warn(self, error: Exception) -> None:
+        warn_caller(f"a result of memoize/{self._memo.keys.name} was not stored: {error}")
 
 
 def memoize(scope: Scope[Any], ttl: Seconds, name: str | None, key: KeyFunction) -> Callable[[F], F]:
@@ -194,17 +165,25 @@ def memoize(scope: Scope[Any], ttl: Seconds, name: str | None, key: KeyFunction)
     return decorate
 
 
-def forget(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Any) -> "_native.Call[bool]":
-    """Returns the call that removes the result of `function` for these arguments."""
+async def forget(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Any, wait: Wait) -> bool:
+    """Removes the results and tickets of `function` for such arguments. Returns whether there was a result."""
     memo = _memo_of(function)
     if inspect.ismethod(function):
         args = function.__self__, *args
-    return memo.scope._writer().delete(memo.key_for(args, kwargs))
+    prefix, handle = memo.keys.prefix_for(args, kwargs), memo.scope._writer().hidden()
+    if not await wait(handle.can_hide()):
+        return False
+
+    found, _ = await wait(handle.listing(prefix, has_values=True).next_page())
+    await wait(handle.clear(prefix))
+    return not all(is_ticket(data) for _, data in found)
 
 
-def forget_all(function: Callable[..., Any]) -> "_native.Call[int]":
+async def forget_all(function: Callable[..., Any], wait: Wait) -> None:
     memo = _memo_of(function)
-    return memo.scope._writer().clear(memo.prefix)
+    handle = memo.scope._writer().hidden()
+    if await wait(handle.can_hide()):
+        await wait(handle.clear(memo.keys.prefix))
 
 
 def _memo_of(function: Callable[..., Any]) -> Memo:
@@ -212,34 +191,3 @@ def _memo_of(function: Callable[..., Any]) -> Memo:
     if not isinstance(memo, Memo):
         raise TypeError(f"{function!r} is no result of memoize")
     return memo
-
-
-def _as_json(parameter: str, argument: object) -> object:
-    is_plain = argument is None or type(argument) in (bool, int, float, str, list, tuple, dict)
-    return _class_and_state(argument) if parameter in ("self", "cls") and not is_plain else argument
-
-
-def _class_and_state(receiver: object) -> object:
-    """Describes the `self` or `cls` of a method. Two objects of one class with equal attributes share results."""
-    if inspect.isclass(receiver):
-        return {"class": class_name(receiver)}
-
-    # This has all that a pickle would keep, also of a class with slots, and raises if some state is hidden.
-    reduced = receiver.__reduce_ex__(2)
-    if isinstance(reduced, str):
-        return [_class_and_state(type(receiver)), reduced]
-    arguments = [argument for argument in reduced[1] if argument is not type(receiver)]
-    state = [arguments, reduced[2:3], [list(items) for items in reduced[3:5] if items]]
-    _check_dict_keys(state)
-    return [_class_and_state(type(receiver)), state]
-
-
-def _check_dict_keys(value: object) -> None:
-    """Refuses keys that JSON turns into strings, because `{1: x}` would get the result of `{"1": x}`."""
-    if isinstance(value, dict):
-        if not all(isinstance(key, str) for key in value):
-            raise TypeError("the keys of a dict must be str")
-        value = list(value.values())
-    if isinstance(value, (list, tuple)):
-        for item in value:
-            _check_dict_keys(item)

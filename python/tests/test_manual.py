@@ -16,7 +16,7 @@ def run_examples(tmp_path, monkeypatch):
     """A function that runs a page's `python` blocks in an empty directory, and returns their variables."""
     monkeypatch.chdir(tmp_path)
     ports = dict(zip(["7001", "7002", "7003"], map(str, free_ports(3)), strict=True))
-    variables = {"__name__": "manual"}
+    variables = {"__name__": "manual", "__file__": __file__}
 
     def run(page):
         text = re.sub(r"\b700[123]\b", lambda port: ports[port[0]], (REPOSITORY / page).read_text("utf-8"))

@@ -1,24 +1,52 @@
-"""`memoize`: when a function runs, and under which key its result is kept."""
+"""`memoize`: when a function runs, and what is stored. test_memoize_keys.py has which calls are the same."""
 
 import asyncio
+import collections
 import dataclasses
+import enum
 import functools
 import inspect
-import subprocess
+import itertools
+import json
+import pickle
 import sys
 import threading
 import time
-import warnings
 from datetime import timedelta
 
 import pytest
-from conftest import LONG, MIB, PATIENCE, in_threads, wait_until
-from programs import Program, holders_and_waiters, pause, say
+from conftest import LONG, MIB, PATIENCE, in_thread, in_threads, wait_until
+from programs import Program, holders_and_waiters, interrupt_at, pause, say
 
 import raftmap
 
+Point = collections.namedtuple("Point", "x y")
+Level = enum.IntEnum("Level", "LOW")
 
-def counted(decorator, result=lambda *args: list(args), is_first=True):
+
+@dataclasses.dataclass
+class Parcel:
+    grams: object
+
+
+@pytest.fixture(autouse=True)
+def no_results(m):
+    m._reader().hidden().clear("").wait()
+
+
+@pytest.fixture
+def endless_rounds(monkeypatch):
+    """Makes a test fail if a call ends only because it has stopped waiting."""
+    monkeypatch.setattr("raftmap._miss._ROUND_SECONDS", 4 * PATIENCE)
+
+
+def results(m, prefix=""):
+    """Returns the hidden keys that hold a result."""
+    page, _ = m._reader().hidden().listing(prefix + "memoize/", True).next_page().wait()
+    return [key for key, data in page if not raftmap._results.is_ticket(data)]
+
+
+def counted(decorator, result=lambda *args: list(args)):
     """Returns a decorated function, and the list of the arguments that it has run with."""
     runs = []
 
@@ -27,17 +55,13 @@ def counted(decorator, result=lambda *args: list(args), is_first=True):
         runs.append((a, b))
         return result(a, b)
 
-    # It stands for a function at the top of a module, in a process of its own.
-    function.__qualname__ = "function"
-    if is_first:
-        raftmap._function_names._first_with_name.clear()
     return decorator(function), runs
 
 
 def test_a_function_runs_once_for_the_same_arguments_however_they_are_passed(m):
     function, runs = counted(m.memoize(ttl=LONG))
     assert function(1) == function(1, 2) == function(b=2, a=1) == [1, 2]
-    assert function({"x": 1, "y": 2}) == function({"y": 2, "x": 1})
+    assert function({"x": 1, "y": 2}) == function(a={"x": 1, "y": 2})
     assert len(runs) == 2
 
 
@@ -48,10 +72,7 @@ def test_arguments_that_only_look_alike_have_their_own_results(m):
     assert function(2, 1) == [2, 1] and len(runs) == 7
 
 
-def test_a_miss_returns_what_a_hit_returns_and_none_is_kept(m):
-    pair, _ = counted(m.memoize(LONG, name="pair"), lambda a, b: (a, b))
-    assert pair(1) == pair(1) == [1, 2]
-
+def test_none_is_kept(m):
     nothing, runs = counted(m.memoize(LONG, name="nothing"), lambda a, b: None)
     assert nothing(1) is nothing(1) is None and len(runs) == 1
 
@@ -62,26 +83,40 @@ def test_a_function_keeps_its_name_documentation_and_signature(m):
     assert str(inspect.signature(function)) == "(a, b=2)"
 
 
-def test_handles_share_results_under_the_qualified_name_until_it_is_cleared(m, open_handle):
+def test_handles_share_results_that_the_mapping_neither_lists_nor_clears(m, open_handle):
     first, _ = counted(m.memoize(LONG))
     second, runs = counted(open_handle().aio.memoize(LONG))
     assert first(1) == second(1) and not runs
 
-    prefix = f"memoize/{__name__}.function/"
-    (key,) = m.keys(prefix)
-    assert 0 < m.ttl(key) <= LONG
-
-    m.clear(prefix)
-    second(1)
-    assert len(runs) == 1
+    (key,) = results(m)
+    assert 0 < m._reader().hidden().ttl(key).wait()[1] <= LONG
+    assert not m and len(m) == 0 and list(m) == []
+    m.clear()
+    assert second(1) and not runs
 
 
-def test_a_name_or_a_prefix_keeps_results_apart(m):
-    for handle, name in (m, "a"), (m, "b"), (m.within("p/"), "a"):
-        function, runs = counted(handle.memoize(LONG, name=name))
-        function(1)
-        assert runs
-    assert [key.rpartition("/")[0] for key in m] == ["memoize/a", "memoize/b", "p/memoize/a"]
+def test_a_name_a_prefix_or_an_encoding_keeps_results_apart(m, open_handle):
+    for handle, name in (m, "a"), (m, "b"), (m.within("p/"), "a"), (open_handle(values="str"), "a"):
+        function, runs = counted(handle.memoize(LONG, name=name), lambda a, b: "1")
+        assert function(1) == function(1) == "1" and len(runs) == 1
+    assert (len(results(m)), len(results(m, "p/"))) == (3, 1)
+
+
+def test_a_map_without_hidden_keys_is_not_written(m, monkeypatch):
+    class OldHandle:
+        """Has only what a hit needs. `is_empty` stands for a call that returns `False`."""
+
+        def __init__(self, handle):
+            self.get_blocking, self.can_hide = handle.hidden().get_blocking, handle.is_empty
+
+        def hidden(self):
+            return self
+
+    m["any"] = 1
+    monkeypatch.setattr(m, "_reader", functools.partial(OldHandle, m._reader()))
+    function, runs = counted(m.memoize(LONG))
+    assert function(1) == function(1) and len(runs) == 2
+    assert not m.forget(function, 1) and not m.forget_all(function)
 
 
 def test_a_function_runs_again_after_the_ttl(m):
@@ -94,22 +129,61 @@ def test_an_exception_is_not_kept(m):
     for _ in range(2):
         with pytest.raises(ZeroDivisionError):
             function(0)
-    assert len(runs) == 2 and not m
+    assert len(runs) == 2 and not results(m) and not m.forget(function, 0)
 
 
-def test_arguments_must_be_json_and_a_result_must_fit_the_values(m, open_handle):
-    function, runs = counted(m.memoize(LONG), lambda a, b: {a})
-    # JSON would turn the key 1 into "1", and so mix up two calls.
-    for argument in object(), [{"a": {1: 2}}]:
-        with pytest.raises(TypeError, match="arguments of .*function as JSON"):
-            function(argument)
-    assert not runs
-    with pytest.raises(TypeError, match="not JSON serializable"):
-        function(1)
-    assert not m
+@pytest.mark.parametrize(
+    ("values", "result"),
+    [
+        *[("json", odd) for odd in [(1, 2), [{"a": (1,)}], {7: 1}, Point(1, 2), [Level.LOW], {1}]],
+        ("json", collections.Counter("ab")),
+        (json, {7: 1}),
+        ("bytes", bytearray(b"a")),
+        ("pickle", [object()]),
+        ("pickle", Parcel(object())),
+        ("pickle", threading.Lock()),
+        ("pickle", iter([1])),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_result_that_would_come_back_changed_is_returned_as_it_is_and_not_stored(
+    open_handle, values, result
+):
+    function, runs = counted(open_handle(values=values).memoize(LONG, name="odd"), lambda a, b: result)
+    with pytest.warns(RuntimeWarning, match="memoize/odd was not stored"):
+        assert function(1) is function(1) is result and len(runs) == 2
 
-    function, runs = counted(open_handle(values="pickle").memoize(LONG), lambda a, b: {a})
-    assert function(1) == function(1) == {1} and len(runs) == 1
+
+def test_a_pickle_keeps_any_result_that_comes_back_the_same(open_handle):
+    result = [{1}, (1, 2), {7: Point(-0.0, float("nan"))}, Level.LOW, Parcel(1), ValueError("no ==")]
+    function, runs = counted(open_handle(values="pickle").memoize(LONG, name="any"), lambda a, b: result)
+    assert repr(function(1)) == repr(function(1)) == repr(result) and len(runs) == 1
+
+
+def test_a_generator_gives_all_its_items_at_every_call(open_handle):
+    class Listing:
+        loads = staticmethod(json.loads)
+
+        def dumps(self, value):
+            return json.dumps(list(value))
+
+    @open_handle(values=Listing()).memoize(LONG)
+    def numbers():
+        yield from (1, 2)
+
+    with pytest.warns(RuntimeWarning, match="it is an iterator"):
+        assert list(numbers()) == list(numbers()) == [1, 2]
+
+
+def test_a_result_that_no_longer_decodes_is_computed_again(open_handle, monkeypatch):
+    kinds = [Parcel]
+    memoize = open_handle(values="pickle").memoize(LONG, name="parcel")
+    function, runs = counted(memoize, lambda a, b: kinds[-1](a))
+    function(1)
+
+    monkeypatch.delattr(sys.modules[__name__], "Parcel")
+    kinds.append(str)
+    assert function(1) == function(1) == "1" and len(runs) == 2
 
 
 def test_a_missing_ttl_is_refused(m):
@@ -131,9 +205,9 @@ def test_a_function_without_a_name_of_its_own_needs_one(m):
 
 def test_too_large_a_result_is_returned_with_a_warning_at_the_caller(m):
     function, _ = counted(m.memoize(LONG, name="large"), lambda a, b: "x" * a)
-    with pytest.warns(RuntimeWarning, match="memoize/large was not stored") as warnings:
+    with pytest.warns(RuntimeWarning, match="memoize/large was not stored") as caught:
         assert len(function(MIB)) == MIB
-    assert warnings[0].filename == __file__ and not m
+    assert caught[0].filename == __file__ and not results(m)
 
 
 def test_a_read_only_handle_and_a_transaction_use_results_but_store_none(m, open_handle):
@@ -143,13 +217,14 @@ def test_a_read_only_handle_and_a_transaction_use_results_but_store_none(m, open
     reading, runs = counted(open_handle(read_only=True).memoize(LONG))
     assert (reading(1), reading(3), runs) == ([1, 2], [3, 2], [(3, 2)])
     assert m.transact(lambda _: function(4)) == [4, 2]
-    assert len(m) == 1
+    assert len(results(m)) == 1
 
 
-def test_a_result_that_does_not_fit_is_not_unpickled(m, open_handle):
+def test_a_result_of_another_encoding_is_not_unpickled(m, open_handle, monkeypatch):
     counted(open_handle(values="pickle").memoize(LONG))[0](1)
-    with pytest.raises(raftmap.BadValue):
-        counted(m.memoize(LONG))[0](1)
+    monkeypatch.delattr(pickle, "loads")
+    function, runs = counted(m.memoize(LONG))
+    assert function(1) == [1, 2] and runs
 
 
 async def test_an_async_function_stays_one_and_follows_the_same_rules(m, open_handle):
@@ -157,7 +232,7 @@ async def test_an_async_function_stays_one_and_follows_the_same_rules(m, open_ha
 
     async def repeat(count):
         runs.append(count)
-        return ("x" * count,)
+        return ["x" * count]
 
     function = m.memoize(LONG, name="repeat")(repeat)
     assert inspect.iscoroutinefunction(function)
@@ -166,60 +241,7 @@ async def test_an_async_function_stays_one_and_follows_the_same_rules(m, open_ha
     with pytest.warns(RuntimeWarning, match="was not stored"):
         assert await function(MIB) == ["x" * MIB]
     assert await open_handle(read_only=True).aio.memoize(LONG, name="repeat")(repeat)(2) == ["xx"]
-    (key,) = m
-    assert 0 < m.ttl(key) <= LONG
-
-
-def without_wraps(function):
-    def wrapper(*arguments):
-        return function(*arguments)
-
-    return wrapper
-
-
-def test_functions_of_one_name_are_told_apart_by_their_code_and_their_constants(m):
-    def scale(factor):
-        return m.memoize(LONG)(without_wraps(lambda number: number * factor))
-
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert [scale(2)(5), scale(3)(5), scale(2)(5)] == [10, 15, 10] and len(m) == 2
-        yes, no = map(m.memoize(LONG), map(without_wraps, [lambda: True, lambda: False]))
-        assert (yes(), no()) == (True, False)
-
-
-def test_a_function_that_cannot_be_told_apart_warns_at_its_line_and_shares_nothing(m):
-    def look_up_in(table):
-        @m.memoize(LONG)
-        def look_up(key):
-            return table[key]
-
-        return look_up
-
-    with pytest.warns(RuntimeWarning, match="closes over .* dict.*pass name=") as caught:
-        first, second = look_up_in({"a": 1}), look_up_in({"a": 2})
-    assert (first("a"), second("a"), caught[0].filename) == (1, 2, __file__)
-
-
-def test_a_second_function_with_a_taken_name_shares_nothing(m):
-    first, _ = counted(m.memoize(LONG), lambda a, b: "first")
-    with pytest.warns(RuntimeWarning, match="another function has the same name"):
-        second, _ = counted(m.memoize(LONG), lambda a, b: "second", is_first=False)
-    assert (first(1), second(1)) == ("first", "second")
-
-
-def test_a_script_shares_with_its_own_runs_only(map_of_file, m, tmp_path):
-    code = "import raftmap, os, sys\nm = raftmap.open(sys.argv[1])\n"
-    code += "@m.memoize(3600)\ndef fetch(): return os.getpid()\nprint(fetch())"
-    for name in "users.py", "orders.py":
-        (tmp_path / name).write_text(code)
-
-    def run(*program):
-        return subprocess.run([sys.executable, *program, map_of_file[0]], capture_output=True, check=True)
-
-    users, orders, again = (run(tmp_path / name).stdout for name in ("users.py", "orders.py", "users.py"))
-    assert users == again != orders
-    assert b"it is in no file" in run("-c", code).stderr
+    assert len(results(m)) == 1
 
 
 def test_key_decides_which_calls_are_the_same(m):
@@ -231,41 +253,6 @@ def test_key_decides_which_calls_are_the_same(m):
         function(1)
 
 
-def test_a_method_goes_by_the_class_and_the_attributes_of_its_object(m):
-    @dataclasses.dataclass(slots=True)
-    class Shop:
-        rate: object
-
-        @m.memoize(LONG)
-        def price(self, net):
-            return [type(self).__name__, self.rate * net]
-
-        @m.memoize(LONG)
-        @classmethod
-        def kind(cls):
-            return cls.__name__
-
-    class Branch(Shop):
-        pass
-
-    shops = Shop(2), Shop(3), Branch(2), Shop(2)
-    assert [shop.price(5) for shop in shops] == [["Shop", 10], ["Shop", 15], ["Branch", 10], ["Shop", 10]]
-    assert len(m) == 3 and m.forget(Shop(3).price, net=5) and len(m) == 2
-
-    class Rates(dict):
-        @m.memoize(LONG)
-        def unit(self):
-            return self.currency
-
-    for currency in "EUR", "USD":
-        rates = Rates()
-        rates.currency = currency
-        assert rates.unit() == currency
-    assert (Shop.kind(), Branch.kind()) == ("Shop", "Branch")
-    with pytest.raises(TypeError, match="pass key="):
-        Shop(threading.Lock()).price(5)
-
-
 def test_one_result_or_all_are_forgotten(m, either):
     function, runs = counted(m.memoize(LONG))
     m["other"] = [function(1), function(2)]
@@ -273,7 +260,7 @@ def test_one_result_or_all_are_forgotten(m, either):
     assert [function(1), function(2)] and len(runs) == 3
 
     either.forget_all(function)
-    assert list(m) == ["other"]
+    assert list(m) == ["other"] and not results(m)
     with pytest.raises(TypeError, match="no result of memoize"):
         either.forget_all(len)
 
@@ -295,38 +282,19 @@ async def test_tasks_that_miss_together_cause_one_run(m):
     assert len(runs) == 1
 
 
-def test_another_caller_runs_the_function_if_the_first_dies(map_of_file, m):
+def test_another_caller_runs_the_function_if_the_first_dies(map_of_file, m, endless_rounds):
     def program(path):
-        raftmap._memoize._LOCK_TTL = 1
+        raftmap._miss._LOCK_TTL = 1
         raftmap.open(path).memoize(60, name="job")(lambda: [say("running"), pause()])()
 
     with Program(program, map_of_file[0]) as first:
         first.hear()
         first.kill()
-        began = time.monotonic()
-        assert m.memoize(LONG, name="job")(lambda: "second")() == "second"
-        assert time.monotonic() - began < 4 * PATIENCE, "the wait has ended at its limit"
+        assert in_thread(m.memoize(LONG, name="job")(lambda: "second"))() == "second"
 
 
-def test_what_a_factory_binds_late_or_puts_into_a_class_tells_its_functions_apart(m):
-    def binding_late(value):
-        bound = None
-        function = m.memoize(LONG)(without_wraps(lambda: bound))
-        bound = value
-        return function
-
-    def with_class(value):
-        class Settings:
-            rate = value
-
-        return m.memoize(LONG)(without_wraps(lambda: Settings.rate))
-
-    for factory in binding_late, with_class:
-        assert [factory(1)(), factory(2)()] == [1, 2]
-
-
-def test_callers_that_have_waited_for_a_failure_run_at_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftmap._memoize._LOCK_TTL", LONG)
+def test_callers_that_have_waited_for_a_failure_run_at_once(tmp_path, monkeypatch, endless_rounds):
+    monkeypatch.setattr("raftmap._miss._LOCK_TTL", LONG)
     others = threading.Barrier(2)
 
     def fail(a, b):
@@ -341,5 +309,100 @@ def test_callers_that_have_waited_for_a_failure_run_at_once(tmp_path, monkeypatc
             function(1)
 
     with raftmap.open(tmp_path) as m:
-        function, runs = counted(m.memoize(LONG), fail)
+        function, runs = counted(m.memoize(LONG, name="fail"), fail)
         in_threads(3, call)
+
+
+@pytest.mark.parametrize("how", ["forget", "forget_all"])
+def test_a_run_that_began_before_a_forget_stores_nothing(m, either, how):
+    prices, has_read, may_return = {"tea": 4}, threading.Event(), threading.Event()
+
+    @m.memoize(LONG, name="price")
+    def price(item):
+        found = prices[item]
+        has_read.set()
+        assert may_return.wait(PATIENCE)
+        return found
+
+    slow = in_thread(price, "tea")
+    assert has_read.wait(PATIENCE)
+    prices["tea"] = 5
+    assert not (either.forget(price, "tea") if how == "forget" else either.forget_all(price))
+    may_return.set()
+    assert (slow(), price("tea")) == (4, 5)
+
+
+def test_a_run_does_not_take_the_ticket_of_a_run_that_began_after_a_forget(m):
+    def result(a, b):
+        if len(runs) == 1:
+            m.forget(function, a)
+            with pytest.raises(LookupError):
+                function(a)
+        elif len(runs) == 2:
+            raise LookupError
+        return len(runs)
+
+    function, runs = counted(m.memoize(LONG, name="again"), result)
+    assert [function(1), function(1)] == [2, 3]
+
+
+async def test_a_call_does_not_wait_for_the_run_that_started_its_task_or_thread(m, endless_rounds):
+    runs = []
+
+    @m.memoize(LONG, name="flag")
+    async def flag():
+        runs.append(None)
+        if len(runs) == 1:
+            await asyncio.gather(flag())
+        return True
+
+    function, calls = counted(m.memoize(LONG, name="plain"), lambda a, b: len(calls) > 1 or function(a))
+    assert await flag() and await asyncio.to_thread(function, 1)
+
+
+def test_two_calls_that_need_each_other_do_not_both_wait(m, endless_rounds):
+    both_run = threading.Barrier(2)
+
+    def result(a, b):
+        if len(runs) <= 2:
+            both_run.wait(PATIENCE)
+            function(1 - a)
+        return a
+
+    function, runs = counted(m.memoize(LONG, name="cycle"), result)
+    assert in_threads(2, function) == [0, 1]
+
+
+def test_calls_within_other_runs_still_cause_one_run(tmp_path, endless_rounds):
+    with raftmap.open(tmp_path) as m:
+        inner, runs = counted(
+            m.memoize(LONG, name="inner"), lambda a, b: wait_until(lambda: holders_and_waiters(m) == 4)
+        )
+        in_threads(2, m.memoize(LONG, name="outer")(lambda number: inner(0)))
+    assert len(runs) == 1
+
+
+def test_a_run_that_waits_for_a_thread_with_the_same_call_ends(m, monkeypatch):
+    monkeypatch.setattr("raftmap._miss._ROUND_SECONDS", 0.01)
+    monkeypatch.setattr("raftmap._miss._ROUNDS", 10**9)
+    function, runs = counted(
+        m.memoize(LONG, name="thread"), lambda a, b: len(runs) > 2 or in_thread(function, a)()
+    )
+    assert function(1) and len(runs) == 3
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_ctrl_c_at_any_step_of_a_miss_releases_its_lock_although_the_traceback_lives(m):
+    function, kept, earlier_trace = m.memoize(LONG, name="step")(lambda step: step), [], sys.gettrace()
+    for step in itertools.count():
+        sys.settrace(interrupt_at(step, "raftmap._memoize"))
+        try:
+            function(step)
+        except KeyboardInterrupt as interrupt:
+            kept.append(interrupt)
+        else:
+            break
+        finally:
+            sys.settrace(earlier_trace)
+    wait_until(lambda: holders_and_waiters(m) == 0)
+    assert len(kept) > 20

@@ -30,19 +30,18 @@ def test_a_released_map_has_its_values_and_ttls_and_no_lock(release: str, tmp_pa
         assert 0 < (m.ttl("session") or 0) <= CENTURY
 
 
-def test_the_map_of_0_6_has_its_counter_and_its_memoized_result(tmp_path: Path) -> None:
+def test_the_map_of_0_6_has_its_counter(tmp_path: Path) -> None:
     with raftmap.open(unpack("v0_6", tmp_path)) as m:
         assert m.incr("hits") == 42
-        assert m.memoize(HOUR, name="price")(lambda item, count=2: 0.0)(item="tea") == 4.5
 
 
-@pytest.mark.parametrize("release", RELEASES[1:])
-def test_a_released_map_has_the_results_of_methods_and_of_own_keys(release: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_memoized_results_of_a_release_are_computed_again(release: str, tmp_path: Path) -> None:
     with raftmap.open(unpack(release, tmp_path)) as m:
         price: Any = m.memoize(HOUR, name="price", key=lambda item, log: item)(lambda item, log: 0.0)
         rent: Any = m.memoize(HOUR, name="rent")(lambda self, months: 0)
-        assert (price("tea", None), rent(Shop("Oslo"), 1), rent(Shop("Rome"), 1)) == (4.5, 900, 0)
-        assert m.forget(price, "tea", None) and price("tea", None) == 0.0
+        assert list(m.keys("memoize/price/"))
+        assert (price("tea", None), rent(Shop("Oslo"), 1)) == (0.0, 0)
 
 
 @pytest.mark.parametrize("release", RELEASES)
