@@ -96,11 +96,6 @@ impl Handle {
         if self.prefix.is_empty() { key.0 } else { [&self.prefix, &key.0[..]].concat() }
     }
 
-    /// Returns the key of a [mark](Self::mark). No lock's name begins with the byte of the locks.
-    fn key_of_mark(&self, name: Key) -> Vec<u8> {
-        [&[LOCK_KEY_BYTE; 2], &self.stored(name)[..]].concat()
-    }
-
     /// Returns a stored key as Python sees it.
     pub(crate) fn shown(&self, stored: &[u8]) -> Key {
         Key(stored.strip_prefix(&self.prefix[..]).unwrap_or(stored).into())
@@ -386,19 +381,6 @@ impl Handle {
         let name = [head, &self.stored(name)].concat();
         let timeout = timeout.map_or(Duration::MAX, |timeout| timeout.0);
         self.call(Length::Long, |handle| Lock::acquire(handle.shared, name, ttl.0, timeout))
-    }
-
-    /// Leaves a mark under the name of a lock, for the lock's waiters. Like the lock, it is not in the mapping.
-    fn mark(&self, name: Key, ttl: Ttl) -> Call {
-        self.call(Length::Short, async move |handle| {
-            Ok(handle.clerk().put_for(handle.key_of_mark(name), "", ttl.0).await?)
-        })
-    }
-
-    fn is_marked(&self, name: Key) -> Call {
-        self.call(Length::Short, async |handle| {
-            Ok(handle.clerk().get(handle.key_of_mark(name)).await?.is_some())
-        })
     }
 
     fn watch(&self, prefix: Key) -> Call {
