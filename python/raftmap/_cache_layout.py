@@ -21,10 +21,11 @@ from ._backends import Location, hash_if_long
 from ._sessions import is_only_copy
 
 ALL_CACHES = "of/"
-# What can be computed again; what `add` or `incr` has written; a session that is nowhere else; a lock.
-COMPUTED, ADDED, SESSION, LOCK = b"c", b"a", b"s", b"l"
-# The first bytes of the values of those four kinds.
-FIRST_BYTES = [COMPUTED, ADDED + b"-0123456789", SESSION, LOCK]
+# The kinds, in the order of their eviction: what can be computed again; what `add` has written, if it is large; what
+# `add` or `incr` has written, such as a count or the name of a lock's holder; a session that is nowhere else; a lock.
+COMPUTED, BULKY, ADDED, SESSION, LOCK = b"c", b"b", b"a", b"s", b"l"
+FIRST_BYTES = [COMPUTED, BULKY, ADDED + b"-0123456789", SESSION, LOCK]
+_BULKY_BYTES = 512
 
 
 def head_of(key_prefix: str) -> str:
@@ -78,6 +79,7 @@ class Entry(NamedTuple):
         if is_counter(value) and (not self.entries.is_hidden or (kind == ADDED and not self.long_name)):
             return b"%d" % value  # type: ignore[str-format]
         pickled = pickle.dumps(value, protocol=5)
+        kind = BULKY if kind == ADDED and len(pickled) > _BULKY_BYTES else kind
         return framed(kind, self.long_name, pickled) if self.entries.is_hidden else pickled
 
 

@@ -71,9 +71,16 @@ class CacheLock:
 
     def release(self) -> None:
         """Releases the lock. Raises `LockLost` if it has expired, or if the caller has not taken it."""
-        # After any other failure the caller may still hold the lock, and can release it again.
         token = self.local.token
-        self.do_release(token)
+        try:
+            self.do_release(token)
+        except raftmap.LockLost:
+            self._forget(token)
+            raise
+        # After any other failure the caller may still hold the lock, and can release it again.
+        self._forget(token)
+
+    def _forget(self, token: Token) -> None:
         # Without `thread_local`, the next holder may have stored its token already.
         if self.local.token == token:
             self.local.token = None

@@ -1,8 +1,8 @@
 """Evicts the entries of all Django caches in a map, since the map itself never drops a key.
 
-Within a kind of entry, the oldest write goes first. Computed entries go when the map is near its quota, or has refused a
-write. *State* is what cannot be computed again: added entries and sessions. It goes only for other state, and only when it
-has nearly filled its *room*, the part of the quota that the program's own keys leave. Locks never go.
+Within a kind of entry, the oldest write goes first. Computed entries go when the map passes the *mark*, a share of its
+quota, or has refused a write. *State* is what cannot be computed again: added entries and sessions. It goes only for other
+state, and only when it passes the mark of its *room*, the part of the quota that the program's own keys leave. Locks never go.
 
 Only some writes check the size, and an eviction frees a share of it, so a write costs the same at any size. One process
 evicts at a time, on a thread, so that a caller can stop waiting for a large cache.
@@ -25,14 +25,12 @@ from ._wait import block
 
 T = TypeVar("T")
 
-# The shares of the quota from which, and down to which, computed entries go. The map warns from 0.8 on.
-_MARK, _LOW_MARK = 0.75, 0.65
-# The same for state, as shares of its room.
-_STATE_MARK, _STATE_LOW_MARK = 0.85, 0.8
+# The mark, and the shares down to which computed entries and state go. The map warns from 0.8 on.
+_MARK, _LOW_MARK, _STATE_LOW_MARK = 0.75, 0.65, 0.7
 # The share of the quota that computed entries keep until a write is refused. Evicting that would gain little.
 _KEPT_SHARE = 0.02
-# The share of the room that added entries keep beside sessions, so that a flood of sessions resets no rate limit.
-_ADDED_SHARE = 0.1
+# The share of the room that each kind of state keeps, so that a flood of sessions resets no rate limit.
+_KIND_SHARE = 0.1
 # The share of the quota by which a map above the mark grows between two evictions.
 _STEP_SHARE = 0.01
 # The checks that are made while writes add up to the quota, and to `MAX_ENTRIES`.
@@ -109,13 +107,13 @@ class Evictor:
 
         def evict(_has_waited: bool) -> bool:
             survey = block(self._map._reader().survey(head, FIRST_BYTES))
-            computed, added, sessions, locks = (count for count, _ in survey.totals())
-            room = bound - added - sessions - locks
+            computed, *state, locks = (count for count, _ in survey.totals())
+            room = bound - sum(state) - locks
             if computed > room:
                 older = max(0, computed - (0 if is_state else min(written, max(room, 1))))
-                goals = [min(older, max(computed - room, older // max(divisor, 1))), 0, 0]
+                goals = [min(older, max(computed - room, older // max(divisor, 1)))]
                 if is_state and room < 0:
-                    goals[1:] = _of_state(max(-room, bound // 16), added, max(1, _ADDED_SHARE * bound))
+                    goals += _of_state(max(-room, bound // 16), state, max(1, _KIND_SHARE * bound))
                 _report(block(survey.remove_oldest([(goal, 0) for goal in goals])), "MAX_ENTRIES")
             return True
 
@@ -145,21 +143,21 @@ class Evictor:
         """Evicts down to the low marks, and returns whether it has removed anything."""
         used, limit = self._used_and_limit()
         survey = block(self._map._reader().survey(ALL_CACHES, FIRST_BYTES))
-        computed, added, sessions, _ = (size for _, size in survey.totals())
+        computed, *state, _ = (size for _, size in survey.totals())
         # What has come or gone during the survey must not count as the program's own keys.
         used = min(used, self._used_and_limit()[0])
 
-        goals = [used - _LOW_MARK * limit, 0, 0]
+        goals = [used - _LOW_MARK * limit]
         if is_refused:
             # Far below the quota, the disk is full.
             goals[0] = max(goals[0] + size, computed / 3)
         else:
             goals[0] = min(goals[0], computed - max(_KEPT_SHARE * limit, size))
 
-        room, state = limit - (used - computed - added - sessions), added + sessions + size * is_refused
-        if is_state and state > _STATE_MARK * room and size < _STATE_LOW_MARK * room:
-            kept = max(_ADDED_SHARE * room, size * (not is_refused))
-            goals = [computed, *_of_state(state - _STATE_LOW_MARK * room, added, kept)]
+        room, needed = limit - (used - computed - sum(state)), sum(state) + size * is_refused
+        if is_state and needed > _MARK * room and size < _STATE_LOW_MARK * room:
+            kept = max(_KIND_SHARE * room, size * (not is_refused))
+            goals = [computed, *_of_state(needed - _STATE_LOW_MARK * room, state, kept)]
 
         removed = block(survey.remove_oldest([(0, max(0, math.ceil(goal))) for goal in goals]))
         _report(removed, "the map's quota, or let its other keys take less")
@@ -199,13 +197,15 @@ class Evictor:
 evictor_of = functools.cache(Evictor)
 
 
-def _of_state(excess: float, added: int, kept: float) -> list[int]:
-    """Divides `excess` between added entries, which go first but keep `kept`, and sessions."""
-    of_added = max(0, min(math.ceil(excess), math.floor(added - kept)))
-    return [of_added, math.ceil(excess) - of_added]
+def _of_state(excess: float, amounts: list[int], kept: float) -> list[int]:
+    """Divides `excess` among the kinds of state, in their order. Each keeps `kept`."""
+    goals: list[int] = []
+    for amount in amounts:
+        goals.append(max(0, min(math.ceil(excess) - sum(goals), math.floor(amount - kept))))
+    return goals
 
 
 def _report(removed: list[int], remedy: str) -> None:
     if any(removed[1:]):
         text = "the cache had only state to evict, and has removed %d added entries and %d sessions: raise %s"
-        log.warning(text, *removed[1:], remedy)
+        log.warning(text, sum(removed[1:3]), removed[3], remedy)

@@ -314,6 +314,8 @@ class Cache(BaseCache):
     ) -> Any:
         """With `ignore_key_check`, an absent key counts as 0, and never expires."""
         entry = self._entry(key, version)
+        if isinstance(delta, str) and re.fullmatch(r"-?\d+", delta):
+            delta = int(delta)
 
         def add_any_number(transaction: raftmap.Transaction[bytes]) -> Any:
             value = (
@@ -409,9 +411,9 @@ class Cache(BaseCache):
         entry = self._entry(key, version)
         return entry.map.delete(entry.key)
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int | None:
-        """Returns how many of `keys` existed just before, or `None` if there are no `keys`."""
-        return self._delete_many(keys, version) if (keys := list(keys)) else None
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
+        """Returns how many of `keys` existed just before."""
+        return self._delete_many(list(keys), version)
 
     @_call(0)
     def _delete_many(self, keys: list[Any], version: int | None) -> int:

@@ -119,15 +119,15 @@ def test_any_mix_of_entries_leaves_space_for_the_program(small, path, mix):
     for number in range(2 * QUOTA // len(PAGE)):
         MIXES[mix](small, number)
         used.append(own.quota().used)
-    assert 0.7 * QUOTA < max(used) < 0.9 * QUOTA
+    assert 0.7 * QUOTA < max(used) < 0.85 * QUOTA
 
 
 def test_a_flood_of_one_kind_of_state_leaves_the_other_kind_and_locks(small):
     lock = small.lock("job")
-    assert lock.acquire() and small.add(session(0), "ada")
+    assert lock.acquire() and small.add(session(0), "ada") and small.add("mutex", "owner")
     for number in range(2 * QUOTA // len(PAGE)):
         assert small.add(f"page{number}", PAGE)
-    assert small.get(session(0)) == "ada" and small.add("tries", 5)
+    assert (small.get(session(0)), small.get("mutex")) == ("ada", "owner") and small.add("tries", 5)
 
     for number in range(1, 2 * QUOTA // len(PAGE)):
         assert small.add(session(number), PAGE)
@@ -137,9 +137,9 @@ def test_a_flood_of_one_kind_of_state_leaves_the_other_kind_and_locks(small):
 def test_sessions_push_out_the_pages_of_another_cache_before_any_session(small, cache_with):
     small.set_many({f"page{number}": PAGE for number in range(70)})
     logins = cache_with("sessions")
-    for number in range(80):
+    for number in range(75):
         assert logins.add(session(number), PAGE)
-    assert len(logins.keys("*")) == 80 and len(small.keys("*")) < 5
+    assert len(logins.keys("*")) == 75 and len(small.keys("*")) < 5
 
 
 def test_state_stays_while_it_has_room_beside_the_programs_keys(small, path):
@@ -184,7 +184,7 @@ def test_a_survey_counts_what_the_quota_counts(cache_with, path):
     cache.set("page", PAGE, None)
     cache.add("tries", 0)
     totals = cache._entries().map()._reader().survey(ALL_CACHES, FIRST_BYTES).wait().totals()
-    assert [count for count, _ in totals] == [1, 1, 0, 0]
+    assert [count for count, _ in totals] == [1, 0, 1, 0, 0]
     assert sum(size for _, size in totals) == own.quota().used - before
 
 
@@ -244,13 +244,15 @@ def test_a_cache_that_is_full_of_sessions_evicts_the_oldest_for_a_new_one(small)
     for number in range(count):
         assert small.add(session(number), PAGE, LONG_TTL + 10 * number)
     left = sorted(small.get_many(map(session, range(count))))
-    assert left == list(map(session, range(count - len(left), count))) and len(left) > count // 2
+    assert left == list(map(session, range(count - len(left), count))) and len(left) > 0.65 * QUOTA / len(
+        PAGE
+    )
 
 
 def test_sessions_make_space_for_a_new_one_under_a_lowered_quota(small, path):
     small.set_many({session(number): PAGE for number in range(20)})
     command("quota", "256KiB", "--dir", path)
-    assert small.add(session(99), PAGE) and len(small.keys("*")) > 8
+    assert small.add(session(99), PAGE) and len(small.keys("*")) >= 8
 
 
 def test_writers_that_are_refused_together_all_get_their_space(small, path):

@@ -165,6 +165,7 @@ def test_the_hidden_keys_and_values_have_their_golden_bytes(tmp_path: Path) -> N
         cache.set("page", None)
         cache.add("job", None)
         cache.add("tries", -7)
+        cache.add("large", bytes(512))
         cache.set(LONG_KEY, None)
         cache.set(f"django.contrib.sessions.cache{SESSION_KEY}", None)
         cache.lock("lock").acquire(token="t")
@@ -177,6 +178,7 @@ def test_the_hidden_keys_and_values_have_their_golden_bytes(tmp_path: Path) -> N
             "of/4:shop/shop:1:page": b"c0:" + none,
             "of/4:shop/shop:1:job": b"a0:" + none,
             "of/4:shop/shop:1:tries": b"-7",
+            "of/4:shop/shop:1:large": b"b0:" + pickle.dumps(bytes(512), protocol=5),
             f"of/4:shop#{hashlib.sha256(name).hexdigest()}": b"c3012:" + name + none,
             f"of/4:shop/shop:1:django.contrib.sessions.cache{SESSION_KEY}": b"s0:" + none,
             "of/4:shop/shop:1:lock": b"l0:" + pickle.dumps("raftmap lock b't'", protocol=5),
