@@ -127,7 +127,7 @@ class CacheLock:
         entry = self._entry()
         data = entry.pack(LOCK, _value_for(token))
         add = functools.partial(entry.map.add, entry.key, data, ttl=self.timeout or None)
-        return evictor_of(self._location).write(add, {entry.key: data}, is_state=True)
+        return evictor_of(self._location).write(add, {entry.key: data}, LOCK)
 
     @guarded
     def _set_time_left(self, token: Token | None, seconds: float | None) -> None:

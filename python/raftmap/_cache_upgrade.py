@@ -21,6 +21,7 @@ from ._wait import block
 
 _TAG = re.compile(r"(.*)\0hash:([0-9a-f]{64})", re.DOTALL)
 _HASH = re.compile(r"[0-9a-f]{64}")
+_NUMBERED_NAME = re.compile(r"[^:]*:-?\d+:")
 _DIGITS = re.compile(rb"-?\d+")
 _PICKLED_DICT = re.compile(rb"\x80\x05(\x95.{8})?}", re.DOTALL)
 # A pickle has fewer bytes than this before the end of a lock's `VALUE_PREFIX`.
@@ -36,12 +37,13 @@ class OldEntries(OldKeys):
 
         def convert(key: str, data: bytes) -> dict[str, bytes] | None:
             name, is_hash = beginnings.get(key, key), _HASH.fullmatch(key)
-            # Each cache that may have made the name gets a copy. An earlier deploy has had another prefix.
+            # Each cache that may have made the name gets a copy. Another site or deploy has another prefix.
             owners = [
                 it for it in caches if not it[1] or name.startswith(f"{it[0]}:") or (is_hash and name == key)
             ]
-            if not owners and name.count(":") > 1:
-                owners = [(name.partition(":")[0], True, False)]
+            may_be_plain = _NUMBERED_NAME.match(name) if owners else name.count(":") > 1
+            if may_be_plain and not any(it[1] for it in owners):
+                owners.insert(0, (name.partition(":")[0], True, False))
             if _TAG.fullmatch(key):
                 return {}
             if not owners or not (_DIGITS.fullmatch(data) or data.startswith(pickle.PROTO)):
@@ -69,7 +71,7 @@ class OldEntries(OldKeys):
                 is_plain = get_key_func(cache.get("KEY_FUNCTION")) is default_key_func
                 is_usual = is_plain and settings.SESSION_ENGINE.startswith("django.")
                 hides_sessions = alias == settings.SESSION_CACHE_ALIAS and not is_usual
-                caches.append((cache.get("KEY_PREFIX", ""), is_plain, hides_sessions))
+                caches.append((str(cache.get("KEY_PREFIX", "")), is_plain, hides_sessions))
         # Of two caches with one prefix, the later decides.
         return sorted(caches, key=lambda it: it[2])
 

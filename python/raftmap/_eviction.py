@@ -19,7 +19,7 @@ from typing import TypeVar
 import raftmap
 
 from ._backends import Location
-from ._cache_layout import ALL_CACHES, FIRST_BYTES
+from ._cache_layout import ALL_CACHES, BULKY, COMPUTED, FIRST_BYTES
 from ._client import log
 from ._wait import block
 
@@ -27,9 +27,9 @@ T = TypeVar("T")
 
 # The mark, and the shares down to which computed entries and state go. The map warns from 0.8 on.
 _MARK, _LOW_MARK, _STATE_LOW_MARK = 0.75, 0.65, 0.7
-# The share of the quota that computed entries keep until a write is refused. Evicting that would gain little.
+# The share of the quota that computed and bulky entries keep. Evicting that would gain little.
 _KEPT_SHARE = 0.02
-# The share of the room that each kind of state keeps, so that a flood of sessions resets no rate limit.
+# The share of the room that counters and sessions keep, so that a flood of sessions resets no rate limit.
 _KIND_SHARE = 0.1
 # The share of the quota by which a map above the mark grows between two evictions.
 _STEP_SHARE = 0.01
@@ -56,53 +56,53 @@ class Evictor:
         self._quota = 1 << 20
         # The least size of the map since the last eviction.
         self._least_used = 0
-        # Until when a refused write does not search, by whether it stores state.
-        self._pause_ends: dict[bool, float] = {}
+        # Until when a refused write does not search, by its kind.
+        self._pause_ends: dict[bytes, float] = {}
 
     def write(
         self,
         write: Callable[[], T],
         rows: Mapping[str, bytes],
-        is_state: bool,
+        kind: bytes,
         bound: tuple[str, int, int] | None = None,
     ) -> T:
         """Calls `write`, which stores `rows`, and then keeps the map below its mark, and the cache to its `bound`."""
         if not self._location.upgrade.is_done:
             return write()
         size = sum(len(data) + 3 * len(key) + _ENTRY_BYTES for key, data in rows.items())
-        result = self._write_until_it_fits(write, size, is_state)
+        result = self._write_until_it_fits(write, size, kind)
         if result is not False:
-            self._pause_ends[True] = self._pause_ends[is_state] = -math.inf
+            self._pause_ends.clear()
             try:
-                self._keep_below_mark(size, is_state)
+                self._keep_below_mark(size, kind)
                 if bound:
-                    self._keep_to(*bound, len(rows), is_state)
+                    self._keep_to(*bound, len(rows), kind)
             except raftmap.Error as error:
                 # The write itself has succeeded.
                 self._location.outage.note(error)
         return result
 
-    def _write_until_it_fits(self, write: Callable[[], T], size: int, is_state: bool) -> T:
+    def _write_until_it_fits(self, write: Callable[[], T], size: int, kind: bytes) -> T:
         end, is_retry = time.monotonic() + self._location.patience, False
         while True:
             try:
                 return write()
             except raftmap.Full:
-                if not self._pause_ends.get(is_state, -math.inf) < time.monotonic() < end:
+                if not self._pause_ends.get(kind, -math.inf) < time.monotonic() < end:
                     raise
-            evict = functools.partial(self._evict_for_refused, size, is_state, is_retry)
+            evict = functools.partial(self._evict_for_refused, size, kind, is_retry)
             if not self._run(evict, end - time.monotonic(), is_awaited=True):
                 return write()
             is_retry = True
 
-    def _keep_below_mark(self, size: int, is_state: bool) -> None:
+    def _keep_below_mark(self, size: int, kind: bytes) -> None:
         if _random.random() * self._quota < size * _QUOTA_CHECKS:
             used, limit = self._used_and_limit()
             self._least_used = min(self._least_used, used)
             if used > max(_MARK * limit, self._least_used + _STEP_SHARE * limit):
-                self._run(lambda _: self._evict(size, is_state, is_refused=False), self._location.patience)
+                self._run(lambda _: self._evict(size, kind, is_refused=False), self._location.patience)
 
-    def _keep_to(self, head: str, bound: int, divisor: int, written: int, is_state: bool) -> None:
+    def _keep_to(self, head: str, bound: int, divisor: int, written: int, kind: bytes) -> None:
         """Keeps the cache under `head` to `MAX_ENTRIES`, and spares the `written` newest entries."""
 
         def evict(_has_waited: bool) -> bool:
@@ -110,10 +110,10 @@ class Evictor:
             computed, *state, locks = (count for count, _ in survey.totals())
             room = bound - sum(state) - locks
             if computed > room:
-                older = max(0, computed - (0 if is_state else min(written, max(room, 1))))
+                older = max(0, computed - (0 if kind != COMPUTED else min(written, max(room, 1))))
                 goals = [min(older, max(computed - room, older // max(divisor, 1)))]
-                if is_state and room < 0:
-                    goals += _of_state(max(-room, bound // 16), state, max(1, _KIND_SHARE * bound))
+                if kind != COMPUTED and room < 0:
+                    goals += _of_state(max(-room, bound // 16), state, [max(1, _KIND_SHARE * bound)] * 3)
                 _report(block(survey.remove_oldest([(goal, 0) for goal in goals])), "MAX_ENTRIES")
             return True
 
@@ -130,16 +130,16 @@ class Evictor:
         self._quota = limit or 1 << 62
         return used, self._quota
 
-    def _evict_for_refused(self, size: int, is_state: bool, is_retry: bool, has_waited: bool) -> bool:
+    def _evict_for_refused(self, size: int, kind: bytes, is_retry: bool, has_waited: bool) -> bool:
         begun_at = time.monotonic()
         # After a wait, another process has probably made the space.
-        if (has_waited and not is_retry) or self._evict(size, is_state, is_refused=True):
+        if (has_waited and not is_retry) or self._evict(size, kind, is_refused=True):
             return True
         now = time.monotonic()
-        self._pause_ends[False] = self._pause_ends[is_state] = now + 1 + _PAUSE_RATIO * (now - begun_at)
+        self._pause_ends[kind] = now + 1 + _PAUSE_RATIO * (now - begun_at)
         return False
 
-    def _evict(self, size: int, is_state: bool, is_refused: bool) -> bool:
+    def _evict(self, size: int, kind: bytes, is_refused: bool) -> bool:
         """Evicts down to the low marks, and returns whether it has removed anything."""
         used, limit = self._used_and_limit()
         survey = block(self._map._reader().survey(ALL_CACHES, FIRST_BYTES))
@@ -155,8 +155,9 @@ class Evictor:
             goals[0] = min(goals[0], computed - max(_KEPT_SHARE * limit, size))
 
         room, needed = limit - (used - computed - sum(state)), sum(state) + size * is_refused
-        if is_state and needed > _MARK * room and size < _STATE_LOW_MARK * room:
-            kept = max(_KIND_SHARE * room, size * (not is_refused))
+        if kind != COMPUTED and needed > _MARK * room and size < _STATE_LOW_MARK * room:
+            small = max(_KIND_SHARE * room, size * (not is_refused))
+            kept = [_KEPT_SHARE * room, *[math.inf if kind == BULKY else small] * 2]
             goals = [computed, *_of_state(needed - _STATE_LOW_MARK * room, state, kept)]
 
         removed = block(survey.remove_oldest([(0, max(0, math.ceil(goal))) for goal in goals]))
@@ -197,11 +198,11 @@ class Evictor:
 evictor_of = functools.cache(Evictor)
 
 
-def _of_state(excess: float, amounts: list[int], kept: float) -> list[int]:
-    """Divides `excess` among the kinds of state, in their order. Each keeps `kept`."""
+def _of_state(excess: float, amounts: list[int], kept: list[float]) -> list[int]:
+    """Divides `excess` among the kinds of state, in their order. Each keeps its part of `kept`."""
     goals: list[int] = []
-    for amount in amounts:
-        goals.append(max(0, min(math.ceil(excess) - sum(goals), math.floor(amount - kept))))
+    for amount, least in zip(amounts, kept, strict=True):
+        goals.append(math.floor(max(0, min(math.ceil(excess) - sum(goals), amount - least))))
     return goals
 
 

@@ -105,7 +105,7 @@ class _Run:
         try:
             if not await self._wait(scope._reader().can_hide()):
                 return MISSING
-            result = await self.miss.begin()
+            result = await self.miss.begin(self._memo._ttl)
         except Error as error:
             self._warn(error)
             return MISSING

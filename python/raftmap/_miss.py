@@ -30,8 +30,9 @@ _LOCK_TTL = 5.0
 # one waiter runs the function too after a round, another after two rounds, after four, and so on. All do at the end.
 _ROUND_SECONDS = 10.0
 _ROUNDS = 30
-# A run that outlasts its ticket stores nothing. After a failure, the ticket stays for the runs that share it.
-_TICKET_TTL = 86_400.0
+# A run that outlasts its ticket stores nothing. A ticket lasts as long as a result would, or for this long. After a
+# failure, it stays for the runs that share it.
+_TICKET_TTL_MIN = 600.0
 _TICKET_TTL_AFTER_FAILURE = 60.0
 # How long a release is waited for. It then goes on in the background.
 _RELEASE_SECONDS = 1.0
@@ -68,7 +69,7 @@ class Miss:
         self._lock: _native.Lock | None = None
         self._ticket: bytes | None = None
 
-    async def begin(self) -> Any:
+    async def begin(self, ttl: float) -> Any:
         """Returns the result of another caller's run, or `MISSING` once this caller is to run the function."""
         with suppress(Error):
             await self._await_turn()
@@ -77,7 +78,7 @@ class Miss:
             result = decode(self._encoding, data)
             if result is MISSING:
                 self._ticket = data if data and is_ticket(data) else new_ticket()
-                attempt.set(self._key, self._ticket, _TICKET_TTL)
+                attempt.set(self._key, self._ticket, max(ttl, _TICKET_TTL_MIN))
             return result
 
         return await self._transact(take_ticket)

@@ -1,5 +1,6 @@
 """The bytes under the key of a memoized call: a result, or the ticket of a run that may store one."""
 
+import dataclasses
 import uuid
 from collections.abc import Iterator
 from typing import Any
@@ -53,6 +54,8 @@ def _first_change(value: Any, copy: Any) -> str | None:
         return _first_change(list(value.values()), list(copy.values()))
     if isinstance(value, (list, tuple)) and len(value) == len(copy):
         return next(filter(None, map(_first_change, value, copy)), None)
+    if dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
+        return _first_change(*(sorted(vars(it).items()) for it in (value, copy)))
     return None if _is_equal(value, copy) else kind.__name__
 
 

@@ -4,6 +4,7 @@ While a process of 0.8.0 uses the map, all calls use the old keys, so that old a
 count. Then one process moves the keys, once, and the others wait for it. The hidden key `layout` tells how far that is.
 """
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
@@ -19,8 +20,11 @@ Bytes = raftmap.Map[bytes]
 # The values of `layout`. After the announcement no call begins on the old keys, and those under way get time to end.
 _ANNOUNCED, _MOVING, _MOVED = b"2 announced", b"2 moving", b"2"
 _GRACE_SECONDS = 0.25
-_BATCH_KEYS = 512
-_BATCH_BYTES = 128 << 10
+_SPACE_CHECK_SECONDS = 60
+# The quota counts about so much for a hidden pair besides its key and value, and so much more than for the old pair.
+_PAIR_BYTES, _GROWTH_BYTES = 400, 128
+# A batch exists twice for a moment.
+_BATCH_BYTES, _SPARE_BYTES_MIN = 256 << 10, 16 << 10
 
 
 class OldKeys:
@@ -45,6 +49,7 @@ class Upgrade:
 
     def __init__(self, keys: OldKeys, map_for: Callable[[bool], Bytes]) -> None:
         self.is_done = False
+        self._lacks_space_until = -math.inf
         self._keys = keys
         self._map_for = map_for
 
@@ -52,7 +57,7 @@ class Upgrade:
         """Moves the keys, or returns `False` if it is too early. With `patience`, it waits, and then raises."""
         old, hidden = self._map_for(False), self._map_for(True)
         end = time.monotonic() + (patience or 0)
-        while not ((step := _step_of(hidden)) or _may_begin(old, hidden)):
+        while not ((step := _step_of(hidden)) or _may_begin(hidden)):
             if patience is None:
                 return False
             if time.monotonic() > end:
@@ -62,13 +67,19 @@ class Upgrade:
                 )
             time.sleep(_GRACE_SECONDS)
 
-        if step != _MOVED:
-            with hidden.lock("moving", ttl=5, timeout=hidden._client.timeout) as lock:
-                try:
-                    self._move(old, hidden, lock)
-                except raftmap.Full:
-                    self._keys.make_space(old, hidden)
-                    self._move(old, hidden, lock)
+        if step is None and patience is None and time.monotonic() < self._lacks_space_until:
+            return False
+        try:
+            if step != _MOVED:
+                self._move_with_lock(old, hidden)
+        except raftmap.Full as error:
+            if patience is not None or _step_of(hidden):
+                raise
+            log.warning(
+                "the backend keeps the keys of 0.8.0, and evicts nothing, for lack of space: %s", error
+            )
+            self._lacks_space_until = time.monotonic() + _SPACE_CHECK_SECONDS
+            return False
         self.is_done = True
         return True
 
@@ -78,6 +89,14 @@ class Upgrade:
         finally:
             if _step_of(self._map_for(True)) not in (None, _ANNOUNCED):
                 raise raftmap.UnknownOutcome("the upgrade from 0.8.0 has moved the keys during this call")
+
+    def _move_with_lock(self, old: Bytes, hidden: Bytes) -> None:
+        with hidden.lock("moving", ttl=5, timeout=hidden._client.timeout) as lock:
+            try:
+                self._move(old, hidden, lock)
+            except raftmap.Full:
+                self._keys.make_space(old, hidden)
+                self._move(old, hidden, lock)
 
     def _move(self, old: Bytes, hidden: Bytes, lock: raftmap.Lock) -> None:
         def store(rows: list[tuple[str, bytes, float | None]]) -> None:
@@ -90,14 +109,20 @@ class Upgrade:
         step = hidden.get("layout")
         if step not in (None, _ANNOUNCED, _MOVING):
             return
-        if step != _MOVING and old:
+        used, limit = old.quota()
+        spare = (limit or math.inf) - used - _GROWTH_BYTES * len(old)
+        if step is None and old:
+            if spare < _SPARE_BYTES_MIN:
+                raise raftmap.Full(
+                    f"moving the keys needs a quota of {used + _GROWTH_BYTES * len(old) + _SPARE_BYTES_MIN} bytes: see `raftmap quota`"
+                )
             store([("layout", _ANNOUNCED, None)])
             time.sleep(_GRACE_SECONDS)
         store([("layout", _MOVING, None)])
 
         # Nobody uses either kind of key meanwhile, so a batch that is stored again after a crash undoes nothing.
         convert = self._keys.converter(old)
-        for keys in _batches(old):
+        for keys in _batches(old, min(spare / 2, _BATCH_BYTES)):
             rows, moved = [], []
             for key, (data, ttl) in old.get_with_ttl(keys).items():
                 if (pairs := convert(key, data)) is not None:
@@ -115,11 +140,9 @@ class Upgrade:
         store([("layout", _MOVED, None)])
 
 
-def _may_begin(old: Bytes, hidden: Bytes) -> bool:
+def _may_begin(hidden: Bytes) -> bool:
     handle = hidden._reader()
-    if hidden._client.read_only or not block(handle.can_hide()):
-        return False
-    return not old or block(handle.old_clients()) == 0
+    return not hidden._client.read_only and block(handle.can_hide()) and block(handle.old_clients()) == 0
 
 
 def _step_of(hidden: Bytes) -> bytes | None:
@@ -129,13 +152,13 @@ def _step_of(hidden: Bytes) -> bytes | None:
     return step
 
 
-def _batches(old: Bytes) -> Iterator[list[str]]:
+def _batches(old: Bytes, bytes_max: float) -> Iterator[list[str]]:
     keys: list[str] = []
     size = 0
     for key, data in old.items():
-        size += len(key) + len(data)
-        if keys and (size > _BATCH_BYTES or len(keys) == _BATCH_KEYS):
+        size += (own := 3 * len(key) + len(data) + _PAIR_BYTES)
+        if keys and size > bytes_max:
             yield keys
-            keys, size = [], len(key) + len(data)
+            keys, size = [], own
         keys.append(key)
     yield keys

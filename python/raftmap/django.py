@@ -97,6 +97,9 @@ class Cache(BaseCache):
 
     def __init__(self, location: Any, params: Mapping[str, Any]) -> None:
         super().__init__(params)
+        self.key_prefix = str(params.get("KEY_PREFIX", ""))
+        # The key of the latest session whose read has failed.
+        self._unread: object = None
         options = params.get("OPTIONS", {})
         self._is_bounded = "MAX_ENTRIES" in options or "max_entries" in params
         of_all_caches = settings.configured and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False)
@@ -150,7 +153,9 @@ class Cache(BaseCache):
         except (raftmap.Error, OSError) as error:
             if not is_session(key):
                 raise
+            self._unread = key
             return UnreadSession(error)
+        self._unread = None
         return default if data is None else unpack(data)
 
     @_call(is_read=True)
@@ -202,7 +207,7 @@ class Cache(BaseCache):
     def _write(self, write: Callable[[], Any], rows: Mapping[str, bytes], kind: bytes) -> Any:
         """Calls `write`, which stores `rows` of this kind, and evicts for it."""
         bound = (self._entries().head, self._max_entries, self._cull_frequency) if self._is_bounded else None
-        return evictor_of(self._location).write(write, rows, kind != COMPUTED, bound)
+        return evictor_of(self._location).write(write, rows, kind, bound)
 
     @_call(False)
     def _store(
@@ -224,7 +229,7 @@ class Cache(BaseCache):
             return entry.map.transact(replace) if exists else entry.map.add(entry.key, data, ttl=ttl)
 
         try:
-            return bool(self._write(write, {entry.key: data}, kind))
+            return bool(self._write(write, {entry.key: data}, kind_of(data)))
         except raftmap.NotDone as error:
             if _is_refusal(error) and kind_for(key, COMPUTED) != COMPUTED:
                 raise type(error)(f"a session of {len(data)} bytes could not be stored: {error}") from None
@@ -263,7 +268,9 @@ class Cache(BaseCache):
             return self.add(key, value, timeout, version)
         if self._has_passed(timeout):
             return self.delete(key, version)
-        return self._store(key, value, self._ttl(timeout), version, COMPUTED, xx or None)
+        # Django reads a session before it saves it, to see that no logout has ended it. That read may have failed.
+        must_exist = xx or (self._unread is not None and key == self._unread)
+        return self._store(key, value, self._ttl(timeout), version, COMPUTED, must_exist or None)
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if self._has_passed(timeout):

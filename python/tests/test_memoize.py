@@ -406,3 +406,36 @@ def test_ctrl_c_at_any_step_of_a_miss_releases_its_lock_although_the_traceback_l
             sys.settrace(earlier_trace)
     wait_until(lambda: holders_and_waiters(m) == 0)
     assert len(kept) > 20
+
+
+class Plain:
+    pass
+
+
+@dataclasses.dataclass
+class Holder:
+    held: object
+
+
+def test_a_dataclass_that_holds_an_object_without_equality_is_stored(tmp_path):
+    with raftmap.open(tmp_path / "map", values="pickle") as m:
+        runs = []
+
+        @m.memoize(ttl=3600)
+        def make():
+            runs.append(1)
+            return Holder(Plain())
+
+        assert type(make().held) is type(make().held) is Plain and runs == [1]
+
+
+def test_an_interrupted_run_leaves_nothing_for_long(m):
+    @m.memoize(ttl=1)
+    def interrupted():
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        interrupted()
+    hidden = m._reader().hidden()
+    keys = [key for key, _ in hidden.listing("memoize/", False).next_page().wait()[0]]
+    assert [0 < ttl <= 600 for _, ttl in hidden.get_with_ttl(keys).wait()] == [True]

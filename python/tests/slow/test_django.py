@@ -16,6 +16,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from conftest import free_ports
@@ -119,7 +120,7 @@ def test_any_mix_of_entries_leaves_space_for_the_program(small, path, mix):
     for number in range(2 * QUOTA // len(PAGE)):
         MIXES[mix](small, number)
         used.append(own.quota().used)
-    assert 0.7 * QUOTA < max(used) < 0.85 * QUOTA
+    assert 0.7 * QUOTA < max(used) < 0.82 * QUOTA
 
 
 def test_a_flood_of_one_kind_of_state_leaves_the_other_kind_and_locks(small):
@@ -132,6 +133,27 @@ def test_a_flood_of_one_kind_of_state_leaves_the_other_kind_and_locks(small):
     for number in range(1, 2 * QUOTA // len(PAGE)):
         assert small.add(session(number), PAGE)
     assert (small.get(session(0)), small.get("tries"), lock.owned()) == (None, 5, True)
+
+
+def test_a_large_added_value_ends_no_session(small):
+    small.set_many(logins := {session(number): PAGE for number in range(74)})
+    assert small.add("export", "x" * 400_000) and small.get_many(logins) == logins
+
+
+def test_a_save_after_a_failed_read_does_not_bring_an_ended_session_back(cache_with, monkeypatch):
+    cache = cache_with()
+    with monkeypatch.context() as patch:
+        patch.setattr(Cache, "_get", mock.Mock(side_effect=raftmap.Timeout("no answer")))
+        assert cache.get(session(1)) is not None
+    assert not cache.set(session(1), "ada") and cache.get(session(1)) is None
+
+
+def test_a_cache_is_read_and_emptied_in_a_map_that_the_program_has_filled(cache_with, path):
+    raftmap.open(path)
+    command("quota", "64KiB", "--dir", path)
+    fill(path)
+    cache = cache_with(None)
+    assert (cache.get("a"), cache.set("a", PAGE), cache.delete(session(1))) == (None, False, False)
 
 
 def test_sessions_push_out_the_pages_of_another_cache_before_any_session(small, cache_with):
@@ -202,7 +224,7 @@ def test_a_crawl_leaves_space_for_the_program_and_for_another_cache(small, path)
     for number in range(3 * QUOTA // len(PAGE)):
         small.set(f"page{number}", PAGE)
         used.append(own.quota().used)
-    assert 0.7 * QUOTA < max(used) < 0.85 * QUOTA
+    assert 0.7 * QUOTA < max(used) < 0.82 * QUOTA
 
 
 def test_a_small_cache_keeps_its_entries_while_others_take_most_of_the_quota(small, path):

@@ -142,8 +142,10 @@ def test_the_clients_of_a_cluster_are_restarted_after_its_members(site, tmp_path
     with started_members(tmp_path, 1) as (members, secret, (m,)):
         raftmap.init(members, identity=secret, timeout=PATIENCE)
         place = members[1], {"identity": str(secret)}
-        site.visit(old := site.start(True, *place))
-        site.visit(old, new := site.start(False, *place))
+        # The old worker is connected, and has stored nothing.
+        old, new = site.start(True, *place), site.start(False, *place)
+        assert old("cache.get('a'), counts.get('a')") == (None, 0)
+        site.visit(new, old)
         assert m
         old.stop()
         site.finish([new], m)

@@ -6,8 +6,10 @@ applications too. These tests need Django and `limits`, and fail without them.
 
 import hashlib
 import pickle
+import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -125,6 +127,10 @@ def test_the_released_keys_leave_the_dict_once_and_the_programs_own_keys_stay(st
         assert late.keys("django.contrib.*") == []
 
 
+def set_quota(path: Path, size: int) -> None:
+    subprocess.run([sys.executable, "-m", "raftmap", "quota", str(size), "--dir", str(path)], check=True)
+
+
 def hashed(key: str, prefix: str, version: object) -> str:
     return hashlib.sha256(f"{prefix}:{version}:{key}".encode()).hexdigest()
 
@@ -141,8 +147,7 @@ def test_each_cache_finds_its_old_entries_and_a_full_map_gives_up_only_pages(tmp
         old = raw.within("django/")
         old.update({hashed(key, "logins", 1): pickle.dumps(SESSION, protocol=5) for key in logins})
         old.update({f"shop:2:1:page{number}": page for number in range(500)} | {"shop:2:1:tries": b"4"})
-        quota = "-m", "raftmap", "quota", str(raw.quota().used), "--dir", str(path)
-        subprocess.run([sys.executable, *quota], check=True)
+        set_quota(path, raw.quota().used)
 
         with django_on(path), override_settings(CACHES=configured, SESSION_CACHE_ALIAS="sessions"):
             assert cache.keys("trie?") == ["tries"]
@@ -150,6 +155,29 @@ def test_each_cache_finds_its_old_entries_and_a_full_map_gives_up_only_pages(tmp
                 assert cache.set(f"new{number}", "x" * 1000)
             assert (caches["sessions"].get_many(logins), cache.incr("tries")) == (logins, 5)
         assert not raw
+
+
+def test_a_map_that_is_full_of_logins_serves_them_until_its_quota_lets_them_move(tmp_path: Path) -> None:
+    path, logins = tmp_path / "map", {f"django.contrib.sessions.cache{it:032}": SESSION for it in range(400)}
+    with raftmap.open(path, values="bytes") as raw, django_on(path):
+        raw.update({f"django/shop:1:{key}": pickle.dumps(SESSION, protocol=5) for key in logins}, ttl=CENTURY)
+        while not raw._reader().can_hide().wait():
+            time.sleep(0.01)
+        set_quota(path, raw.quota().used + 1000)
+        assert cache.get_many(logins) == logins and cache.delete(logins.popitem()[0])
+
+        with pytest.raises(raftmap.Full, match="needs a quota of") as raised:
+            cache.keys("*")
+        set_quota(path, int(re.findall(r"\d+", str(raised.value))[0]))
+        assert sorted(cache.keys("*")) == list(logins) and not raw
+
+
+def test_a_site_with_a_key_function_moves_the_entries_of_another_site_too(stored: Path) -> None:
+    other = {"BACKEND": "raftmap.django.Cache", "LOCATION": str(stored), "KEY_FUNCTION": hashed}
+    with django_on(stored):
+        with override_settings(CACHES={"default": other}):
+            cache.keys("*")
+        assert SessionStore(SESSION_KEY).get("user") == "ada"
 
 
 def test_a_move_that_was_interrupted_goes_on(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
