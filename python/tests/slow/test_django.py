@@ -128,11 +128,12 @@ def test_a_flood_of_one_kind_of_state_leaves_the_other_kind_and_locks(small):
     assert lock.acquire() and small.add(session(0), "ada") and small.add("mutex", "owner")
     for number in range(2 * QUOTA // len(PAGE)):
         assert small.add(f"page{number}", PAGE)
-    assert (small.get(session(0)), small.get("mutex")) == ("ada", "owner") and small.add("tries", 5)
+    assert (small.get(session(0)), small.get("mutex")) == ("ada", "owner")
+    assert all(small.add(f"tries{number}", 5) for number in range(200))
 
     for number in range(1, 2 * QUOTA // len(PAGE)):
         assert small.add(session(number), PAGE)
-    assert (small.get(session(0)), small.get("tries"), lock.owned()) == (None, 5, True)
+    assert (small.get(session(0)), len(small.keys("tries*")), lock.owned()) == (None, 200, True)
 
 
 def test_a_large_added_value_ends_no_session(small):

@@ -180,6 +180,11 @@ def test_a_site_with_a_key_function_moves_the_entries_of_another_site_too(stored
         assert SessionStore(SESSION_KEY).get("user") == "ada"
 
 
+def test_a_call_on_the_old_keys_fails_if_they_are_moved_meanwhile(stored: Path) -> None:
+    with django_on(stored), pytest.raises(raftmap.UnknownOutcome, match="during this call"):
+        cache._location.upgrade.run_on_old_keys(lambda: cache.keys("*"))
+
+
 def test_a_move_that_was_interrupted_goes_on(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with django_on(stored):
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
