@@ -50,7 +50,7 @@ class Location:
         self.is_member = self.is_path and "members" in options
         # Each handle is opened at its first use, by when the process may have changed its directory.
         self.place = os.path.abspath(place) if self.is_path else place.rstrip("/")
-        self.outage = Outage(lambda: "probe" in self.map("bytes", "newest", is_hidden=False))
+        self.outage = Outage(lambda: self.map("bytes", "newest", is_hidden=False).get_many(["probe"]))
         self.upgrade = Upgrade(old(self.place), lambda is_hidden: self.map("bytes", "newest", is_hidden))
         # Why this process is a mere client although it has the options of a member.
         self.lack: str | None = None

@@ -90,8 +90,15 @@ class Evictor:
             except raftmap.Full:
                 if not self._pause_ends.get(kind, -math.inf) < time.monotonic() < end:
                     raise
-            evict = functools.partial(self._evict_for_refused, size, kind, is_retry)
-            if not self._run(evict, end - time.monotonic(), is_awaited=True):
+
+            def evict(has_waited: bool, is_retry: bool = is_retry) -> bool:
+                # After a wait, another process has probably made the space.
+                return (has_waited and not is_retry) or self._evict(size, kind, is_refused=True)
+
+            begun_at = time.monotonic()
+            if not self._run(evict, end - begun_at, is_awaited=True):
+                now = time.monotonic()
+                self._pause_ends[kind] = now + 1 + _PAUSE_RATIO * (now - begun_at)
                 return write()
             is_retry = True
 
@@ -129,15 +136,6 @@ class Evictor:
         used, limit = self._map.quota()
         self._quota = limit or 1 << 62
         return used, self._quota
-
-    def _evict_for_refused(self, size: int, kind: bytes, is_retry: bool, has_waited: bool) -> bool:
-        begun_at = time.monotonic()
-        # After a wait, another process has probably made the space.
-        if (has_waited and not is_retry) or self._evict(size, kind, is_refused=True):
-            return True
-        now = time.monotonic()
-        self._pause_ends[kind] = now + 1 + _PAUSE_RATIO * (now - begun_at)
-        return False
 
     def _evict(self, size: int, kind: bytes, is_refused: bool) -> bool:
         """Evicts down to the low marks, and returns whether it has removed anything."""

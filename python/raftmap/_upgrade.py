@@ -20,6 +20,7 @@ Bytes = raftmap.Map[bytes]
 # The values of `layout`. After the announcement no call begins on the old keys, and those under way get time to end.
 _ANNOUNCED, _MOVING, _MOVED = b"2 announced", b"2 moving", b"2"
 _GRACE_SECONDS = 0.25
+_POLL_SECONDS = 0.05
 _SPACE_CHECK_SECONDS = 60
 # The quota counts about so much for a hidden pair besides its key and value, and so much more than for the old pair.
 _PAIR_BYTES, _GROWTH_BYTES = 400, 128
@@ -50,22 +51,24 @@ class Upgrade:
     def __init__(self, keys: OldKeys, map_for: Callable[[bool], Bytes]) -> None:
         self.is_done = False
         self._lacks_space_until = -math.inf
+        # A map of 0.8.0 gets its hidden keys a moment after it is opened.
+        self._first_wait = 0.5
         self._keys = keys
         self._map_for = map_for
 
     def finish(self, patience: float | None) -> bool:
         """Moves the keys, or returns `False` if it is too early. With `patience`, it waits, and then raises."""
         old, hidden = self._map_for(False), self._map_for(True)
-        end = time.monotonic() + (patience or 0)
+        end, self._first_wait = time.monotonic() + (patience or self._first_wait), 0
         while not ((step := _step_of(hidden)) or _may_begin(hidden)):
-            if patience is None:
-                return False
-            if time.monotonic() > end:
+            if time.monotonic() >= end:
+                if patience is None:
+                    return False
                 raise raftmap.NotDone(
                     "a cache cannot be listed or cleared while a process of raftmap 0.8.0 uses its map: "
                     "upgrade all members, workers and other clients, and try again after a minute"
                 )
-            time.sleep(_GRACE_SECONDS)
+            time.sleep(_POLL_SECONDS)
 
         if step is None and patience is None and time.monotonic() < self._lacks_space_until:
             return False
@@ -91,7 +94,7 @@ class Upgrade:
                 raise raftmap.UnknownOutcome("the upgrade from 0.8.0 has moved the keys during this call")
 
     def _move_with_lock(self, old: Bytes, hidden: Bytes) -> None:
-        with hidden.lock("moving", ttl=5, timeout=hidden._client.timeout) as lock:
+        with hidden.lock("moving the keys of 0.8.0", ttl=5, timeout=hidden._client.timeout) as lock:
             try:
                 self._move(old, hidden, lock)
             except raftmap.Full:
