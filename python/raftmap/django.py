@@ -418,9 +418,9 @@ class Cache(BaseCache):
         entry = self._entry(key, version)
         return entry.map.delete(entry.key)
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
-        """Returns how many of `keys` existed just before."""
-        return self._delete_many(list(keys), version)
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int | None:
+        """Returns how many of `keys` existed just before, or `None` if there are no `keys`."""
+        return self._delete_many(keys, version) if (keys := list(keys)) else None
 
     @_call(0)
     def _delete_many(self, keys: list[Any], version: int | None) -> int:

@@ -44,6 +44,9 @@ ALLOWED = {
     "adelete_many returns what delete_many does; django-redis inherits one that returns None": lambda c: (
         c.name == "adelete_many" and c.results == (len(c.before), None) and c.has_same_effect
     ),
+    "delete_many of no keys returns None, as Django's tests demand; django-redis returns 0": lambda c: (
+        c.name == "delete_many" and c.results == (None, 0) and not c.call.subject
+    ),
     "touch(None) finds a key that has no timeout, as Django specifies; Redis's PERSIST does not": lambda c: (
         c.name in ("touch", "atouch")
         and c.options.get("timeout", CACHES[c.call.cache].get("TIMEOUT", 0)) is None
