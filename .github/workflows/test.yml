@@ -18,7 +18,7 @@ jobs:
           # The gate checks the subjects of the commits.
           fetch-depth: 0
       # A newer clippy has new warnings.
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - run: .ci/run
 
   macos:

@@ -36,7 +36,7 @@ use super::transaction::{Transacted, add_to_decimal, pushed_key};
 const PUTS_FOR_BULK_INSERT_MIN: usize = 3;
 
 /// The effects of a transaction's steps. Up to two steps need no allocation.
-type StepPlan<'a> = SmallVec<[PlannedTransactionStep<'a>; 2]>;
+type StepPlan<'a> = SmallVec<PlannedTransactionStep<'a>, 2>;
 
 /// What one step does to its key.
 struct PlannedTransactionStep<'a> {

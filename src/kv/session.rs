@@ -84,7 +84,7 @@ pub(super) struct Session {
     ///
     /// Up to a quarter of them, at the front, are already acknowledged and wait to be dropped together. Those are not
     /// replicated state. One reply is stored inline, so a client with one request at a time needs no allocation.
-    pub(super) replies: SmallVec<[ExecutedRequest; 1]>,
+    pub(super) replies: SmallVec<ExecutedRequest, 1>,
 }
 
 /// All sessions of a map. Clones share their data copy-on-write.

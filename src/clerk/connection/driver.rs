@@ -141,7 +141,7 @@ pub(in crate::clerk) struct ClientDriverState {
     /// The cluster that is known to have the internal key space, by the client's count of cluster changes.
     pub(in crate::clerk) internal_space_in: Option<u64>,
     /// The requests that have not been passed to a connection yet, in order.
-    unsent: SmallVec<[PendingSend; 1]>,
+    unsent: SmallVec<PendingSend, 1>,
     /// Whether a thread is passing requests to the connections. That thread also takes the requests that are added
     /// meanwhile, so that no request overtakes another.
     is_sending: bool,
@@ -485,7 +485,7 @@ impl ClientCore {
 /// The I/O that results from an input, to be done outside the lock.
 struct PendingIo {
     connects: Vec<PendingConnect>,
-    sends: SmallVec<[PendingSend; 1]>,
+    sends: SmallVec<PendingSend, 1>,
     /// The outcomes of the calls that have ended, each with the channel to its caller.
     outcomes: Vec<(oneshot::Sender<CallOutcome>, CallOutcome)>,
     /// Whether the timer task must be woken, because the next timer is earlier than it expects.
@@ -608,7 +608,7 @@ impl ClientDriverState {
 
     /// Takes the queued requests and sets `is_sending`, which `perform_io` clears after sending them. Returns no
     /// requests if `is_sending` is set already.
-    fn take_requests_to_send(&mut self) -> SmallVec<[PendingSend; 1]> {
+    fn take_requests_to_send(&mut self) -> SmallVec<PendingSend, 1> {
         if self.is_sending || self.unsent.is_empty() {
             return SmallVec::new();
         }

@@ -154,7 +154,7 @@ pub(super) struct ClientCall {
     /// Whether the call is in doubt: an attempt that got no definite response may have been executed.
     pub(super) is_in_doubt: bool,
     /// The request ids of the attempts that were not definitely refused. A late response to any of them still counts.
-    pub(super) attempts: SmallVec<[u64; 2]>,
+    pub(super) attempts: SmallVec<u64, 2>,
     /// The number of backoff pauses so far.
     pub(super) pauses: u32,
     /// How the call ends if its deadline passes before another attempt gets a response.

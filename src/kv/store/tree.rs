@@ -193,7 +193,7 @@ impl PairTree {
     ) -> impl Iterator<Item = Located<'a>> {
         // A page can only be read forwards, so collect its pairs to reverse them.
         let pairs = self.pages_back_from(end).flat_map(|page| {
-            let pairs: SmallVec<[_; 8]> = page.pairs().map(|pair| (page, pair)).collect();
+            let pairs: SmallVec<_, 8> = page.pairs().map(|pair| (page, pair)).collect();
             pairs.into_iter().rev()
         });
         pairs.skip_while(move |(_, pair)| end.is_some_and(|end| pair.key >= end))
@@ -203,7 +203,7 @@ impl PairTree {
     pub(in crate::kv) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         // Each path is a key, and the node that its search has reached.
         let start = |key| Some((key, self.root.child_for(key)?));
-        let mut paths: SmallVec<[_; KEYS_PER_PREFETCH_MAX]> =
+        let mut paths: SmallVec<_, KEYS_PER_PREFETCH_MAX> =
             keys.take(KEYS_PER_PREFETCH_MAX).filter_map(start).collect();
 
         // Descend one level at a time for all keys together, so that the misses of a level overlap.

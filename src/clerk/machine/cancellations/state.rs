@@ -51,7 +51,7 @@ pub(in crate::clerk::machine) struct Cancellation {
     /// The refusal of the write, with which the call ends if the cancellation succeeds.
     refusal: Refusal,
     /// The request ids of the cancellations that were sent, and may have been or may yet be executed.
-    requests: SmallVec<[u64; 2]>,
+    requests: SmallVec<u64, 2>,
     /// What the client sends next.
     next: AttemptKind,
     holder: NumberHolder,

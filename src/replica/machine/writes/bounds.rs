@@ -63,7 +63,7 @@ impl Replica {
         let view = self.view();
         let configuration = self.raft.configuration();
         let own_id = self.membership.node_id();
-        let mut voters: SmallVec<[Voter; USUAL_VOTERS_MAX]> =
+        let mut voters: SmallVec<Voter, USUAL_VOTERS_MAX> =
             self.membership.voter_memory_limits().map(|(memory, id)| self.voter(id, memory)).collect();
 
         // A voter that is leaving can still lead. If it knows no other voter's memory, its own must bound the map.
