@@ -106,3 +106,41 @@ async fn timed_concurrent_puts_stay_within_bounds_on_syncs_datagrams_and_allocat
     assert!(syncs < 0.3 && datagrams < 0.6 && allocations < 25.0 && written < 1.5, "{costs}");
     println!("{costs}");
 }
+
+/// A release wakes most waiters, which is cheap unless each of them reads the queue.
+#[tokio::test]
+async fn a_handover_of_a_semaphore_allocates_little_for_each_waiter() {
+    const PERMITS: u32 = 200;
+    const HANDOVERS: u32 = 10;
+    let _turn = TEST_LOCK.lock().await;
+    let node = Node::open_on(ModelFs::new(1), "/map".into(), raftmap::OpenOptions::new()).await.unwrap();
+    let lease = std::sync::Arc::new(node.lease(std::time::Duration::from_secs(3_600)).await.unwrap());
+
+    let mut contenders = tokio::task::JoinSet::new();
+    for _ in 0..2 * PERMITS {
+        let lease = lease.clone();
+        contenders.spawn(async move { lease.permit("uploads", PERMITS).await.unwrap() });
+    }
+    let mut held = Vec::new();
+    while held.len() < PERMITS as usize {
+        held.push(contenders.join_next().await.unwrap().unwrap());
+    }
+
+    // The lease also watches 64 of its held keys.
+    let are_waiting = async |waiters: usize| {
+        let watches = async || node.metrics().await.unwrap().counters["map_followers_now"];
+        support::eventually("the waiters' watches", async || watches().await >= waiters as u64 + 64).await;
+    };
+    are_waiting(contenders.len()).await;
+    let heap = Region::new(ALLOCATOR);
+    for _ in 0..HANDOVERS {
+        held.pop().unwrap().release().await.unwrap();
+        held.push(contenders.join_next().await.unwrap().unwrap());
+        are_waiting(contenders.len()).await;
+    }
+
+    let bytes = heap.change().bytes_allocated / (HANDOVERS * PERMITS) as usize;
+    assert!(bytes < 10_000, "{bytes} bytes for each waiter");
+    println!("a handover allocated {bytes} bytes for each waiter");
+    node.shutdown().await.unwrap();
+}

@@ -236,3 +236,29 @@ async fn a_waiter_finds_the_holder_behind_many_other_keys_and_the_permits_go_in_
         holder = waiters.remove(0).await.unwrap();
     }
 }
+
+/// The last waiters are further back than they read, and each release is of another holder.
+#[tokio::test]
+async fn each_release_of_a_semaphore_admits_exactly_the_next_waiter() {
+    const PERMITS: u32 = 8;
+    let dir = tempfile::tempdir().unwrap();
+    let node = raftmap::Node::open(dir.path()).await.unwrap();
+    let lease = std::sync::Arc::new(node.lease(Duration::from_secs(3_600)).await.unwrap());
+    let mut contenders = tokio::task::JoinSet::new();
+    for _ in 0..4 * PERMITS {
+        let lease = lease.clone();
+        contenders.spawn(async move { lease.permit("pool", PERMITS).await.unwrap() });
+    }
+
+    let mut held: Vec<raftmap::Lock> = Vec::new();
+    for round in 0..4 * PERMITS as usize {
+        let latest = held.iter().map(raftmap::Lock::token).max().filter(|_| held.len() == PERMITS as usize);
+        if latest.is_some() {
+            assert!(contenders.try_join_next().is_none(), "too many holders");
+            held.remove(round * 5 % held.len()).release().await.unwrap();
+        }
+        let next = support::within_deadline(contenders.join_next()).await.unwrap().unwrap();
+        assert!(latest < Some(next.token()));
+        held.push(next);
+    }
+}

@@ -8,8 +8,8 @@
 //!
 //! 1. It inserts its key on the condition that a permit is free. If the condition is met, it holds the lock.
 //! 2. Otherwise it inserts its key without a condition, and reads the nearest keys ahead of its own.
-//! 3. While `permits` keys or more are ahead, it watches the nearest of them, and reads again after each change.
-//!    It also waits while a key ahead has another number of permits.
+//! 3. While `permits` keys or more are ahead, it watches the nearest of them, and reads again once enough have
+//!    changed. It also waits while a key ahead has another number of permits.
 //! 4. If its own key may have expired meanwhile, it starts again at step 2.
 //!
 //! For example, A, B and C ask for a lock in this order, and their keys get the versions 11, 17 and 42. A holds the
@@ -28,7 +28,7 @@ use bytes::Bytes;
 use super::conditions::MapIdentity;
 use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
-use super::queue::{LeasedKey, LockContenderState, LockWaitQueue};
+use super::queue::{LeasedKey, LockContenderState, LockWaitQueue, QueueWait};
 use super::timeout::{SHORT_WAIT_GRACE, WaitProgress};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::internal::check_not_internal;
@@ -151,8 +151,8 @@ impl Lease {
         let Some(held) = self.keeper.join_queue(&queue, b"", 1, None).await? else { return Ok(None) };
         let (_, state) = held.read_queue_state(&queue, 1).await?;
         match state {
-            LockContenderState::Holds => Ok(Some(Lock::new(held, false))),
-            LockContenderState::Waits(_) | LockContenderState::Gone => held.release().await.map(|()| None),
+            Standing::Holds => Ok(Some(Lock::new(held, false))),
+            Standing::Waits(_) | Standing::Gone => held.release().await.map(|()| None),
         }
     }
 
@@ -319,6 +319,14 @@ enum QueueCheck {
     Changed,
 }
 
+/// A contender's place in its queue at one log index.
+enum Standing {
+    Holds,
+    Waits(QueueWait),
+    /// The contender's key no longer exists.
+    Gone,
+}
+
 /// One page of a lock's queue.
 struct QueuePage {
     /// The log index of the state that was read.
@@ -363,7 +371,7 @@ impl LeasedKeyGuard {
         }
     }
 
-    /// Reads this key's state in the queue. If the key has to wait, tells `progress` and waits for one change.
+    /// Reads this key's state in the queue. If the key has to wait, tells `progress` and waits until that may have changed.
     async fn check_queue_and_wait(
         &self,
         queue: &LockWaitQueue,
@@ -372,11 +380,12 @@ impl LeasedKeyGuard {
     ) -> Result<QueueCheck> {
         let (after, state) = self.read_queue_state(queue, permits).await?;
         match state {
-            LockContenderState::Holds if self.is_valid() => Ok(QueueCheck::Acquired),
-            LockContenderState::Holds | LockContenderState::Gone => Ok(QueueCheck::Lost),
-            LockContenderState::Waits(keys) => {
+            Standing::Holds if self.is_valid() => Ok(QueueCheck::Acquired),
+            Standing::Holds | Standing::Gone => Ok(QueueCheck::Lost),
+            Standing::Waits(mut wait) => {
                 progress.on_must_wait();
-                self.clerk.wait_for_key_change(WatchCursor { keys, after }).await?;
+                let (cursor, own) = (WatchCursor { keys: wait.keys.clone(), after }, self.entry.listed().key);
+                self.clerk.wait_for_event(cursor, |event| wait.is_ended_by(event, &own)).await?;
                 Ok(QueueCheck::Changed)
             }
         }
@@ -386,14 +395,11 @@ impl LeasedKeyGuard {
     /// state in the queue.
     ///
     /// The pages need not come from one state of the map, because no key can be inserted ahead of this one.
-    async fn read_queue_state(
-        &self,
-        queue: &LockWaitQueue,
-        permits: u32,
-    ) -> Result<(u64, LockContenderState)> {
-        // Only this key and the `permits` keys just ahead of it decide the state.
-        let wanted = permits as usize + 1;
-        let mut next = Some(queue.scan_back_from(&self.entry, permits));
+    async fn read_queue_state(&self, queue: &LockWaitQueue, permits: u32) -> Result<(u64, Standing)> {
+        // Only this key and the keys just ahead of it decide the state.
+        let keys_ahead = QueueWait::keys_to_read(permits);
+        let wanted = keys_ahead as usize + 1;
+        let mut next = Some(queue.scan_back_from(&self.entry, keys_ahead));
         // The log index of the first page.
         let mut since = None;
         // The last contenders among those read so far, which end with this key if it still exists.
@@ -418,15 +424,21 @@ impl LeasedKeyGuard {
         }
 
         let nearest = Page { pairs: nearest, more: false };
-        let mut state = self.entry.queue_state(&nearest, permits);
-        if state == LockContenderState::Holds
-            && let [ahead @ .., _own] = &nearest.pairs[..]
-            && let Some(first) = ahead.first()
-            && self.clerk.may_have_other_permits(ahead, permits).await?
-        {
-            state = LockContenderState::Waits(listed.range_through(first.key.clone()));
-        }
-        Ok((since.unwrap_or(0), state))
+        let ahead = nearest.pairs.split_last().map_or(&[][..], |(_own, ahead)| ahead);
+        let wait_for = |changes_left| {
+            let first = ahead.first().map_or(&listed.key, |first| &first.key);
+            Standing::Waits(QueueWait { keys: listed.range_through(first.clone()), changes_left })
+        };
+
+        let standing = match self.entry.queue_state(&nearest, permits) {
+            LockContenderState::Holds if self.clerk.may_have_other_permits(ahead, permits).await? => {
+                wait_for(1)
+            }
+            LockContenderState::Holds => Standing::Holds,
+            LockContenderState::Waits(_) => wait_for(ahead.len().saturating_sub(permits as usize) + 1),
+            LockContenderState::Gone => Standing::Gone,
+        };
+        Ok((since.unwrap_or(0), standing))
     }
 }
 
@@ -582,7 +594,7 @@ impl Clerk {
     /// Returns whether one of the `contenders` has another number of permits than `permits`, has stored no number, or has
     /// left. Before cluster version 7 none can store its number, and all are trusted to have the same.
     async fn may_have_other_permits(&self, contenders: &[Pair], permits: u32) -> Result<bool> {
-        if !self.has_internal_space().await? {
+        if contenders.is_empty() || !self.has_internal_space().await? {
             return Ok(false);
         }
 

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::clerk::watch::cursor::Event;
 use crate::kv::{
     Condition, InternalSpace, Keys, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction, contender_value,
 };
@@ -61,6 +62,30 @@ pub enum LockContenderState {
     Waits(Keys),
     /// The contender's key no longer exists.
     Gone,
+}
+
+/// What a waiter must see before it reads its queue again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct QueueWait {
+    /// The watched range: some keys ahead of the waiter, and its own.
+    pub(super) keys: Keys,
+    /// The fewest keys ahead that must change before the waiter can be a holder. At least 1.
+    pub(super) changes_left: usize,
+}
+
+impl QueueWait {
+    /// Returns how many keys ahead a contender reads. Each one beyond `permits` lets it pass over one more release without
+    /// reading again, but is also one more whose release wakes it.
+    pub(super) fn keys_to_read(permits: u32) -> u32 {
+        permits + permits / 4
+    }
+
+    /// Counts an event of the watch. Returns whether the waiter, whose listed key is `own`, must read its queue again.
+    pub(super) fn is_ended_by(&mut self, event: &Event, own: &[u8]) -> bool {
+        let Event::Changes { changes, .. } = event else { return true };
+        self.changes_left = self.changes_left.saturating_sub(changes.len());
+        self.changes_left == 0 || changes.iter().any(|change| change.key == own)
+    }
 }
 
 impl LockWaitQueue {

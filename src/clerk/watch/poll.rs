@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use super::cursor::WatchCursor;
+use super::cursor::{Event, WatchCursor};
 use crate::clerk::error::Result;
 use crate::clerk::{Clerk, Reads, clock, unexpected_response};
 use crate::kv::{WatchRequest, WatchResponse};
@@ -137,12 +137,20 @@ impl Clerk {
 
     /// Waits until one of the cursor's keys may have changed after the cursor's index. A gap counts as a possible
     /// change.
-    pub(in crate::clerk) async fn wait_for_key_change(&self, mut cursor: WatchCursor) -> Result<()> {
+    pub(in crate::clerk) async fn wait_for_key_change(&self, cursor: WatchCursor) -> Result<()> {
+        self.wait_for_event(cursor, |_| true).await
+    }
+
+    /// Passes the events after the cursor's index to `is_awaited`, until that returns `true`.
+    pub(in crate::clerk) async fn wait_for_event(
+        &self,
+        mut cursor: WatchCursor,
+        mut is_awaited: impl FnMut(&Event) -> bool,
+    ) -> Result<()> {
         loop {
             let request = cursor.next_request(LONG_POLL_WAIT_MS);
             let response = self.request_changes_with_retry(&request).await?;
-            let events = cursor.apply_response(response);
-            if !events.is_empty() {
+            if cursor.apply_response(response).iter().any(&mut is_awaited) {
                 return Ok(());
             }
         }
