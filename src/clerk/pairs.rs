@@ -98,7 +98,7 @@ impl Clerk {
     }
 
     /// Reads a page of which only the keys are needed.
-    pub(in crate::clerk) async fn scan_keys(&self, scan: Scan) -> Result<Page> {
+    pub(crate) async fn scan_keys(&self, scan: Scan) -> Result<Page> {
         self.select_page(SelectTarget::KeyPage(scan)).await
     }
 

@@ -61,7 +61,7 @@ pub(in crate::redis) async fn scan(
 
     // Only keys with the pattern's literal prefix can match. All values are strings, so other types have no keys.
     let scan = Scan { keys: Keys::prefix(pattern.literal_prefix()), after, limit };
-    let page = if wants_strings { clerk.scan(scan.clone()).await? } else { Page::default() };
+    let page = if wants_strings { clerk.scan_keys(scan.clone()).await? } else { Page::default() };
 
     let next_cursor = match scan.next(&page).and_then(|next| next.after) {
         Some(after) => cursors.new_cursor(after),
@@ -83,7 +83,7 @@ pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> Com
     let mut next = Some(Scan::prefix(pattern.literal_prefix()));
     let mut found = Vec::new();
     while let Some(scan) = next {
-        let page = clerk.scan(scan.clone()).await?;
+        let page = clerk.scan_keys(scan.clone()).await?;
         next = scan.next(&page);
         found.extend(matching_keys(page, &pattern));
         if found.len() > KEYS_COMMAND_RESULTS_MAX {
@@ -111,4 +111,24 @@ pub(in crate::redis) async fn flush_database(clerk: &Clerk, command: &RedisComma
 
     clerk.delete_all(Keys::all()).await.map_err(partial_delete_error)?;
     Ok(OK_REPLY)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A page with values would end after a mebibyte.
+    #[tokio::test]
+    async fn the_sizes_of_the_values_do_not_matter_to_a_scan() {
+        let dir = tempfile::tempdir().unwrap();
+        let map = crate::Node::open(dir.path()).await.unwrap();
+        for key in ["a", "b", "c", "d"] {
+            map.put(key, vec![7; 600_000]).await.unwrap();
+        }
+
+        let command = RedisCommand::parse(vec!["SCAN".into(), "0".into()]).unwrap();
+        let keys = ["a", "b", "c", "d"].map(|key| RespReply::Bulk(key.into()));
+        let whole = RespReply::Array(vec![RespReply::Bulk("0".into()), RespReply::Array(keys.into())]);
+        assert_eq!(scan(&map, &ScanCursors::new(), &command).await.unwrap(), whole);
+    }
 }
