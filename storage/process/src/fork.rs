@@ -289,6 +289,11 @@ fn holding_gate<T>(work: impl FnOnce() -> T) -> T {
 /// Puts `/dev/null` in the place of each standard stream that the program has closed, as a daemon may. The system gives out the
 /// lowest free number, so a log segment could otherwise become standard output, and the program's next message would overwrite it.
 fn fill_standard_streams() {
+    #[cfg(target_os = "linux")]
+    if are_standard_streams_surely_open() {
+        return;
+    }
+
     // SAFETY: the call only asks whether the number is open.
     let is_closed = |descriptor| unsafe { libc::fcntl(descriptor, libc::F_GETFD) } == -1;
 
@@ -305,6 +310,15 @@ fn fill_standard_streams() {
             std::mem::forget(filler);
         }
     }
+}
+
+/// Checks all three standard streams with one system call. May return `false` although they are open.
+#[cfg(target_os = "linux")]
+fn are_standard_streams_surely_open() -> bool {
+    let mut streams = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
+    // SAFETY: the array has three elements, and the call does not wait.
+    let is_answered = unsafe { libc::poll(streams.as_mut_ptr(), 3, 0) } >= 0;
+    is_answered && streams.iter().all(|stream| stream.revents & libc::POLLNVAL == 0)
 }
 
 /// A file or socket that is closed in every forked child.
