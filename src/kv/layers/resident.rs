@@ -179,6 +179,12 @@ impl StateMachine {
         !self.tables().is_empty() && self.allows_ttls_in_tables()
     }
 
+    /// Returns whether every pair that was stored since the last freeze sorts after all older pairs.
+    pub fn has_only_appended_since_freeze(&self) -> bool {
+        let Some(layers) = &self.pairs.layers else { return false };
+        self.pairs.tree.ascending(&[]).next().is_some_and(|(_, first)| *first.key > *layers.older.last_key)
+    }
+
     /// Grants this map and its clones a new allowance of so many reads from the tables.
     pub fn allow_table_reads(&mut self, reads: u64) {
         if let Some(layers) = &self.pairs.layers {

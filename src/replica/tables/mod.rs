@@ -88,7 +88,7 @@ use self::memory::ProcessShare;
 use self::merges::Merges;
 use self::repair::Repair;
 pub use self::residence::QuickOpenLimits;
-use self::residence::Residence;
+use self::residence::{GrowthMark, Residence};
 use self::runs::Run;
 use self::scrub::Scrub;
 pub use self::scrub::{ScrubFinding, ScrubProgress};
@@ -168,6 +168,7 @@ pub struct Tables {
     intake: Intake,
     run: Run,
     residence: Residence,
+    growth: GrowthMark,
     scrub: Scrub,
     repair: Repair,
     counters: Counters,
@@ -189,6 +190,7 @@ impl Tables {
             intake: Intake::default(),
             run: Run::default(),
             residence: Residence::default(),
+            growth: GrowthMark::default(),
             scrub: Scrub::default(),
             repair: Repair::default(),
             counters: Counters::default(),
@@ -244,6 +246,7 @@ impl Tables {
     /// Advances the timers by one tick. Returns the next job of the scrub, if that job is due.
     pub fn tick(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) -> Option<TableJob> {
         self.count_merge_wait(now, map, view);
+        self.growth.tick(now, map);
         self.merges.tick();
         self.sweeps.tick(now);
         self.next_scrub_job(now, map)

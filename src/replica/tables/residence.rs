@@ -13,6 +13,11 @@
 //!
 //! For example, a map has a million pairs. A run that makes one get reads one block. A server makes 62,500 gets from
 //! the tables, and then loads the copy. If the map later outgrows its memory share, the copy is dropped.
+//!
+//! So is the copy during a *bulk load*, in which a map doubles within seconds, in key order. Such writes look nothing up,
+//! so the copy would only double their work.
+
+use std::time::Duration;
 
 use super::jobs::TableJob;
 use super::{ReplicaView, Tables};
@@ -24,6 +29,13 @@ const PAIRS_PER_READ_BEFORE_LOAD: u64 = 16;
 
 /// Beside a resident copy, the block cache keeps one part in this many of its size, for backups and digests.
 const CACHE_BESIDE_COPY_DIVISOR: u64 = 16;
+
+/// A bulk load adds at least this many times the size at which a map moves to tables: 48 MiB in a private map. A smaller
+/// one gains too little to pay for the slower reads after it.
+const BULK_LOAD_TO_MOVE_RATIO: u64 = 12;
+
+/// The time after which the growth of a map is measured anew.
+const GROWTH_PERIOD: Duration = Duration::from_secs(10);
 
 /// The limits that keep the open of a map short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +71,33 @@ pub(super) enum Residence {
     Loaded { copy: ResidentCopy, was_catching_up: bool },
     /// A job loads the copy of a map that a leader's snapshot has replaced.
     Obsolete,
+}
+
+/// The point from which the growth of a map is measured.
+#[derive(Debug, Default)]
+pub(super) struct GrowthMark {
+    /// The start of the current [`GROWTH_PERIOD`].
+    since: Duration,
+    /// The map's size then, or when it got its copy if that was later.
+    bytes: u64,
+}
+
+impl GrowthMark {
+    /// Begins a new period if the current one is over.
+    pub(super) fn tick(&mut self, now: Duration, map: &StateMachine) {
+        if now.saturating_sub(self.since) >= GROWTH_PERIOD {
+            *self = Self { since: now, bytes: map.footprint() };
+        }
+    }
+
+    /// Returns whether the map is taking a bulk load.
+    #[inline]
+    fn shows_bulk_load(&self, map: &StateMachine, limits: QuickOpenLimits) -> bool {
+        let growth_min = self.bytes.max(limits.map_bytes.saturating_mul(BULK_LOAD_TO_MOVE_RATIO));
+        map.footprint().saturating_sub(self.bytes) > growth_min
+            && map.active_tree_memory_bytes() > limits.map_bytes
+            && map.has_only_appended_since_freeze()
+    }
 }
 
 impl Tables {
@@ -101,11 +140,11 @@ impl Tables {
     /// Returns whether [`advance_residence`](Self::advance_residence) has anything to do.
     #[inline]
     pub fn is_residence_step_due(&self, map: &StateMachine, view: impl FnOnce() -> ReplicaView) -> bool {
-        if self.sizes().quick_open.is_none() {
-            return false;
-        }
+        let Some(limits) = self.sizes().quick_open else { return false };
         if map.has_resident_copy() {
-            return map.footprint() > self.copy_bytes_max();
+            // Beside a damaged table, the copy has the only intact pairs.
+            let is_in_the_way = self.growth.shows_bulk_load(map, limits) && self.damage().is_none();
+            return is_in_the_way || map.footprint() > self.copy_bytes_max();
         }
 
         match self.residence {
@@ -138,12 +177,14 @@ impl Tables {
         let limits = self.sizes().quick_open?;
 
         if let Some(copy) = map.take_resident_copy() {
-            sometimes!("a map outgrew its resident copy");
-            tracing::info!(
-                target: "raftmap::node::core::tables::residence",
-                bytes = map.footprint(),
-                "the map has outgrown its memory, and goes on in tables on disk"
-            );
+            if map.footprint() > self.copy_bytes_max() {
+                sometimes!("a map outgrew its resident copy");
+                tracing::info!(
+                    target: "raftmap::node::core::tables::residence",
+                    bytes = map.footprint(),
+                    "the map has outgrown its memory, and goes on in tables on disk"
+                );
+            }
             // A sweep resizes the block cache.
             self.sweeps.request();
             return Some(TableJob::DropCopy(copy));
@@ -173,6 +214,7 @@ impl Tables {
                     "the map's tables were loaded into memory"
                 );
                 map.adopt_resident_copy(copy);
+                self.growth.bytes = map.footprint();
                 self.sweeps.request();
                 None
             }

@@ -584,6 +584,31 @@ fn a_read_only_map_gives_up_its_copy_once_other_maps_need_the_memory() {
 }
 
 #[test]
+fn only_a_large_and_fast_load_in_key_order_drops_the_copy() {
+    let drops_copy = |first: u32, pairs: u32, pause: Duration| {
+        let mut member = Member::new();
+        member.put_table(1_000..1_001);
+        member.map.allow_ttls_in_tables();
+        let copy = member.map.load_resident_copy(Default::default(), || false).unwrap().unwrap();
+        member.map.adopt_resident_copy(copy);
+        member.tables.sizes.quick_open =
+            Some(QuickOpenLimits { map_bytes: 10_000, ..QuickOpenLimits::PRIVATE_MAP });
+
+        (first..first + pairs).step_by(100).any(|start| {
+            member.now += pause;
+            member.tick();
+            member.put(start..start + 100);
+            member.tables.is_residence_step_due(&member.map, || member.view)
+        })
+    };
+
+    assert!(drops_copy(2_000, 1_000, Duration::ZERO));
+    assert!(!drops_copy(2_000, 200, Duration::ZERO), "small");
+    assert!(!drops_copy(2_000, 1_000, Duration::from_secs(5)), "slow");
+    assert!(!drops_copy(100, 1_000, Duration::ZERO), "among older keys");
+}
+
+#[test]
 fn a_damaged_member_reports_that_and_merges_nothing_until_the_block_is_readable() {
     let mut member = Member::new();
     member.damage();
