@@ -28,6 +28,8 @@ use raftmap_net::ClientEndpoint;
 use raftmap_storage::snapshot::SnapshotFileHeader;
 use raftmap_storage::types::Index;
 
+use super::AttemptError;
+use super::files::RebuiltImage;
 use crate::admin::AdminConnection;
 use crate::clerk::Clerk;
 use crate::clerk::connection::direct::LocalNodeConnection;
@@ -103,16 +105,60 @@ pub(super) fn cluster_id_in(configuration: &[u8]) -> Option<ClusterUuid> {
     Configuration::decode(configuration).ok()?.cluster_id()
 }
 
-/// A point-in-time image of the map that a member keeps for this backup.
+/// A point-in-time image of the map that is kept for this backup.
 pub(super) struct BackupImageHandle {
-    /// The connection over which the image is downloaded.
-    pub(super) member: BackupMemberConnection,
-    /// The number by which the member knows the image.
-    pub(super) image: u64,
+    pub(super) content: ImageContent,
     /// The header for the backup file, which has the image's log position.
     pub(super) header: SnapshotFileHeader,
     /// The encoded Raft configuration at the image's log position.
     pub(super) configuration: Bytes,
+}
+
+impl BackupImageHandle {
+    /// Lets go of the image if the host of a shared map holds it, and rebuilds the same image from the map's files.
+    pub(super) async fn detach_from_host(self) -> Result<Self, AttemptError> {
+        let ImageContent::Held { member: BackupMemberConnection::InProcess(node), .. } = &self.content else {
+            return Ok(self);
+        };
+        let Some(dir) = node.shared_dir() else { return Ok(self) };
+
+        drop(self.content);
+        let content = ImageContent::Rebuilt(RebuiltImage::open(dir, self.header.position).await?);
+        Ok(Self { content, ..self })
+    }
+}
+
+/// Where the content of an image comes from.
+pub(super) enum ImageContent {
+    /// A member holds the image, and knows it by the number `image`.
+    Held { member: BackupMemberConnection, image: u64 },
+    /// This process reads the files of a shared map.
+    Rebuilt(RebuiltImage),
+}
+
+impl ImageContent {
+    /// Returns the next part, which begins at `offset`, and the rest of the content unless that part is the last.
+    pub(super) async fn next_part(
+        self,
+        offset: u64,
+        timeout: Duration,
+    ) -> Result<(Bytes, Option<Self>), AttemptError> {
+        match self {
+            Self::Held { mut member, image } => {
+                let request = RequestBody::Part { image, offset };
+                match request_retrying_while_busy(&mut member, request, timeout).await? {
+                    ResponseBody::Part { bytes, last } => {
+                        Ok((bytes, (!last).then_some(Self::Held { member, image })))
+                    }
+                    other => Err(unexpected_response(&other).into()),
+                }
+            }
+            Self::Rebuilt(image) => {
+                let (bytes, rest) = image.next_part().await?;
+                Ok((bytes, rest.map(Self::Rebuilt)))
+            }
+        }
+    }
 }
 
 /// A connection to the member that provides the image.
@@ -136,8 +182,7 @@ impl BackupMemberConnection {
         match request_retrying_while_busy(&mut self, RequestBody::Image { at_least }, timeout).await? {
             ResponseBody::Image { image, position, cluster, membership, configuration } => {
                 Ok(BackupImageHandle {
-                    member: self,
-                    image,
+                    content: ImageContent::Held { member: self, image },
                     header: SnapshotFileHeader { position, cluster, membership },
                     configuration,
                 })
@@ -313,7 +358,7 @@ fn other_cluster_error(server: SocketAddr) -> Error {
 }
 
 /// Sends a request to `member`, and repeats it for up to `timeout` while the member is busy or lags.
-pub(super) async fn request_retrying_while_busy(
+async fn request_retrying_while_busy(
     member: &mut BackupMemberConnection,
     body: RequestBody,
     timeout: Duration,
@@ -335,7 +380,7 @@ pub(super) async fn request_retrying_while_busy(
 }
 
 /// Returns the error for a response of the wrong kind.
-pub(super) fn unexpected_response(answer: &ResponseBody) -> Error {
+fn unexpected_response(answer: &ResponseBody) -> Error {
     Error::Protocol(format!("unexpected response to a backup request: {answer:?}"))
 }
 

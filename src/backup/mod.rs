@@ -8,7 +8,8 @@
 //! 2. The leader confirms a *read index*: a log index that covers every acknowledged write.
 //! 3. One member that has applied the log up to that index holds an *image* of the map. The image is a point-in-time
 //!    view that later writes do not change.
-//! 4. The image is downloaded into the folder, part by part over one connection.
+//! 4. The image is downloaded into the folder, part by part over one connection. A guest of a shared map reads the same
+//!    image from the map's files instead.
 //! 5. The file is synced, read back and verified. Only then is it renamed to the target.
 //!
 //! A list of servers may name nodes of two clusters, for instance after a restore. The image is therefore accepted only
@@ -16,6 +17,7 @@
 //!
 //! If a backup is cut short in a pipe, only the command that reads the backup notices. Nothing of that backup is restored.
 
+mod files;
 mod image;
 mod partial;
 mod read;
@@ -33,10 +35,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{OsFs, UnnamedFileFs};
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileWriter, file_name};
 
-use self::image::{
-    BackupImageHandle, hold_backup_image_remotely, hold_cluster_image, hold_local_image,
-    request_retrying_while_busy, unexpected_response,
-};
+use self::image::{BackupImageHandle, hold_backup_image_remotely, hold_cluster_image, hold_local_image};
 use self::partial::PartialBackup;
 #[doc(hidden)]
 pub use self::read::VerifiedBackup;
@@ -48,7 +47,6 @@ use crate::progress::ProgressReporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::source::{OpenSourceError, SourceError};
-use crate::wire::client::{RequestBody, ResponseBody};
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,6 +145,29 @@ impl From<SnapshotError> for BackupError {
     }
 }
 
+/// Why one attempt at a backup has failed.
+enum AttemptError {
+    /// A guest cannot read the image from the files of its shared map. The host may still be able to send it.
+    Files(Box<dyn std::error::Error + Send + Sync>),
+    Other(BackupError),
+}
+
+impl AttemptError {
+    /// Returns the error for the caller of a backup that is not attempted again.
+    fn into_final(self) -> BackupError {
+        match self {
+            Self::Files(error) => Error::Protocol(error.to_string()).into(),
+            Self::Other(error) => error,
+        }
+    }
+}
+
+impl<E: Into<BackupError>> From<E> for AttemptError {
+    fn from(error: E) -> Self {
+        Self::Other(error.into())
+    }
+}
+
 /// Writes a backup of the map to `file`. The backup contains every write that was acknowledged before the call. An
 /// earlier backup of this map is replaced once the new file is complete and synced. Any other file with content is refused.
 ///
@@ -197,7 +218,9 @@ async fn create_from_servers(
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = PartialBackup::begin(file).await?;
     let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
-    let backup = download_to_file(held, output, timeout, received, progress).await?;
+    let backup = download_to_file(held, output, timeout, received, progress)
+        .await
+        .map_err(AttemptError::into_final)?;
     Ok((backup, cluster_id))
 }
 
@@ -213,7 +236,7 @@ pub async fn create_unnamed(
 ) -> Result<(VerifiedBackup, Option<ClusterUuid>), BackupError> {
     let progress = ProgressReporter::from_callback(progress);
     let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
-    let backup = download_unnamed(held, dir, timeout, progress).await?;
+    let backup = download_unnamed(held, dir, timeout, progress).await.map_err(AttemptError::into_final)?;
     Ok((backup, cluster_id))
 }
 
@@ -239,9 +262,9 @@ impl Clerk {
     /// from a member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each
     /// part of the map.
     ///
-    /// The backup of a [shared](crate::OpenOptions::shared) map comes from its *host*, the process that runs the map.
-    /// When another process becomes the host, the backup and its progress begin again. A host that closes gives the
-    /// backup up to two seconds to finish.
+    /// A guest of a [shared](crate::OpenOptions::shared) map reads the map's files, so its backup goes on whichever
+    /// process hosts the map meanwhile. Only if it cannot read them does the host send the backup, which then begins
+    /// again with each new host.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
@@ -289,9 +312,9 @@ impl Clerk {
 
             let file = &file;
             let progress = &progress;
-            let attempt = || async move {
+            let attempt = |may_read_files| async move {
                 let output = PartialBackup::begin(file).await?;
-                let held = self.hold_backup_image().await?;
+                let held = self.hold_backup_image(may_read_files).await?;
                 download_to_file(held, output, self.call_timeout(), drop, progress.clone()).await
             };
 
@@ -299,33 +322,47 @@ impl Clerk {
         })
     }
 
-    /// Runs `attempt`, which takes a whole backup. The image of a shared map is lost when its host goes away, so
-    /// `attempt` runs again for each new host.
-    async fn restart_with_each_host<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, BackupError>
+    /// Runs `attempt`, which takes a whole backup, and is told whether a guest may read the files of its shared map. An
+    /// image that the host holds is lost when that host goes away, so `attempt` runs again for each new host.
+    async fn restart_with_each_host<T, F>(&self, attempt: impl Fn(bool) -> F) -> Result<T, BackupError>
     where
-        F: Future<Output = Result<T, BackupError>>,
+        F: Future<Output = Result<T, AttemptError>>,
     {
         let mut restarts = Restarts::new(self);
+        let mut may_read_files = true;
         loop {
-            match attempt().await {
-                Err(BackupError::Cluster(error)) => restarts.after_failure(error).await?,
-                ended => return ended,
+            match attempt(may_read_files).await {
+                Ok(backup) => return Ok(backup),
+                Err(AttemptError::Files(error)) => {
+                    tracing::debug!(
+                        target: "raftmap::backup",
+                        %error,
+                        "cannot read a backup from the map's files, so the host sends it"
+                    );
+                    may_read_files = false;
+                }
+                Err(AttemptError::Other(BackupError::Cluster(error))) => {
+                    restarts.after_failure(error).await?;
+                    may_read_files = true;
+                }
+                Err(AttemptError::Other(error)) => return Err(error),
             }
         }
     }
 
-    /// Has a node hold an image of this client's map: the client's own node if it has one, and otherwise a remote
+    /// Gets an image of this client's map: from the client's own node or host if it has one, and otherwise from a remote
     /// member.
-    async fn hold_backup_image(&self) -> Result<BackupImageHandle, Error> {
+    async fn hold_backup_image(&self, may_read_files: bool) -> Result<BackupImageHandle, AttemptError> {
         if self.is_shared() {
             // A read waits until the shared map has a host.
             self.read_index().await?;
         }
 
-        match self.connect_to_local_node() {
-            Some(node) => hold_local_image(self, node).await,
-            None => hold_backup_image_remotely(self).await,
-        }
+        let held = match self.connect_to_local_node() {
+            Some(node) => hold_local_image(self, node).await?,
+            None => hold_backup_image_remotely(self).await?,
+        };
+        if may_read_files { held.detach_from_host().await } else { Ok(held) }
     }
 
     /// Takes a backup of this client's map into a file without a name in `dir`, as [`create_unnamed`] does.
@@ -336,8 +373,8 @@ impl Clerk {
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<VerifiedBackup, BackupError> {
         let progress = &ProgressReporter::from_callback(progress);
-        let attempt = || async move {
-            let held = self.hold_backup_image().await?;
+        let attempt = |may_read_files| async move {
+            let held = self.hold_backup_image(may_read_files).await?;
             download_unnamed(held, dir, self.call_timeout(), progress.clone()).await
         };
         self.restart_with_each_host(attempt).await
@@ -350,12 +387,12 @@ async fn download_unnamed(
     dir: &Path,
     timeout: Duration,
     progress: ProgressReporter,
-) -> Result<VerifiedBackup, BackupError> {
+) -> Result<VerifiedBackup, AttemptError> {
     let writer = download_image(held, UnnamedFileFs, dir, timeout, drop, &progress).await?;
 
     let dir = dir.to_owned();
     let verify = move || VerifiedBackup::of_reader(writer.into_unpublished_reader()?, &dir, &progress);
-    run_blocking_io(verify).await?
+    Ok(run_blocking_io(verify).await??)
 }
 
 /// Downloads the image into the temporary folder of `output`, verifies the file, and renames it to the target.
@@ -365,7 +402,7 @@ async fn download_to_file(
     timeout: Duration,
     received: impl FnMut(u64),
     progress: ProgressReporter,
-) -> Result<Backup, BackupError> {
+) -> Result<Backup, AttemptError> {
     let (header, configuration) = (held.header.clone(), held.configuration.clone());
     output.check_may_replace(&header, &configuration)?;
     let writer = download_image(held, OsFs, &output.folder, timeout, received, &progress).await?;
@@ -387,26 +424,21 @@ async fn download_to_file(
 /// Downloads the image, part by part, into a temporary file in `dir`. Returns the file's writer, which the caller must
 /// still finish. `received` is called with the number of bytes received so far.
 async fn download_image<F: Fs>(
-    BackupImageHandle { mut member, image, header, configuration }: BackupImageHandle,
+    BackupImageHandle { content, header, configuration }: BackupImageHandle,
     fs: F,
     dir: &Path,
     timeout: Duration,
     mut received: impl FnMut(u64),
     progress: &ProgressReporter,
-) -> Result<SnapshotFileWriter<F>, BackupError> {
+) -> Result<SnapshotFileWriter<F>, AttemptError> {
     let mut writer = SnapshotFileWriter::with_roster(fs, dir, header, &configuration)?;
 
     let mut offset = 0;
-    let mut is_complete = false;
-    while !is_complete {
-        let request = RequestBody::Part { image, offset };
-        let answer = request_retrying_while_busy(&mut member, request, timeout).await?;
-        let ResponseBody::Part { bytes, last } = answer else {
-            return Err(unexpected_response(&answer).into());
-        };
-
+    let mut unread = Some(content);
+    while let Some(content) = unread {
+        let (bytes, rest) = content.next_part(offset, timeout).await?;
         offset += bytes.len() as u64;
-        is_complete = last;
+        unread = rest;
 
         // The writer moves to a blocking thread for the write, and comes back with the result.
         writer = run_blocking_io(move || writer.write(&bytes).map(|()| writer)).await??;

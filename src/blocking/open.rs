@@ -180,7 +180,7 @@ impl Map {
     /// larger merge is left to the next run that writes, and the close of that run waits for it.
     ///
     /// The host of a [shared](OpenOptions::shared) map, which is the process that runs the map for all others, waits
-    /// for the same work. The host also waits up to two seconds for the backups and counts of the other processes, and
+    /// for the same work. The host also waits up to two seconds for the counts of the other processes, and
     /// serves those processes meanwhile.
     ///
     /// # Errors

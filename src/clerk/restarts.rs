@@ -12,7 +12,7 @@
 //! which reports the snapshot as expired. The host has changed, so the count starts again with a new snapshot. With the
 //! same host, the caller would get the error.
 //!
-//! A host that closes in order gives a count or a backup some time to finish, so these calls also end if every host is
+//! A host that closes in order gives a count some time to finish, so that call also ends if every host is
 //! short-lived. If each attempt is lost nevertheless, only a deadline ends the call, as it does any other wait for a
 //! host.
 //!

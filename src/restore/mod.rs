@@ -65,6 +65,8 @@
 // | `target`      | checks that the new data directory may be created                      |
 // | `create`      | writes the data directory of the new cluster                           |
 // | `export`      | lists the recovered pairs, as an alternative to creating a directory   |
+//
+// `live` uses the same parts to read a map that is open, for a backup.
 mod create;
 mod damaged;
 mod doubts;
@@ -73,6 +75,7 @@ mod evidence;
 mod export;
 mod in_file;
 mod lineage;
+mod live;
 mod recovered;
 mod salvage;
 mod snapshot;
@@ -91,6 +94,7 @@ use raftmap_storage::os::OsFs;
 pub use self::doubts::Loss;
 pub use self::error::RestoreError;
 pub use self::export::{ExportedItem, Remains, look_past_damage, look_past_damage_with_progress};
+pub(crate) use self::live::image_of_live_map;
 use self::recovered::RecoveredState;
 use self::snapshot::SourceReadOptions;
 use self::target::Target;

@@ -196,7 +196,7 @@ impl OpenOptions {
     ///
     /// # When a process ends or stalls
     ///
-    /// - A count or a backup starts again after a takeover.
+    /// - A count starts again after a takeover. A guest's backup goes on, because it reads the map's files.
     /// - A guest closes promptly. It abandons its own takeover, and waits at most a second for its writes in flight.
     /// - If a guest is killed, its write in flight is applied once or not at all. Only the data shows which.
     /// - If the host's disk fails, the host stops and a guest tries to take over.

@@ -67,6 +67,7 @@ pub mod fs;
 pub mod fuzz_targets;
 mod held;
 mod kind;
+mod live_log;
 mod lock_file;
 mod lsn;
 mod media;
@@ -110,6 +111,7 @@ pub use self::{
     error::{ADVICE, ReadError, advice_unless_explained, is_out_of_file_descriptors},
     foreign::{find_conflicting_foreign_file, has_log},
     kind::PathKind,
+    live_log::read_live_log,
     lsn::Lsn,
     node_file::{DataDirFormat, DataDirIdentity, disk_of, read_data_dir_identity},
     options::{WalOptions, segment_bytes},

@@ -1,6 +1,7 @@
 //! A shared map whose hosts each live for only a moment, while a guest stays: its upkeep, and the guest's long calls.
 
 use std::future::poll_fn;
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::pin::pin;
@@ -8,10 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raftmap::backup::{Progress, Step};
+use raftmap::backup::{Contents, Progress, Step};
 use raftmap::blocking::Map;
-use raftmap::results::Event;
-use raftmap::{Keys, OpenOptions};
+use raftmap::results::{Event, Scan};
+use raftmap::{Keys, OpenOptions, Pair};
+use raftmap_storage::os::OsFs;
+use raftmap_storage::snapshot::{self, SnapshotFileReader};
+use raftmap_storage::types::Position;
 use support::{DEADLINE, eventually_blocking, noise, pause_blocking};
 
 use crate::shared_maps::{open, sessions, shared};
@@ -158,18 +162,96 @@ fn a_guest_is_ready_after_a_takeover_that_outlasts_the_check() {
 }
 
 /// Returns a callback for the progress of a backup that kills the host of `dir` and starts another, in each of the first `kills`
-/// attempts. The map must take several parts.
+/// attempts. The map must take several parts, and have no snapshot. A false snapshot makes the hosts send the backup.
 fn kill_hosts_during_backup(dir: &Path, host: Map, kills: u32) -> impl Fn(Progress) + Send + Sync + 'static {
     let dir = dir.to_owned();
+    let false_snapshot = dir.join(snapshot::file_name(Position::new(1, 1)));
+    std::fs::write(&false_snapshot, "").unwrap();
+
     let state = Mutex::new((Some(host), kills));
     move |progress| {
         let (host, kills) = &mut *state.lock().unwrap();
         if progress.step == Step::Receiving && *kills > 0 {
             *kills -= 1;
             host.take().unwrap().crash();
+            std::fs::remove_file(&false_snapshot).unwrap();
             *host = Some(open(&dir));
+            std::fs::write(&false_snapshot, "").unwrap();
         }
     }
+}
+
+fn pairs_of(backup: &Contents) -> Vec<Pair> {
+    let (mut pairs, mut next) = (Vec::new(), Some(Scan::prefix("")));
+    while let Some(scan) = next {
+        let page = backup.scan(&scan);
+        next = scan.next(&page);
+        pairs.extend(page.pairs);
+    }
+    pairs
+}
+
+/// Returns what a backup holds after its header, which has the time of day.
+fn content_of_backup(file: &Path) -> Vec<u8> {
+    let reader = SnapshotFileReader::open_file(&OsFs, file).unwrap();
+    reader.content().map(Result::unwrap).collect::<Vec<_>>().concat()
+}
+
+#[test]
+fn a_guests_backup_equals_the_hosts_although_all_files_are_replaced_and_no_host_is_left() {
+    for (options, pairs, compacts) in
+        [(shared(), 1_500, false), (shared(), 1_500, true), (with_tables(), PAIRS, true)]
+    {
+        let home = tempfile::tempdir().unwrap();
+        let [dir, of_host, of_guest] = ["map", "1", "2"].map(|name| home.path().join(name));
+        let host = Map::open_with(&dir, options).unwrap();
+        let guest = guest_of(&dir);
+        load(&host, 0..pairs);
+        host.put_for("stored", "1", Duration::from_secs(3_600)).unwrap();
+        if compacts {
+            host.compact().unwrap();
+        }
+        assert_eq!(file_bytes(&dir, "table-") > 0, pairs == PAIRS);
+
+        // Only the log has these.
+        guest.delete("key/0007").unwrap();
+        guest.append("key/0008", "more").unwrap();
+        guest.put_for("logged", "2", Duration::from_secs(3_600)).unwrap();
+        let expected = host.backup(&of_host).unwrap();
+
+        let host = Mutex::new(Some(host));
+        let replace_files_and_crash = move |_: Progress| {
+            let Some(host) = host.lock().unwrap().take() else { return };
+            host.delete_all(Keys::all()).unwrap();
+            host.compact().unwrap();
+            host.crash();
+        };
+        let taken =
+            guest.with_deadline(DEADLINE).backup_with_progress(&of_guest, replace_files_and_crash).unwrap();
+
+        let [host_has, guest_has] = [&of_host, &of_guest].map(|file| Contents::open(file).unwrap());
+        assert!(pairs_of(&guest_has) == pairs_of(&host_has));
+        assert!(guest_has.ttl(b"stored").is_some() && guest_has.ttl(b"logged").is_some());
+        // An entry may have advanced the log's clock between the two.
+        assert!(taken.index > expected.index || content_of_backup(&of_guest) == content_of_backup(&of_host));
+    }
+}
+
+#[test]
+fn a_guests_backup_of_a_damaged_table_comes_from_the_hosts_memory() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let host = open(&dir);
+    host.load((0..10_u32).map(|row| (row.to_string(), noise(row, 500_000)))).unwrap();
+    host.compact().unwrap();
+
+    let files = std::fs::read_dir(&dir).unwrap().map(Result::unwrap);
+    let tables = files.filter(|file| file.file_name().to_string_lossy().starts_with("table-"));
+    let largest = tables.max_by_key(|table| table.metadata().map_or(0, |found| found.len())).unwrap();
+    let table = std::fs::OpenOptions::new().write(true).open(largest.path()).unwrap();
+    table.write_all_at(b"rot", 3_000_000).unwrap();
+
+    assert_eq!(guest_of(&dir).backup(home.path().join("backup")).unwrap().pairs, 10);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_net::ClientEndpoint;
+use raftmap_storage::os::SharedDir;
 use tokio::sync::mpsc;
 
 use super::driver::Connection;
@@ -38,6 +39,11 @@ pub(crate) struct LocalNodeConnection {
 }
 
 impl LocalNodeConnection {
+    /// Returns the map's directory, if the node is the host of a shared map and this client is its guest.
+    pub(crate) fn shared_dir(&self) -> Option<SharedDir> {
+        self.link.shared_dir()
+    }
+
     /// Sends a request, and waits for its response until the deadline.
     pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.send_and_wait(body).await.map_err(|error| self.failure.explain(error))

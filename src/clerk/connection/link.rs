@@ -17,6 +17,7 @@ use std::time::Duration;
 use raftmap_net::{ClientEndpoint, Identity, TlsError, TransportLimits};
 use raftmap_process::fork::Origin;
 use raftmap_process::runtime::spawn_blocking;
+use raftmap_storage::os::SharedDir;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
@@ -71,6 +72,11 @@ pub(crate) trait LocalServer: Send + Sync {
 
     /// Opens another connection to the node, whose responses go to `responses`. Returns `None` if that is not possible.
     fn connect(&self, _responses: UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
+        None
+    }
+
+    /// Returns the map's directory, if the server is the host of a shared map and this client is its guest.
+    fn shared_dir(&self) -> Option<SharedDir> {
         None
     }
 }

@@ -236,7 +236,7 @@ impl LocalServer for HostLink {
     fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
         let (requests, queued) = mpsc::unbounded_channel();
         self.runtime.spawn(boxed(relay(self.dir.clone(), queued, responses)));
-        Some(Arc::new(BackupLink(requests)))
+        Some(Arc::new(BackupLink { requests, dir: self.dir.clone() }))
     }
 }
 
@@ -260,11 +260,18 @@ impl HostShortcuts for HostLink {
 }
 
 /// The sending half of a backup's own connection. It queues the backup's requests, one at a time, for [`relay`].
-struct BackupLink(mpsc::UnboundedSender<Request>);
+struct BackupLink {
+    requests: mpsc::UnboundedSender<Request>,
+    dir: SharedDir,
+}
 
 impl LocalServer for BackupLink {
     fn send(&self, request: Request) -> SendOutcome {
-        if self.0.send(request).is_ok() { SendOutcome::Sent } else { SendOutcome::Gone }
+        if self.requests.send(request).is_ok() { SendOutcome::Sent } else { SendOutcome::Gone }
+    }
+
+    fn shared_dir(&self) -> Option<SharedDir> {
+        Some(self.dir.clone())
     }
 }
 

@@ -88,7 +88,7 @@ pub(super) struct Host {
     /// The most connections, including those that have not sent a hello yet. Further connections wait in the socket's
     /// backlog.
     connections_max: usize,
-    /// The guests' backups and counts that are under way.
+    /// The guests' counts that are under way.
     long_reads: Arc<LongReads>,
     /// Each guest of an earlier release holds a clone.
     old_guests: Arc<()>,
@@ -153,7 +153,7 @@ impl Host {
         self.node.admission().map_or(Version::NEWEST, |admission| admission.cluster_version())
     }
 
-    /// Gives the guests' backups and counts a moment to finish before this host closes. See [`long_reads`].
+    /// Gives the guests' counts a moment to finish before this host closes. See [`long_reads`].
     pub(super) async fn wait_for_long_reads(&self) {
         self.long_reads.wait_for_end().await;
     }
@@ -269,7 +269,7 @@ struct Guest {
     node: Arc<SharedNodeState>,
     stream: FrameStream,
     holdings: Mutex<Holdings>,
-    /// Tracks the guest's backups and counts, for which a closing host waits.
+    /// Tracks the guest's counts, for which a closing host waits.
     long_reads: LongReadObserver,
 }
 

@@ -249,7 +249,8 @@ impl PinnedDirFs {
         self.tenure().as_ref().map_or(Ok(()), Tenure::confirm_change)
     }
 
-    pub(super) fn path(&self) -> &Path {
+    #[doc(hidden)]
+    pub fn path(&self) -> &Path {
         &self.path
     }
 

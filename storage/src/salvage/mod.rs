@@ -496,7 +496,7 @@ fn mend_frame(seed: &ChecksumSeed, bytes: &mut [u8], offset: u64) -> Option<Byte
     Some(fix)
 }
 
-fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
+pub(crate) fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
     let position = frame.position;
     let payload_crc = frame.payload_crc;
     Entry { position, payload: Bytes::copy_from_slice(frame.payload), payload_crc }
