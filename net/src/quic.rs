@@ -4,6 +4,9 @@
 //! starts with a single stream and a small receive window, which bounds the memory that the connection can tie up.
 //! [`widen_windows_for_peer`] raises the limits once the other side has proved to be a node. For a client, the `window`
 //! module decides when the receive window grows.
+//!
+//! The delay of acknowledgements cannot change after the handshake. So a client [announces itself](announce_client) in
+//! its first packet, and the node [chooses](is_announced_client) the delay by that.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -11,6 +14,7 @@ use std::time::Duration;
 
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{AckFrequencyConfig, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn_proto::{ConnectionIdGenerator, RandomConnectionIdGenerator};
 use raftmap_process::ParentOnly;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -46,8 +50,13 @@ const INITIAL_RTT: Duration = Duration::from_millis(20);
 const CRYPTO_BUFFER_BYTES: usize = 16 * 1024;
 /// The number of packets that the other side may receive without acknowledging them at once.
 const UNACKNOWLEDGED_PACKETS_MAX: u32 = 10;
-/// The longest time for which the other side may delay an acknowledgement.
+/// The longest delay of an acknowledgement between nodes. A lost packet that no other follows is resent this much later.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
+/// The same between a client and a node. A call within this time carries the acknowledgement of the previous response,
+/// which would otherwise cost a timer and a packet.
+const CLIENT_ACK_DELAY_MAX: Duration = Duration::from_millis(25);
+/// The length of the connection id to which a client sends its first packet. A node that dials uses quinn's 20 bytes.
+const CLIENT_FIRST_ID_BYTES: usize = 19;
 /// The length of the connection ids that this side issues.
 const CONNECTION_ID_BYTES: usize = 8;
 
@@ -97,7 +106,7 @@ pub(crate) fn transport_config(
         .allow_spin(false)
         .crypto_buffer_size(CRYPTO_BUFFER_BYTES)
         .mtu_discovery_config(Some(mtu_discovery(local)))
-        .ack_frequency_config(Some(ack_frequency()));
+        .ack_frequency_config(Some(ack_frequency(ACK_DELAY_MAX)));
     config
 }
 
@@ -111,12 +120,28 @@ fn mtu_discovery(local: bool) -> MtuDiscoveryConfig {
 
 /// Returns settings that ask for fewer acknowledgements than QUIC's default of one for every second packet. Each ACK is
 /// a packet to encrypt, send, receive and decrypt.
-fn ack_frequency() -> AckFrequencyConfig {
+fn ack_frequency(delay_max: Duration) -> AckFrequencyConfig {
     let mut config = AckFrequencyConfig::default();
     config
         .ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_PACKETS_MAX))
-        .max_ack_delay(Some(ACK_DELAY_MAX));
+        .max_ack_delay(Some(delay_max));
     config
+}
+
+/// Lets the other side delay its acknowledgements for as long as suits a client's connection.
+pub(crate) fn allow_late_acks(config: &mut TransportConfig) {
+    config.ack_frequency_config(Some(ack_frequency(CLIENT_ACK_DELAY_MAX)));
+}
+
+/// Marks the first packet of each connection as a client's.
+pub(crate) fn announce_client(config: &mut quinn::ClientConfig) {
+    let first_id = || RandomConnectionIdGenerator::new(CLIENT_FIRST_ID_BYTES).generate_cid();
+    config.initial_dst_cid_provider(Arc::new(first_id));
+}
+
+/// Returns whether the other side says that it is a client. Anyone can say so, which delays only its own packets.
+pub(crate) fn is_announced_client(incoming: &quinn::Incoming) -> bool {
+    incoming.orig_dst_cid().len() == CLIENT_FIRST_ID_BYTES
 }
 
 /// Returns the settings of an endpoint.
@@ -129,7 +154,7 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
 
     // Use connection ids without a checksum. Otherwise an id from before a restart would look invalid, and get no
     // stateless reset.
-    config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(CONNECTION_ID_BYTES)));
+    config.cid_generator(|| Box::new(RandomConnectionIdGenerator::new(CONNECTION_ID_BYTES)));
 
     // Cannot fail: `MTU_LOOPBACK` is a constant above the minimum of 1200.
     let _ = config.max_udp_payload_size(MTU_LOOPBACK);

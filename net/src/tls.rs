@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::crypto::rustls::{HandshakeData, NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
-use quinn::{ClientConfig, ServerConfig, VarInt};
+use quinn::{ClientConfig, ServerConfig, TransportConfig, VarInt};
 use raftmap_process::error::{apply, debug_with_message};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -44,7 +44,7 @@ use crate::identity::{
     certificate_claims_restricted_rights, validity,
 };
 use crate::limits::TransportLimits;
-use crate::quic::{INITIAL_RECEIVE_WINDOW, transport_config};
+use crate::quic::{self, INITIAL_RECEIVE_WINDOW, transport_config};
 
 /// The most bytes that are buffered for one incoming connection before the node decides whether to accept it.
 const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
@@ -197,11 +197,7 @@ pub(crate) fn server_config(
 ) -> Result<ServerConfig, TlsError> {
     let crypto = QuicServerConfig::try_from(rustls_server(identity)?)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
-
-    // The dialling side keeps the connection alive; the other side answers its keep-alives.
-    let mut transport = transport_config(limits, None, local);
-    transport.receive_window(VarInt::from_u32(INITIAL_RECEIVE_WINDOW));
-    config.transport_config(Arc::new(transport));
+    config.transport_config(Arc::new(accepting_transport(limits, local)));
 
     // Anyone can begin a handshake, so bound what unauthenticated attempts may hold.
     config.migration(false).max_incoming(limits.handshakes);
@@ -211,6 +207,28 @@ pub(crate) fn server_config(
     config.retry_token_lifetime(RETRY_TOKEN_LIFETIME);
 
     Ok(config)
+}
+
+/// Returns the variant of `server` for a caller that has announced itself as a client.
+pub(crate) fn server_config_for_client(
+    server: &ServerConfig,
+    limits: &TransportLimits,
+    local: bool,
+) -> ServerConfig {
+    let mut transport = accepting_transport(limits, local);
+    quic::allow_late_acks(&mut transport);
+
+    let mut config = server.clone();
+    config.transport_config(Arc::new(transport));
+    config
+}
+
+/// Returns the QUIC parameters of the side that accepts.
+fn accepting_transport(limits: &TransportLimits, local: bool) -> TransportConfig {
+    // The dialling side keeps the connection alive; the other side answers its keep-alives.
+    let mut transport = transport_config(limits, None, local);
+    transport.receive_window(VarInt::from_u32(INITIAL_RECEIVE_WINDOW));
+    transport
 }
 
 /// Returns the configuration for dialling with the protocol `alpn`. `local` says whether the connections will run over
@@ -223,7 +241,15 @@ pub(crate) fn client_config(
 ) -> Result<ClientConfig, TlsError> {
     let crypto = QuicClientConfig::try_from(rustls_client(identity, alpn)?)?;
     let mut config = ClientConfig::new(Arc::new(crypto));
-    config.transport_config(Arc::new(transport_config(limits, Some(limits.keep_alive), local)));
+    let mut transport = transport_config(limits, Some(limits.keep_alive), local);
+
+    // A member's own client is acknowledged as promptly as the member.
+    if matches!(identity.role(), CertificateRole::Client(_)) {
+        quic::allow_late_acks(&mut transport);
+        quic::announce_client(&mut config);
+    }
+
+    config.transport_config(Arc::new(transport));
     Ok(config)
 }
 

@@ -58,6 +58,33 @@ fn many_requests_are_in_flight_at_once() {
     }
 }
 
+/// The packets are counted in rounds, until one round was not held up by a busy machine.
+#[test]
+fn a_clients_next_request_carries_its_acknowledgement_and_a_member_acknowledges_sooner() {
+    const CALLS: u64 = 10;
+    let runtime = runtime();
+    let authority = Authority::new().unwrap();
+    let server = start_single_server(&runtime, &authority, limits_without_timeouts());
+
+    for (identity, packets) in [
+        (client_identity(&authority, "alice"), CALLS..=CALLS + 2),
+        (node_identity(&authority, 7), 2 * CALLS - 1..=2 * CALLS + 2),
+    ] {
+        let relay = runtime.block_on(relay::Relay::bind(any_port(), server.addr, 1)).unwrap();
+        let (connection, received) = connect(&runtime, identity, relay.address()).unwrap();
+        eventually_blocking("the usual number of packets", || {
+            let before = relay.counts().0.came;
+            for _ in 0..CALLS {
+                connection.send(&["ping".into()]).unwrap();
+                received.recv_timeout(DEADLINE).unwrap();
+                pause_blocking(Duration::from_millis(12));
+            }
+            let sent = relay.counts().0.came - before;
+            if packets.contains(&sent) { Ok(()) } else { Err((sent, packets.clone())) }
+        });
+    }
+}
+
 #[test]
 fn both_sides_notice_a_closed_connection() {
     let runtime = runtime();

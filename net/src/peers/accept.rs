@@ -136,8 +136,12 @@ async fn accept_handshake_and_admit(
 async fn complete_handshake(shared: &PeerTransportState, incoming: Incoming) -> Option<Connection> {
     let addr = incoming.remote_address();
 
+    let mut config = lock(&shared.accept_config).clone();
+    if quic::is_announced_client(&incoming) {
+        config = Arc::new(tls::server_config_for_client(&config, &shared.limits, shared.local));
+    }
+
     // `accept_with` itself can fail, on an invalid first packet.
-    let config = lock(&shared.accept_config).clone();
     let handshake = async { incoming.accept_with(config)?.await };
 
     let factor = if is_under_load(shared) { 1 } else { CALM_HANDSHAKE_TIMEOUT_FACTOR };
