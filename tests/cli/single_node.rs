@@ -211,3 +211,18 @@ fn a_bench_that_stalls_through_its_measurement_reports_its_late_operations() {
     let report = bench.wait_output().expect_code(0).json();
     assert!(report["operations"].as_u64() > Some(0) && report["ops_per_s"].as_u64() > Some(0), "{report}");
 }
+
+#[tokio::test]
+async fn the_concurrent_gets_of_a_bench_share_requests() {
+    let node = SingleNode::start(&[]);
+    // The benchmark waits only ten seconds for a leader, which the node's start could use up.
+    node.call(&["scan", "none"]).expect_code(0);
+
+    let bench = ["bench", "--op", "get", "--clients", "64", "--clerks", "1", "--keys", "10"];
+    let report = node.call(&[&bench[..], &["--warm-up", "0s", "--seconds", "1", "--json"]].concat()).json();
+    let identity = support::Program::target_dir().join("tmp/development/node-1");
+    let options = raftmap::ConnectOptions { identity: Some(identity) };
+    let metrics = raftmap::admin::metrics(node.address.parse().unwrap(), &options, support::DEADLINE).await;
+    let requests = metrics.unwrap().counters["node_requests"];
+    assert!(requests < report["operations"].as_u64().unwrap(), "{requests} requests: {report}");
+}

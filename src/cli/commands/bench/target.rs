@@ -52,7 +52,8 @@ impl BenchCluster {
     /// Returns a new client of an external cluster, or the embedded leader's own client, which all callers share.
     pub(super) fn clerk(&self) -> Result<Clerk, CliFailure> {
         match self {
-            Self::External(cluster) => cluster.connect(),
+            // A client that is bound to one cluster sends each get alone, unlike a program's client.
+            Self::External(cluster) => cluster.connect_allowing_cluster_change(),
             Self::Embedded(nodes, _) => {
                 let leader = nodes.first().ok_or_else(|| CliFailure::not_done("no node runs"))?;
                 Ok(leader.clerk())
