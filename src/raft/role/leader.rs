@@ -152,11 +152,11 @@ impl Leader {
         RoleTransition::Stay
     }
 
-    /// Returns the number of ticks until the leader next needs to act. An idle leader, whose followers hold the
-    /// whole log and know that it is committed, can wait for the next heartbeat.
+    /// Returns the number of ticks until the leader next needs to act. An idle leader, which has no reads and whose
+    /// followers hold the whole log and know that it is committed, can wait for the next heartbeat.
     pub(in crate::raft) fn ticks_until_due(&self, core: &RaftCore) -> u32 {
         let last = core.log.last().index;
-        if self.is_transferring_leadership() || core.committed != last {
+        if self.is_transferring_leadership() || core.committed != last || self.reads.len() > 0 {
             return 1;
         }
 

@@ -185,6 +185,8 @@ pub(in crate::raft) struct FollowerProgress {
     silent_checks: u32,
     /// The newest round of heartbeats that the follower has answered.
     pub(in crate::raft) round: u64,
+    /// Whether the follower's answer helped to confirm the latest round of reads, so that the next round asks it first.
+    pub(in crate::raft) is_prompt: bool,
     /// Whether the follower's latest heartbeat response reported a stuck disk.
     pub(in crate::raft) stuck: bool,
     /// Whether the follower has connected anew since it last acknowledged `matched`. It may have restarted with a
@@ -227,6 +229,7 @@ impl FollowerProgress {
             recent_active: true,
             silent_checks: 0,
             round: 0,
+            is_prompt: false,
             stuck: false,
             reconnected: false,
             commit_sent: Index(0),

@@ -36,6 +36,8 @@ struct RunningReadRound {
     /// The commit index when the round began. It covers every write that was acknowledged before any of these reads
     /// arrived.
     index: Index,
+    /// Whether some followers have not been sent this round.
+    has_spared_followers: bool,
     ids: Vec<ReadId>,
 }
 
@@ -78,9 +80,22 @@ impl UnconfirmedReads {
         self.running = Some(RunningReadRound {
             round: self.round,
             index: committed,
+            has_spared_followers: false,
             ids: std::mem::take(&mut self.waiting),
         });
         true
+    }
+
+    /// Records that the running round was not sent to all followers.
+    pub(in crate::raft) fn note_spared_followers(&mut self) {
+        if let Some(running) = &mut self.running {
+            running.has_spared_followers = true;
+        }
+    }
+
+    /// Returns whether the running round has spared followers. The caller must then send it to them.
+    pub(in crate::raft) fn take_spared_followers(&mut self) -> bool {
+        self.running.as_mut().is_some_and(|running| std::mem::take(&mut running.has_spared_followers))
     }
 
     /// Records that a quorum has confirmed every round up to `round`. Returns the reads that this confirms, each with

@@ -108,6 +108,10 @@ fn a_leader_with_unfinished_work_needs_every_tick() {
     let mut cluster = idle();
     assert!(node(&mut cluster, 1).transfer_leadership());
     assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "a transfer is in progress");
+
+    let mut cluster = idle();
+    node(&mut cluster, 1).read_index().unwrap();
+    assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "a read may have to ask more followers");
 }
 
 #[test]

@@ -115,6 +115,8 @@ scripts! {
         read_is_confirmed_by_the_remaining_voters_after_a_removal
         read_is_not_confirmed_by_responses_to_older_heartbeats
         read_is_refused_until_the_leader_commits_in_its_term
+        read_round_asks_a_quorum_and_the_others_after_a_tick
+        read_round_asks_both_majorities_and_no_learner
         read_round_survives_a_lost_heartbeat
     }
     replication {

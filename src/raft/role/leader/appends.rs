@@ -35,7 +35,7 @@ impl Leader {
     ) -> Result<(), EvictedReadError> {
         let began_round = self.reads.try_begin_round(core.committed);
         if began_round {
-            self.send_heartbeats(core, |_| true);
+            self.send_read_round(core);
             self.confirm_reads(core); // in case this node alone is a quorum
         }
 

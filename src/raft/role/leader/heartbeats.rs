@@ -23,9 +23,12 @@ impl Leader {
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
 
         // Between periodic heartbeats, appends usually carry the commit index. A follower gets an extra heartbeat
-        // only if it still lacks the commit index of the previous tick.
+        // only if it still lacks the commit index of the previous tick, or if the running round of reads has spared it.
+        let asks_spared = self.reads.take_spared_followers();
         if self.heartbeat_elapsed < core.config.heartbeat_ticks {
-            self.send_heartbeats(core, |peer| peer.lacks_commit_index(previous_commit));
+            self.send_heartbeats(core, |peer| {
+                peer.lacks_commit_index(previous_commit) || (asks_spared && !peer.is_prompt)
+            });
             return;
         }
 

@@ -4,6 +4,10 @@
 //! quorum has answered a *round* of heartbeats that was sent after the read arrived. [`Leader::prepare_messages`]
 //! begins one round for all waiting reads.
 //!
+//! A round asks only the *prompt* followers, whose answers confirmed the previous round. If it is still running at the
+//! next tick, the others are asked too, and those that answer first are prompt from then on. A dead follower thus costs
+//! one round a tick, and a slow one is soon overtaken. Who is asked has no bearing on which answers count.
+//!
 //! The *no-op* is the empty entry with which a leader begins its term, at index [`Leader::first`].
 
 use super::Leader;
@@ -40,6 +44,19 @@ impl Leader {
         core.committed.next() == self.first && core.now.saturating_sub(self.began) > u64::from(timeout_ticks)
     }
 
+    /// Sends the round that has just begun to the prompt followers, or to all if those are no quorum.
+    pub(super) fn send_read_round(&mut self, core: &mut RaftCore) {
+        let will_count = |peer: &FollowerProgress| peer.is_prompt && peer.round_counted_for_reads() > 0;
+        if !core.configuration().is_quorum(self.value_per_voter(core, true, will_count)) {
+            return self.send_heartbeats(core, |_| true);
+        }
+
+        // The reader may go on to wait for the commit index at a follower.
+        let committed = core.durable_commit_index(core.committed);
+        self.send_heartbeats(core, |peer| peer.is_prompt || peer.lacks_commit_index(committed));
+        self.reads.note_spared_followers();
+    }
+
     /// Releases the reads of the running heartbeat round, if a quorum has answered that round or a later round.
     pub(in crate::raft) fn confirm_reads(&mut self, core: &mut RaftCore) {
         if !self.reads.is_round_in_flight() {
@@ -50,6 +67,12 @@ impl Leader {
             self.value_per_voter(core, self.reads.round(), FollowerProgress::round_counted_for_reads);
         let confirmed_round = core.configuration().quorum_value(rounds);
         core.ready.reads.extend(self.reads.confirm(confirmed_round));
+
+        if !self.reads.is_round_in_flight() {
+            for peer in self.peers.values_mut() {
+                peer.is_prompt = peer.has_vote && peer.round_counted_for_reads() >= confirmed_round;
+            }
+        }
     }
 
     /// Consumes a leader that steps down, and returns the reads that it has not confirmed.
