@@ -23,8 +23,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{ClientConfig, ConnectionError, Endpoint, SendStream};
 use raftmap_process::error::{apply, debug_with_message};
+use raftmap_process::held::share_with_callers;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::endpoint::{self, BoundSocket};
 use crate::frame::{Frame, HELLO, REPLY, REQUEST};
@@ -440,6 +442,15 @@ impl ClientEndpointState {
         }
     }
 
+    /// Starts a task that a blocking caller may run in the runtime's place.
+    fn spawn_shared(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
+        self.tasks.handle().spawn(share_with_callers(self.tasks.with_panic_reporting(name, task)))
+    }
+
     /// Starts the tasks that write a connection's requests and read its replies. The connection is closed when
     /// `closing` is signalled, or its sender is dropped.
     fn spawn_connection(
@@ -462,11 +473,11 @@ impl ClientEndpointState {
                 while send.write_all_chunks(&mut queue.take_batch().await).await.is_ok() {}
             }
         };
-        let writer = self.tasks.handle().spawn(self.tasks.with_panic_reporting("request writer", writer));
+        let writer = self.spawn_shared("request writer", writer);
 
         // The reader owns the guard, so its end closes the connection and notifies the handler.
         let mut guard = ReplyGuard { handler, connection: connection.clone(), queue: queue.clone() };
-        self.tasks.spawn("reply reader", async move {
+        self.spawn_shared("reply reader", async move {
             let connection = guard.connection.clone();
             tokio::select! {
                 error = read_replies(&mut frames, guard.handler.as_mut()) => guard.close_after_error(&error),

@@ -208,7 +208,7 @@ impl SendQueue {
         let should_yield = lone_batches < LONE_MESSAGES_PER_COALESCE_RETRY
             || lone_batches.is_multiple_of(LONE_MESSAGES_PER_COALESCE_RETRY);
         if should_yield {
-            tokio::task::yield_now().await;
+            raftmap_process::held::yield_now().await;
         }
 
         // Remember whether further messages have arrived in the meantime.

@@ -18,6 +18,7 @@ use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use raftmap_process::ParentOnly;
+use raftmap_process::held::share_with_callers;
 use raftmap_process::runtime::{Boxed, boxed};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -193,11 +194,7 @@ impl Runtime for SupervisedRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        let reporter = self.0.panic_reporter("QUIC");
-        self.0.handle().spawn(async move {
-            let _reporter = reporter;
-            future.await;
-        });
+        self.0.handle().spawn(share_with_callers(self.0.with_panic_reporting("QUIC", future)));
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

@@ -2,7 +2,7 @@
 //!
 //! - **Blocking:** [`block_on`] polls once with the GIL, so a read in the host costs no thread switch. A guest releases the
 //!   GIL within that poll, to wait a moment for its response. Otherwise it releases the GIL afterwards and sleeps, and looks for
-//!   signals in between.
+//!   signals in between. A client of a cluster sends its request and receives the response in that wait ([`caller_io`]).
 //! - **asyncio:** the event loop calls [`Call::poll`] whenever its [`Wakeups`] have the call's token.
 //!
 //! An interrupt or a cancellation drops the future. A write is then applied once or not at all.
@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 use pyo3::prelude::*;
 use raftmap::{Error, allow_short_wait};
 use raftmap_process::fork::ForkGuarded;
-use raftmap_process::wait;
+use raftmap_process::held::HeldTasks;
+use raftmap_process::{caller_io, wait};
 
 use crate::exit::{to_python, without_gil};
 use crate::failure::Failure;
@@ -77,7 +78,7 @@ impl Call {
 impl Call {
     /// Blocks until the call ends, and returns its result.
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        block_on(py, &self.runtime, self.length, self.take_future(py)?.as_mut())?(py)
+        block_on(py, &self.runtime, self.length, HeldTasks::default(), self.take_future(py)?.as_mut())?(py)
     }
 
     /// Returns the call's result in a tuple if the call has ended. Otherwise returns `None`, and `wakeups` gets `token` when
@@ -118,23 +119,28 @@ fn poll_once<F: Future + ?Sized>(runtime: &Runtime, future: Pin<&mut F>, waker: 
 
 /// Runs the first `poll` of a blocking call, with the GIL. A guest may wait in it for its response, without the GIL.
 /// So `poll` must start no request while it holds a lock for which another thread may wait with the GIL.
-pub(crate) fn poll_first<T>(poll: impl FnOnce() -> T) -> T {
-    allow_short_wait(|wait| Python::attach(|py| without_gil(py, wait)), poll)
+///
+/// Adds the tasks that `poll` wakes to `held`, for the wait that follows.
+pub(crate) fn poll_first<T>(held: &mut HeldTasks, poll: impl FnOnce() -> T) -> T {
+    held.collect(|| allow_short_wait(|wait| Python::attach(|py| without_gil(py, wait)), poll))
 }
 
-/// Blocks until `future` is ready, or until a signal handler raises an exception.
+/// Blocks until `future` is ready, or until a signal handler raises an exception. `held` has the tasks that an earlier
+/// poll has woken.
 pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + ?Sized>(
     py: Python<'_>,
     runtime: &Runtime,
     length: Length,
+    mut held: HeldTasks,
     mut future: Pin<&mut F>,
 ) -> PyResult<T> {
     if has_lost_thread_locals() {
+        drop(held);
         return without_gil(py, || block_on_new_thread(runtime, future))
             .map_err(|failure| failure.into_exception(py));
     }
 
-    if let Some(ended) = poll_first(|| poll_once(runtime, future.as_mut(), Waker::noop())) {
+    if let Some(ended) = poll_first(&mut held, || poll_once(runtime, future.as_mut(), Waker::noop())) {
         return ended.map_err(|failure| failure.after(Duration::ZERO).into_exception(py));
     }
 
@@ -143,7 +149,7 @@ pub(crate) fn block_on<T: Send, F: Future<Output = Result<T, Failure>> + Send + 
     loop {
         let wait_briefly = || {
             let _context = runtime.enter();
-            wait::block_on_for(SIGNAL_CHECK_INTERVAL, future.as_mut())
+            caller_io::block_on_for(SIGNAL_CHECK_INTERVAL, std::mem::take(&mut held), future.as_mut())
         };
         if let Some(ended) = without_gil(py, wait_briefly) {
             return ended.map_err(|failure| failure.after(began.elapsed()).into_exception(py));

@@ -16,6 +16,7 @@ use raftmap::cluster::Monitor;
 use raftmap::results::{Bytes, WithTtl};
 use raftmap::settings::Reads;
 use raftmap::{Clerk, Condition, Error, InternalSpace, Keys, Pair, Transacted, Transaction, Versioned};
+use raftmap_process::held::HeldTasks;
 use tokio::sync::Semaphore;
 
 use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl, Value};
@@ -167,14 +168,16 @@ impl Handle {
 
         // A read in the host or from its board ends at its first poll, which needs neither a waker nor the runtime.
         let mut get = pin!(self.clerk().get(stored));
-        if let Poll::Ready(found) = poll_first(|| get.as_mut().poll(&mut Context::from_waker(Waker::noop())))
+        let mut held = HeldTasks::default();
+        if let Poll::Ready(found) =
+            poll_first(&mut held, || get.as_mut().poll(&mut Context::from_waker(Waker::noop())))
         {
             return found
                 .map(value_of)
                 .map_err(|error| Failure::from(error).after(Duration::ZERO).into_exception(py));
         }
         let get = async { self.shared.explained(get.await.map(value_of).map_err(Failure::from)).await };
-        block_on(py, &self.shared.runtime, Length::Short, pin!(get))
+        block_on(py, &self.shared.runtime, Length::Short, held, pin!(get))
     }
 
     /// Returns how many gets of the connection were answered by a host's board. For tests and benchmarks.

@@ -16,6 +16,8 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use raftmap_process::caller_io;
+use raftmap_process::held::without_holding;
 use raftmap_process::runtime::{IoDriver, Runtime};
 use raftmap_process::threads::with_signals_blocked;
 use raftmap_process::wait::block_on;
@@ -43,8 +45,8 @@ pub(super) struct TokioExecutor {
 
 impl TokioExecutor {
     /// Starts the client's thread. The calling thread must still have tokio's context: see [`with_tokio_context`].
-    pub(super) fn start() -> io::Result<Self> {
-        Self::start_thread("raftmap-client", IoDriver::Own)
+    pub(super) fn start(driver: IoDriver) -> io::Result<Self> {
+        Self::start_thread("raftmap-client", driver)
     }
 
     /// Starts an executor for the application's futures. They may use any part of tokio, so they need tokio's I/O
@@ -81,8 +83,17 @@ impl TokioExecutor {
     pub(super) fn block_on_reentrant<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         // An enclosing task's cooperative budget is never refilled while the task blocks, so the budget must not apply
         // to the future.
-        let wait = || block_on(tokio::task::unconstrained(future));
+        self.block_in_context(|| without_holding(|| block_on(tokio::task::unconstrained(future))))
+    }
 
+    /// Like [`Self::block_on_reentrant`], but this thread may also [do the I/O](caller_io). So `future` must run code of
+    /// the application that can block only [`without_holding`] tasks.
+    pub(super) fn block_on_with_io<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
+        self.block_in_context(|| caller_io::block_on(tokio::task::unconstrained(future)))
+    }
+
+    /// Calls `wait`, which blocks, in the context of this executor if possible.
+    fn block_in_context<T>(&self, wait: impl FnOnce() -> T) -> T {
         let Some(runtime) = &self.runtime else { return wait() };
         if !has_tokio_context() {
             return wait();

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use raftmap_process::held::without_holding;
+
 use super::{Attempt, Election, Lease, Mirror, Pairs, Registration, Snapshot, Watch};
 use crate::backup::{Backup, BackupError, Progress};
 use crate::cluster::{ClusterUuid, Members, Quota};
@@ -329,13 +331,25 @@ impl Map {
         self.runtime.wait_without_timers(self.inner.load_for(rows, ttl))
     }
 
+    /// Stores many pairs, and returns their versions once all are on disk. Hundreds of pairs share one sync of the
+    /// disk.
+    ///
+    /// The puts are not atomic as a group. After a failure, the error has the outcome of each put.
+    /// [`load`](Self::load) is faster.
+    ///
+    /// See also the async type's [`put_many`](Clerk::put_many).
+    #[inline]
+    pub fn put_many(
+        &self,
+        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) -> Result<Vec<u64>, PutManyError> {
+        // The iterator may block while earlier puts are still to be sent.
+        let mut pairs = pairs.into_iter();
+        let pairs = std::iter::from_fn(|| without_holding(|| pairs.next()));
+        self.runtime.wait_may_run_replica(self.inner.put_many(pairs))
+    }
+
     forward! { Clerk;
-        /// Stores many pairs, and returns their versions once all are on disk. Hundreds of pairs share one sync of the
-        /// disk.
-        ///
-        /// The puts are not atomic as a group. After a failure, the error has the outcome of each put.
-        /// [`load`](Self::load) is faster.
-        wait fn put_many(pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Vec<u64>, PutManyError>;
         /// Removes all keys of a range, however many, and returns their number. Not atomic: they are removed up to
         /// 1,024 at a time.
         #[doc(alias("clear"))]

@@ -14,6 +14,8 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use raftmap_process::runtime::IoDriver;
+
 use super::Map;
 use super::runtime::{BlockingRuntime, NodeStopMode};
 use crate::admin::{InitError, Initialized};
@@ -144,7 +146,8 @@ impl Map {
         node: Pin<&mut (dyn Future<Output = Result<Node, StartError>> + Send)>,
     ) -> Result<Self, StartError> {
         let open = async { node.await.map(|node| (node.clerk(), Some(node))) };
-        let started = BlockingRuntime::start(pin!(open)).map_err(|source| StartError::Io { path, source })?;
+        let started = BlockingRuntime::start(IoDriver::Own, pin!(open))
+            .map_err(|source| StartError::Io { path, source })?;
         let runtime = started?;
 
         Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))
@@ -159,7 +162,8 @@ impl Map {
     #[inline]
     pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let connect = async { Clerk::connect_by_name(servers, options).map(|clerk| (clerk, None)) };
-        let started = BlockingRuntime::start(pin!(connect)).map_err(ConnectError::Runtime)?;
+        let started =
+            BlockingRuntime::start(IoDriver::Callers, pin!(connect)).map_err(ConnectError::Runtime)?;
         let runtime = started?;
 
         Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))

@@ -28,6 +28,9 @@
 //! `inline::run_as_blocking_caller`. The client of a private map finds the flag when it sends the call's first request,
 //! and runs the replica if that is idle. `wait_with_timeout` and `wait_for_next` are shorthands built on the first row.
 //!
+//! A client of a cluster has no replica. In the methods of the second row, its callers send their requests and receive the
+//! responses themselves: see [`raftmap_process::caller_io`].
+//!
 //! # Ownership and closing
 //!
 //! ```text
@@ -53,6 +56,7 @@ use std::time::Duration;
 
 use futures_core::Stream;
 use raftmap_process::fork::ForkGuarded;
+use raftmap_process::runtime::IoDriver;
 use tokio::sync::OnceCell;
 
 use super::executor::{TokioExecutor, with_tokio_context};
@@ -130,10 +134,11 @@ impl BlockingRuntime {
     ///
     /// The outer error means that the thread could not start. The inner error is the error of `open`.
     pub(super) fn start<E: Send>(
+        driver: IoDriver,
         open: Pin<&mut (dyn Future<Output = Result<OpenedMap, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
         with_tokio_context(|| {
-            let executor = Arc::new(TokioExecutor::start()?);
+            let executor = Arc::new(TokioExecutor::start(driver)?);
             let opened = executor.block_on_reentrant(open);
             Ok(opened.map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
         })
@@ -202,6 +207,10 @@ impl BlockingRuntime {
     /// Waits for a call of the map that uses no timer and spawns no task. This thread may run the replica meanwhile.
     #[inline]
     pub(super) fn wait_may_run_replica<T>(&self, future: impl Future<Output = T>) -> T {
+        if self.inner.node.is_none() {
+            return self.inner.wait_with_io(pin!(future));
+        }
+
         // The call may be made inside an async task, whose cooperative budget is not refilled while it blocks.
         let mut future = pin!(tokio::task::unconstrained(future));
         inline::run_as_blocking_caller(|| {
@@ -219,6 +228,9 @@ impl BlockingRuntime {
         &self,
         future: impl Future<Output = T> + Send,
     ) -> T {
+        if self.inner.node.is_none() {
+            return with_tokio_context(|| self.inner.wait_with_io(pin!(future)));
+        }
         inline::run_as_blocking_caller(|| self.wait_with_timers(future))
     }
 
@@ -276,6 +288,14 @@ impl BlockingRuntimeInner {
             Some(executor) => executor.block_on_reentrant(future),
             // The map is closed, or this process is a forked child. Either way the call is about to fail.
             None => TokioExecutor::threadless_for_failing_calls().block_on_reentrant(future),
+        }
+    }
+
+    /// Blocks this thread until `future` is ready, and does the I/O of a cluster's client meanwhile.
+    fn wait_with_io<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
+        match self.executor() {
+            Some(executor) => executor.block_on_with_io(future),
+            None => self.wait(future),
         }
     }
 

@@ -14,6 +14,7 @@ mod backups;
 mod boards;
 mod causes;
 mod child;
+mod clients;
 mod clocks;
 mod closing;
 mod crashes;

@@ -12,7 +12,7 @@ use support::{DEADLINE, eventually_blocking, pause_blocking};
 use crate::child::run_in_own_process;
 
 /// The name of each of the map's threads, and how often it has gone to sleep.
-fn sleep_counts_by_thread() -> Vec<(String, u64)> {
+pub(crate) fn sleep_counts_by_thread() -> Vec<(String, u64)> {
     let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let statuses = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("status")));
     let of_one = |status: String| {

@@ -1,13 +1,14 @@
-"""Which threads a guest's writes wake. A slow sync wakes more, so the map is in memory, and each test repeats."""
+"""Which threads a guest's or a client's calls wake. A slow sync wakes more, so the map is in memory, and each test repeats."""
 
 import re
+import socket
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 import pytest
-from support import Programs, wait_for
+from support import PATIENCE, Programs, wait_for
 
 import raftmap
 
@@ -67,3 +68,24 @@ def test_a_free_lock_needs_no_background_task(shared):
             pass
 
     wait_for(lambda: hardly_wakes("self", "raftmap-python", lock), "the guest's runtime to sleep on")
+
+
+def member(members, secret):
+    with raftmap.start("data", id=1, members=members, identity=secret):
+        raftmap.init(members, identity=secret, timeout=PATIENCE)
+        print("open")
+        time.sleep(3600)
+
+
+def test_a_client_of_a_cluster_receives_its_own_responses(tmp_path):
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.bind(("127.0.0.1", 0))
+        members = {1: f"127.0.0.1:{probe.getsockname()[1]}"}
+    secret = str(tmp_path / "secret")
+    raftmap.new_secret(secret)
+    with Programs(tmp_path) as programs:
+        programs.call(member, members, secret).wait_for_lines(1)
+        with raftmap.connect(members, identity=secret, timeout=PATIENCE) as m:
+            m["key"] = "value"
+            for call in (lambda: m["key"], lambda: m.incr("n")):
+                wait_for(lambda call=call: hardly_wakes("self", "raftmap-io", call), "its thread to sleep on")

@@ -10,15 +10,22 @@
 //! | [`threads`] | a thread of the library takes none of the program's signals |
 //! | [`wait`] | a forked child waits only on what it has made itself |
 //! | `runtime`, `socket` | a runtime of the library needs no descriptor that outlives it |
+//! | `caller_io`, `held` | a thread of the program that waits for a response may do the runtime's I/O meanwhile |
 //!
 //! In addition, [`error`] ensures that an error of the library shows its message when `main` returns it. And [`heap`]
 //! keeps the memory of maps bounded without changing the settings of the program's allocator.
 
 #[cfg(feature = "runtime")]
 mod async_io;
+#[cfg(feature = "runtime")]
+pub mod caller_io;
+#[cfg(feature = "runtime")]
+mod claim;
 pub mod error;
 pub mod fork;
 pub mod heap;
+#[cfg(feature = "runtime")]
+pub mod held;
 mod peer;
 mod proc_files;
 #[cfg(feature = "runtime")]

@@ -16,7 +16,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Shutdown;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
@@ -25,6 +25,8 @@ use mio::event::Event;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Token};
 
+use crate::fork::Origin;
+use crate::held::HeldTasks;
 use crate::relief::{self, Relief};
 use crate::{ParentOnly, lock, threads, without_forks};
 
@@ -84,8 +86,13 @@ impl Readiness {
         result
     }
 
+    /// Returns whether a call would have blocked since the last event.
+    pub(crate) fn is_blocked(&self) -> bool {
+        lock(&self.0).is_blocked
+    }
+
     /// Marks the socket as ready, and wakes the waiting tasks.
-    fn on_event(&self) {
+    pub(crate) fn on_event(&self) {
         let mut state = lock(&self.0);
         state.event_count += 1;
         state.is_blocked = false;
@@ -117,18 +124,24 @@ pub(crate) trait Close: Send + Sync {
     fn close(&self);
 }
 
+/// A socket that the reactor watches.
+pub(crate) trait Watched: Close {
+    /// Calls `borrower` with the descriptor, unless the socket is closed. A close waits for the call.
+    fn lend(&self, borrower: &mut dyn FnMut(BorrowedFd<'_>));
+}
+
 /// The reactor's record of one socket.
 #[derive(Debug)]
-struct Registration {
-    descriptor: RawFd,
+pub(crate) struct Registration {
+    pub(crate) descriptor: RawFd,
     /// The handle by which the reactor closes the socket when the runtime ends.
-    socket: Weak<dyn Close>,
-    readiness: Arc<SocketReadiness>,
+    pub(crate) socket: Weak<dyn Watched>,
+    pub(crate) readiness: Arc<SocketReadiness>,
     /// Whether the queue also reports that the socket is writable. It would do so after nearly every send, so these
     /// events come only once a send has found the buffer full.
-    reports_writable: bool,
+    pub(crate) reports_writable: bool,
     /// Whether the socket has been taken out of the queue for a while.
-    is_paused: bool,
+    pub(crate) is_paused: bool,
 }
 
 impl Registration {
@@ -145,30 +158,44 @@ impl Registration {
 }
 
 /// Watches the sockets of one runtime, and of the runtimes that inherit its event queue.
-#[derive(Debug, Default)]
-pub(crate) struct Reactor(Mutex<ReactorState>);
+#[derive(Debug)]
+pub(crate) struct Reactor {
+    pub(crate) state: Mutex<ReactorState>,
+    /// Whether the runtime has [`IoDriver::Callers`](crate::runtime::IoDriver::Callers).
+    pub(crate) is_open_to_callers: bool,
+    /// The process that has the reactor's thread.
+    pub(crate) origin: Origin,
+}
 
 #[derive(Debug, Default)]
-struct ReactorState {
+pub(crate) struct ReactorState {
     /// The watched sockets, by the token under which the queue reports their events.
-    sockets: BTreeMap<Token, Registration>,
+    pub(crate) sockets: BTreeMap<Token, Registration>,
     /// The token for the next socket. Tokens are never reused, so a late event cannot reach the wrong socket.
     next_token: usize,
     /// The event queue and its thread. `None` while there are no sockets.
-    queue: Option<EventQueue>,
+    pub(crate) queue: Option<EventQueue>,
     /// Whether the runtime has ended, so that no new socket is accepted.
     is_closed: bool,
+    /// The socket of the latest event for reading.
+    pub(crate) last_readable: Option<Token>,
+    /// Whether a caller has a [claim](crate::claim) on a socket.
+    pub(crate) is_claimed: bool,
 }
 
 impl Reactor {
+    pub(crate) fn new(is_open_to_callers: bool) -> Self {
+        Self { state: Mutex::default(), is_open_to_callers, origin: Origin::current() }
+    }
+
     /// Starts to watch `descriptor`, and returns the token that identifies the socket together with its readiness. The
     /// descriptor must stay open until [`Self::deregister`] or [`Close::close`] is called.
     pub(crate) fn register(
         self: &Arc<Self>,
         descriptor: RawFd,
-        socket: Weak<dyn Close>,
+        socket: Weak<dyn Watched>,
     ) -> io::Result<(Token, Arc<SocketReadiness>)> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         if state.is_closed {
             return Err(io::Error::other("the map's runtime has ended"));
         }
@@ -200,7 +227,11 @@ impl Reactor {
 
     /// Makes the queue report when the socket is writable. If it is writable already, an event follows at once.
     pub(crate) fn report_writable(&self, token: Token) -> io::Result<()> {
-        let ReactorState { sockets, queue, .. } = &mut *lock(&self.0);
+        let mut state = lock(&self.state);
+        // A caller with a claim waits only for reading, and must give the socket back.
+        state.ring_bell();
+
+        let ReactorState { sockets, queue, .. } = &mut *state;
         if let Some(socket) = sockets.get_mut(&token)
             && let Some(queue) = queue.as_ref()
             && !socket.reports_writable
@@ -216,7 +247,7 @@ impl Reactor {
 
     /// Takes a socket out of the queue until [`Self::resume`] is called. Returns whether it has.
     pub(crate) fn pause(&self, token: Token) -> bool {
-        let ReactorState { sockets, queue: Some(queue), .. } = &mut *lock(&self.0) else { return false };
+        let ReactorState { sockets, queue: Some(queue), .. } = &mut *lock(&self.state) else { return false };
         let Some(socket) = sockets.get_mut(&token).filter(|socket| !socket.is_paused) else { return false };
         socket.is_paused = queue.registry.deregister(&mut SourceFd(&socket.descriptor)).is_ok();
         socket.is_paused
@@ -225,7 +256,7 @@ impl Reactor {
     /// Puts a paused socket back into the queue, which reports at once if it is ready. A socket that the queue refuses
     /// is closed, or its tasks would wait for ever.
     pub(crate) fn resume(&self, token: Token) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let ReactorState { sockets, queue: Some(queue), .. } = &mut *state else { return };
         let Some(socket) = sockets.get_mut(&token).filter(|socket| socket.is_paused) else { return };
 
@@ -245,7 +276,7 @@ impl Reactor {
     /// Stops watching a socket, and closes it. After the last socket, the queue is closed too, and its thread exits.
     pub(crate) fn deregister(&self, token: Token, socket: &dyn Close) {
         // Close everything under the lock, so that nothing is still open when a concurrent `Reactor::close` returns.
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let registration = state.sockets.remove(&token);
         if let Some(registration) = &registration
             && let Some(queue) = &state.queue
@@ -253,6 +284,7 @@ impl Reactor {
             let _ends_with_the_close = queue.registry.deregister(&mut SourceFd(&registration.descriptor));
         }
 
+        state.ring_bell();
         socket.close();
         if state.sockets.is_empty() {
             state.queue = None;
@@ -265,14 +297,15 @@ impl Reactor {
 
     /// Closes all sockets and the queue. Every later call on one of these sockets fails.
     pub(crate) fn close(&self) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.is_closed = true;
-        state.queue = None;
+        state.ring_bell();
 
         let registrations = std::mem::take(&mut state.sockets);
         for socket in registrations.values().filter_map(|registration| registration.socket.upgrade()) {
             socket.close();
         }
+        state.queue = None;
         drop(state);
 
         registrations.values().for_each(Registration::wake_both_directions);
@@ -302,23 +335,39 @@ impl Reactor {
     pub(crate) fn dispatch(&self, events: impl Iterator<Item = SocketEvent>) {
         relief::dispatch_and_work(|| {
             for event in events {
-                // The lock is released before any task is woken. The socket may have been deregistered meanwhile.
-                let found = lock(&self.0).sockets.get(&event.token).map(|socket| socket.readiness.clone());
-                let Some(readiness) = found else { continue };
-
-                if event.may_read {
-                    readiness.read.on_event();
-                }
-                if event.may_write {
-                    readiness.write.on_event();
+                if self.is_open_to_callers {
+                    let mut held = HeldTasks::default();
+                    held.collect(|| self.wake_tasks_for(&event));
+                    held.run();
+                } else {
+                    self.wake_tasks_for(&event);
                 }
             }
         });
     }
 
+    /// Wakes the tasks that wait for `event`, unless its socket has been deregistered meanwhile.
+    fn wake_tasks_for(&self, event: &SocketEvent) {
+        let mut state = lock(&self.state);
+        let Some(readiness) = state.sockets.get(&event.token).map(|socket| socket.readiness.clone()) else {
+            return;
+        };
+        if event.may_read {
+            state.last_readable = Some(event.token);
+        }
+        drop(state);
+
+        if event.may_read {
+            readiness.read.on_event();
+        }
+        if event.may_write {
+            readiness.write.on_event();
+        }
+    }
+
     /// Starts the [relief] unless it runs already, and returns whether there is one.
     pub(crate) fn ensure_relief(self: &Arc<Self>) -> bool {
-        let Some(queue) = &mut lock(&self.0).queue else { return false };
+        let Some(queue) = &mut lock(&self.state).queue else { return false };
         if queue.relief.is_none() {
             queue.relief = Relief::start(self.clone(), &queue.registry, &queue.stop[1]).ok();
         }
@@ -353,13 +402,15 @@ type SharedPoller = Mutex<Option<ParentOnly<mio::Poll>>>;
 /// Dropping the value closes all its descriptors, but does not join the thread. The drop may happen on that very
 /// thread, inside a task that the thread is polling.
 #[derive(Debug)]
-struct EventQueue {
+pub(crate) struct EventQueue {
     poller: Arc<SharedPoller>,
     /// A second descriptor of the queue, through which sockets are added while the thread waits.
-    registry: ParentOnly<mio::Registry>,
+    pub(crate) registry: ParentOnly<mio::Registry>,
     /// The two ends of a socket pair. Shutting down the first wakes the thread, which watches the second. Mio's own
     /// waker does not expose its descriptor, so it could not be closed in a forked child.
-    stop: [ParentOnly<UnixStream>; 2],
+    pub(crate) stop: [Arc<ParentOnly<UnixStream>>; 2],
+    /// Whether the first end holds a byte, which is the bell of a [claim](crate::claim).
+    pub(crate) is_bell_ringing: bool,
     relief: Option<Relief>,
 }
 
@@ -377,7 +428,7 @@ impl EventQueue {
         let poller = Arc::new(Mutex::new(Some(poller)));
         let thread_poller = poller.clone();
         let _detached = threads::spawn("raftmap-io", move || reactor.run(&thread_poller))?;
-        Ok(Self { poller, registry, stop, relief: None })
+        Ok(Self { poller, registry, stop: stop.map(Arc::new), is_bell_ringing: false, relief: None })
     }
 
     /// Makes the queue report, under `token`, when `descriptor` becomes readable.

@@ -26,6 +26,9 @@ pub enum IoDriver {
     /// A new reactor, which has a thread and descriptors only while there are sockets. Dropping the runtime closes
     /// those sockets at once, even if tasks or handles still refer to them.
     Own,
+    /// Like [`Self::Own`], but a blocking caller may [do the I/O itself](crate::caller_io). For a runtime whose sockets
+    /// carry only the requests of those callers.
+    Callers,
     /// The reactor of the runtime on which the caller runs, so that dropping that runtime closes the sockets of both.
     /// If the caller's runtime has no reactor, this means [`Self::Own`].
     Inherited,
@@ -75,8 +78,8 @@ impl Runtime {
                 (None, None)
             }
             (IoDriver::Inherited, Some(shared)) => (Some(shared), None),
-            (IoDriver::Own, _) | (IoDriver::Inherited, None) => {
-                let reactor = Arc::<Reactor>::default();
+            (IoDriver::Own | IoDriver::Callers, _) | (IoDriver::Inherited, None) => {
+                let reactor = Arc::new(Reactor::new(driver == IoDriver::Callers));
                 (Some(reactor.clone()), Some(reactor))
             }
         };

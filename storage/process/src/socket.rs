@@ -19,7 +19,7 @@
 //! [`ParentOnly`], which closes it in the child.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -31,10 +31,10 @@ use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
 
 use crate::fork::Origin;
-use crate::reactor::{Close, MAY_RUN_WOKEN_TASK, Reactor, SocketReadiness, is_would_block};
+use crate::reactor::{Close, MAY_RUN_WOKEN_TASK, Reactor, SocketReadiness, Watched, is_would_block};
 use crate::runtime::{Boxed, boxed};
 use crate::wait::PollingRwLock;
-use crate::{ParentOnly, lock, relief, runtime};
+use crate::{ParentOnly, held, lock, relief, runtime};
 
 /// After this many calls in a row without a wait, a task yields, so that one busy socket cannot starve the others.
 const CALLS_WITHOUT_YIELD_MAX: u32 = 32;
@@ -62,6 +62,14 @@ struct Closable<T>(PollingRwLock<Option<ParentOnly<T>>>);
 impl<T: Send + Sync> Close for Closable<T> {
     fn close(&self) {
         *self.0.write() = None;
+    }
+}
+
+impl<T: AsFd + Send + Sync> Watched for Closable<T> {
+    fn lend(&self, borrower: &mut dyn FnMut(BorrowedFd<'_>)) {
+        if let Some(Ok(socket)) = self.0.read().as_ref().map(ParentOnly::get) {
+            borrower(socket.as_fd());
+        }
     }
 }
 
@@ -95,7 +103,7 @@ pub fn check_runtime_can_watch(socket: &impl AsRawFd) -> io::Result<()> {
     }
 }
 
-impl<T: AsRawFd + Send + Sync + 'static> AsyncSocket<T> {
+impl<T: AsFd + AsRawFd + Send + Sync + 'static> AsyncSocket<T> {
     /// Registers `socket`, which must be in non-blocking mode, with the current runtime.
     ///
     /// # Errors
@@ -109,7 +117,7 @@ impl<T: AsRawFd + Send + Sync + 'static> AsyncSocket<T> {
 
         let watcher = match runtime::current_reactor() {
             Some(reactor) => {
-                let closable: Arc<dyn Close> = socket.clone();
+                let closable: Arc<dyn Watched> = socket.clone();
                 let (token, readiness) = reactor.register(descriptor, Arc::downgrade(&closable))?;
                 Watcher::Own { reactor, token, readiness }
             }
@@ -289,10 +297,11 @@ impl<T: Send + Sync> Drop for AsyncSocket<T> {
 /// ready. That saves a thread switch for each message. The task must not block for long, because it delays all other
 /// sockets meanwhile.
 pub fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'static) -> Boxed<'static, ()> {
-    boxed(poll_on_either_thread(boxed(task)))
+    boxed(poll_on_either_thread(boxed(task), None))
 }
 
-async fn poll_on_either_thread(task: Boxed<'static, ()>) {
+/// Runs `task` as a [`SocketTask`].
+pub(crate) async fn poll_on_either_thread(task: Boxed<'static, ()>, callers_reactor: Option<Arc<Reactor>>) {
     /// Drops the task when this future is dropped, although wakers may still refer to the task.
     struct Owner(Arc<SocketTask>);
 
@@ -309,6 +318,7 @@ async fn poll_on_either_thread(task: Boxed<'static, ()>) {
         progress: Mutex::new(Progress::Running(task)),
         outer_waker: Mutex::new(Waker::noop().clone()),
         runtime: Handle::current(),
+        callers_reactor,
     }));
     let task = &owner.0;
 
@@ -337,13 +347,17 @@ async fn poll_on_either_thread(task: Boxed<'static, ()>) {
 /// | the reactor's thread, between polls | unlocked | that thread polls it, and wakes the outer future at its end |
 /// | the reactor's thread, between polls | locked | the outer future is woken, and polls the task again |
 /// | any other thread, or within a poll | either | the outer future is woken, and polls the task |
-struct SocketTask {
+///
+/// A task with a `callers_reactor` is instead polled by whichever thread [holds](held) it, or else by the outer future.
+pub(crate) struct SocketTask {
     /// The task or its outcome. The polling thread holds the lock.
     progress: Mutex<Progress>,
     /// Wakes the outer future. It has a lock of its own, because a wake-up needs it while `progress` is locked.
     outer_waker: Mutex<Waker>,
     /// The runtime that the reactor's thread enters while it polls, so that the task can use timers and spawn tasks.
     runtime: Handle,
+    /// The reactor of the runtime, if the task is [shared with callers](held::share_with_callers).
+    pub(crate) callers_reactor: Option<Arc<Reactor>>,
 }
 
 /// The state of a [`SocketTask`].
@@ -371,30 +385,43 @@ impl SocketTask {
         };
         Poll::Ready(())
     }
+
+    /// Polls the task on this thread. If it is being polled elsewhere, or has ended, the outer future handles that.
+    pub(crate) fn poll_here_or_on_runtime(self: &Arc<Self>) {
+        let context = self.runtime.enter();
+        let polled = self.progress.try_lock().map(|mut progress| self.poll(&mut progress));
+        drop(context);
+
+        if !matches!(polled, Ok(Poll::Pending)) {
+            self.wake_on_runtime();
+        }
+    }
+
+    /// Wakes the outer future.
+    pub(crate) fn wake_on_runtime(&self) {
+        let outer_waker = lock(&self.outer_waker).clone();
+        outer_waker.wake();
+    }
 }
 
 impl Wake for SocketTask {
     fn wake(self: Arc<Self>) {
+        if let Some(reactor) = &self.callers_reactor {
+            if reactor.origin.is_ancestor() || !held::try_hold(&self) {
+                self.wake_on_runtime();
+            }
+            return;
+        }
+
         // The thread-local flag is set only on the reactor's thread, which may poll the task right here. The flag is
         // cleared during that poll, so that whatever the task wakes, itself included, goes to the runtime. Polls
         // therefore never nest.
-        let may_poll_here = MAY_RUN_WOKEN_TASK.replace(false);
-        if may_poll_here {
-            let context = self.runtime.enter();
-            let polled = self.progress.try_lock().map(|mut progress| self.poll(&mut progress));
-            drop(context);
+        if MAY_RUN_WOKEN_TASK.replace(false) {
+            self.poll_here_or_on_runtime();
             MAY_RUN_WOKEN_TASK.set(true);
-
-            // The task was polled and waits again, so the runtime has nothing to do.
-            if matches!(polled, Ok(Poll::Pending)) {
-                return;
-            }
+        } else {
+            self.wake_on_runtime();
         }
-
-        // This is another thread, or the task is being polled elsewhere, or it has ended. The outer future handles all
-        // three cases.
-        let outer_waker = lock(&self.outer_waker).clone();
-        outer_waker.wake();
     }
 }
 

@@ -10,11 +10,11 @@
 //! A `OnceLock` and tokio's `watch` still park a thread that loses a race for them. The semaphore is made at the first
 //! park, so that harms a child only if the same thread has also parked in the parent.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError, TryLockResult};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking::Parker;
 
@@ -25,30 +25,18 @@ const LOCK_RETRY_PAUSE: Duration = Duration::from_micros(100);
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     let mut output = None;
-    poll_until(None, &mut |context| future.as_mut().poll(context).map(|ready| output = Some(ready)));
-    output.unwrap_or_else(|| unreachable!("a wait without a deadline ends only with the future"))
+    poll_until_ready(&mut |context| future.as_mut().poll(context).map(|ready| output = Some(ready)));
+    output.unwrap_or_else(|| unreachable!("the wait ends only with the future"))
 }
 
-/// Polls `future` on this thread, at least once. Returns `None` if it is not ready within `time`.
-pub fn block_on_for<F: Future + ?Sized>(time: Duration, mut future: Pin<&mut F>) -> Option<F::Output> {
-    let mut output = None;
-    let deadline = Instant::now().checked_add(time);
-    poll_until(deadline, &mut |context| future.as_mut().poll(context).map(|ready| output = Some(ready)));
-    output
-}
-
-/// Calls `poll` whenever it is woken, until it is ready or `deadline` has passed.
-fn poll_until(deadline: Option<Instant>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) {
+/// Calls `poll` whenever it is woken, until it is ready.
+fn poll_until_ready(poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) {
     // Unlike the thread's own parker, this one is a new mutex and condition variable.
     let parker = Parker::new();
     let waker = Waker::from(parker.unparker());
 
     while poll(&mut Context::from_waker(&waker)).is_pending() {
-        match deadline {
-            None => parker.park(),
-            Some(deadline) if Instant::now() < deadline => _ = parker.park_deadline(deadline),
-            Some(_) => return,
-        }
+        parker.park();
     }
 }
 
@@ -98,34 +86,9 @@ fn retry<G>(try_lock: impl Fn() -> TryLockResult<G>) -> G {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
     use std::thread;
 
     use super::*;
-
-    #[test]
-    fn a_future_that_has_timed_out_is_woken_in_the_next_wait() {
-        let (sender, mut receiver) = tokio::sync::oneshot::channel();
-        assert_eq!(block_on_for(Duration::from_millis(1), Pin::new(&mut receiver)), None);
-
-        let mut sender = Some(sender);
-        let send_after_first_poll = poll_fn(|context| {
-            let polled = Pin::new(&mut receiver).poll(context);
-            sender.take().map(|sender| thread::spawn(|| sender.send(7)));
-            polled
-        });
-        assert_eq!(block_on(send_after_first_poll), Ok(7));
-    }
-
-    /// Python looks for Ctrl-C only between two waits.
-    #[test]
-    fn a_future_that_keeps_waking_itself_times_out() {
-        let restless = poll_fn(|context| {
-            context.waker().wake_by_ref();
-            Poll::<()>::Pending
-        });
-        assert_eq!(block_on_for(Duration::from_millis(1), pin!(restless)), None);
-    }
 
     #[test]
     fn a_waiting_writer_goes_before_a_new_reader() {
