@@ -73,14 +73,13 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def keys(self, prefix: str = "") -> KeysView[str]:
         """Returns the keys that begin with `prefix`.
 
-        An iteration reads page by page, and skips keys that are created after its first item. To recognize
-        those keys, a long iteration keeps eight bytes for each key. If the host changes during the first
-        second of an iteration, the iteration may also yield keys that were created before that change.
+        An iteration sees the map as it is at the first item, so the loop may change the map. It raises
+        `NotDone` if that state is lost and the keys have changed, for example after a pause of five minutes.
         """
         return _Keys(self, prefix)
 
     def items(self, prefix: str = "") -> ItemsView[str, V]:
-        """Returns the pairs whose keys begin with `prefix`, which an iteration reads page by page."""
+        """Returns the pairs whose keys begin with `prefix`. An iteration sees one moment, as for `keys`."""
         return _Items(self, prefix)
 
     def values(self, prefix: str = "") -> ValuesView[V]:

@@ -174,9 +174,12 @@ async def forget(function: Callable[..., Any], args: tuple[Any, ...], kwargs: An
     if not await wait(handle.can_hide()):
         return False
 
-    found, _ = await wait(handle.listing(prefix, has_values=True).next_page())
+    listing, has_more, has_result = handle.listing(prefix, has_values=True), True, False
+    while has_more and not has_result:
+        found, has_more = await wait(listing.next_page())
+        has_result = not all(is_ticket(data) for _, data in found)
     await wait(handle.clear(prefix))
-    return not all(is_ticket(data) for _, data in found)
+    return has_result
 
 
 async def forget_all(function: Callable[..., Any], wait: Wait) -> None:

@@ -69,7 +69,10 @@ def test_the_exit_outlasts_a_finalizer_within_a_daemon_threads_call(tmp_path):
         def read():
             import gc
 
-            reading = m._reader().listing("", True).next_page()
+            listing = m._reader().listing("", True)
+            while len(listing.next_page().wait()[0]) < 128:
+                pass
+            reading = listing.next_page()
             gc.collect()
             garbage = Slow()
             garbage.cycle = garbage

@@ -454,7 +454,7 @@ def test_a_loop_that_renames_keys_meets_none_of_its_writes(m, count):
     assert seen == list(rows)
 
 
-async def test_an_iteration_of_pairs_sees_later_values_but_no_later_keys(m):
+async def test_an_iteration_of_pairs_sees_no_later_write(m):
     m.update({key: "x" * (MIB // 2) for key in "acegik"})
     seen = {}
     async for key, value in m.aio.items():
@@ -462,7 +462,13 @@ async def test_an_iteration_of_pairs_sees_later_values_but_no_later_keys(m):
             m.update(h=0, i="new", z=0)
             del m["k"]
         seen[key] = value[:3]
-    assert seen == {"a": "xxx", "c": "xxx", "e": "xxx", "g": "xxx", "i": "new"}
+    assert seen == dict.fromkeys("acegik", "xxx")
+
+
+def test_the_first_item_reads_only_a_few_pairs(m):
+    m.update({f"{number:04}": number for number in range(1_000)})
+    page, has_more = m._reader().listing("", True).next_page().wait()
+    assert len(page) == 16 and has_more
 
 
 def test_add_stores_only_an_absent_key_and_keep_ttl_only_the_value(either):

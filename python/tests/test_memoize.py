@@ -42,8 +42,11 @@ def endless_rounds(monkeypatch):
 
 def results(m, prefix=""):
     """Returns the hidden keys that hold a result."""
-    page, _ = m._reader().hidden().listing(prefix + "memoize/", True).next_page().wait()
-    return [key for key, data in page if not raftmap._results.is_ticket(data)]
+    listing, has_more, pairs = m._reader().hidden().listing(prefix + "memoize/", True), True, []
+    while has_more:
+        page, has_more = listing.next_page().wait()
+        pairs += page
+    return [key for key, data in pairs if not raftmap._results.is_ticket(data)]
 
 
 def counted(decorator, result=lambda *args: list(args)):

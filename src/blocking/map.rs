@@ -93,8 +93,8 @@ impl Map {
 /// # Ranges and read snapshots
 impl Map {
     forward! { Clerk;
-        /// Returns an iterator over the pairs of a range in ascending key order. It reads page by page, so it may see
-        /// writes that happen meanwhile; a [`snapshot`](Self::snapshot) does not.
+        /// Returns an iterator over the pairs of a range in ascending key order, as they are when the first pair is
+        /// read. The loop may change the map. [`Clerk::pairs`] says when it can expire.
         ///
         /// ```
         /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -108,7 +108,7 @@ impl Map {
         wrap fn pairs(keys: Keys) -> Pairs;
         /// Returns the same iterator as [`pairs`](Self::pairs). This is the name that the call has on a [`Snapshot`].
         wrap fn range(keys: Keys) -> Pairs;
-        /// Iterates over a range in descending key order. Each page shows the map at the time when it is read.
+        /// Iterates over a range in descending key order. All pairs are of one moment.
         #[doc(alias("rev", "reverse", "last", "pairs_back"))]
         wrap fn range_back(keys: Keys) -> Pairs;
         /// Reads one page of pairs in key order. [`Scan::next`] continues after it; [`pairs`](Self::pairs) does the

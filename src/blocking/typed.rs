@@ -102,11 +102,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         wait fn delete_all(range: impl RangeBounds<K>) -> Result<u64>;
         /// Returns the first `limit` pairs of a range, in ascending key order.
         wait fn range(range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>>;
-        /// Returns an iterator over the pairs of a range in ascending key order. It may see writes that happen
-        /// meanwhile.
+        /// Returns an iterator over the pairs of a range in ascending key order. All pairs are of one moment.
         #[doc(alias("iter"))]
         wrap fn pairs(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
-        /// Iterates over a range in descending key order. Each page shows the map at the time when it is read.
+        /// Iterates over a range in descending key order. All pairs are of one moment.
         #[doc(alias("rev", "reverse", "last", "pairs_back"))]
         wrap fn range_back(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
         /// Opens a read snapshot: all its reads see this map as it is now.

@@ -226,9 +226,10 @@ pub enum Error {
         /// Whether the right to write is missing.
         is_write: bool,
     },
-    /// The [`Snapshot`](crate::Snapshot) can no longer be read. Open a new one, and start again.
+    /// The [`Snapshot`](crate::Snapshot) can no longer be read, or a [range](crate::Clerk::pairs) has lost its snapshot
+    /// and has changed. Start again, or read pages of different moments with [`scan`](crate::Clerk::scan).
     ///
-    /// A snapshot expires at the age of five minutes. The oldest ones expire when a member's snapshots reach their
+    /// A snapshot expires five minutes after its last use. The oldest ones expire when a member's snapshots reach their
     /// limit on memory, or keep more than 96 replaced tables. A snapshot is also lost when its member stops or replaces
     /// its map to catch up with the leader, and while the client has no connection to that member.
     /// A member that repairs a damaged table replaces its map too.
@@ -236,11 +237,10 @@ pub enum Error {
     /// The limit on memory is 1/32 of the member's memory, from 4 MiB to 256 MiB. If the map is served from disk, the limit
     /// rises by the size of map that the member could keep in memory.
     ///
-    /// A private map's snapshots expire only if the map is [shared](crate::OpenOptions::shared). They then also expire when
-    /// the map outgrows its memory.
+    /// A private map's snapshots expire only if the map is [shared](crate::OpenOptions::shared).
     #[error(
-        "the read snapshot has expired: it is over five minutes old, later writes have replaced too much of it, or its member is \
-         gone; open a new snapshot"
+        "the read snapshot has expired, so the map cannot be read as it was: the snapshot was not used for five minutes, later \
+         writes have replaced too much of it, or its member is gone; start again, or read a shorter range at a time"
     )]
     SnapshotExpired,
     /// A condition of [`Attempt::when`](crate::Attempt::when) or [`Clerk::apply`](crate::Clerk::apply) was not met,

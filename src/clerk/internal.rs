@@ -28,13 +28,18 @@ impl Clerk {
     #[doc(hidden)]
     pub async fn has_internal_space(&self) -> Result<bool> {
         self.check_usable()?;
-        let changes = self.cluster_changes();
         if self.has_seen_internal_space() {
             return Ok(true);
         }
 
         // The read directs the client to a member that knows what is committed.
         self.read_index().await?;
+        self.server_has_internal_space().await
+    }
+
+    /// Asks the current server whether the cluster's version allows internal keys. A server that lags may deny it.
+    pub(super) async fn server_has_internal_space(&self) -> Result<bool> {
+        let changes = self.cluster_changes();
         let has_space = self.server_metrics().await?.settled_cluster_version().has_internal_space();
         if has_space {
             self.shared.apply_input(|state, _| state.internal_space_in = Some(changes));

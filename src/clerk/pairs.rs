@@ -1,11 +1,12 @@
 //! [`Pairs`], a stream of the key-value pairs in a range, which fetches its pages as they are needed.
 //!
-//! The stream holds one page, and the [`Scan`] that requests the next page. When the page is used up, the stream sends
-//! the scan to its source: either the live map, or a *read snapshot*, which is a past state that a member holds for the
-//! client. The first page is small and later pages grow, so that both a short lookup and a long scan are cheap.
+//! The stream holds one page. When that is used up, its [`PageReader`] fetches the next one, from the same moment.
 //!
-//! The `visit` module has a faster way to consume the stream, by a closure.
+//! The `visit` module has a faster way to consume the stream, by a closure. The `pages` module reads whole pages,
+//! for the command.
 
+pub(crate) mod pages;
+pub(super) mod reader;
 pub(crate) mod visit;
 
 use std::fmt;
@@ -14,31 +15,28 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 
-use super::error::Result;
-use super::{Clerk, Snapshot, unexpected_response};
-use crate::kv::{
-    ConditionalSelect, Direction, Keys, Page, Pair, ReadSnapshotSelection, SCAN_PAGE_PAIRS_MAX, Scan,
-    SelectResult, SelectTarget,
-};
+use self::reader::{PageContent, PageReader};
+use super::error::{Error, Result};
+use super::{Clerk, unexpected_response};
+use crate::kv::{ConditionalSelect, Direction, Keys, Page, Pair, Scan, SelectResult, SelectTarget};
 
-/// The number of pairs in the first page. It is small, so that a reader that stops early has fetched little.
-const FIRST_SCAN_PAGE_PAIRS: u32 = 16;
+/// How often [`Pairs::into_vec`] begins again after it has lost its moment.
+const COLLECT_RESTARTS_MAX: u32 = 3;
 
-/// The factor by which each page may be larger than the page before, up to [`SCAN_PAGE_PAIRS_MAX`].
-const PAGE_GROWTH_FACTOR: u32 = 4;
+/// The fetch of a page. It owns the reader meanwhile, and gives it back with the result.
+type PageFetch = Pin<Box<dyn Future<Output = (PageReader, Result<Page>)> + Send>>;
 
-/// A stream of the pairs in a range, from [`Clerk::pairs`] or a [`Snapshot`]. It holds one page at a time, and ends
-/// after the first error.
+/// A stream of the pairs in a range, from [`Clerk::pairs`] or a [`Snapshot`](crate::Snapshot). All its pairs are of one
+/// moment. It holds one page at a time, and ends after the first error.
 ///
 /// The keys and values share their memory with the map, in pieces of up to 1 KB, or with the blocks of a table file. A
 /// pair keeps that memory alive, so copy the pairs that you keep for long. `visit` shares nothing.
 #[must_use = "nothing is read until the stream is polled"]
 pub struct Pairs {
-    source: ScanPageSource,
-    /// The scan that fetches the next page, or `None` after the last page or an error.
-    scan: Option<Scan>,
-    /// The request for the next page, while it is in flight. Keeping it here makes `next` cancel-safe.
-    fetching: Option<Pin<Box<dyn Future<Output = Result<Page>> + Send>>>,
+    /// The reader of the next page. It is `None` while `fetching` has it.
+    reader: Option<PageReader>,
+    /// The fetch of the next page, while it is in flight. Keeping it here makes `next` cancel-safe.
+    fetching: Option<PageFetch>,
     /// The pairs of the current page that the caller has not received yet.
     page: std::vec::IntoIter<Pair>,
     /// How many more pairs the caller wants.
@@ -47,19 +45,14 @@ pub struct Pairs {
     omits_values: bool,
 }
 
-/// Where a stream's pages come from, and in which key order.
-#[derive(Clone)]
-pub(super) enum ScanPageSource {
-    /// The live map, whose state may change between two pages.
-    Map(Clerk, Direction),
-    /// A read snapshot, whose state is fixed.
-    Snapshot(Snapshot, Direction),
-}
-
 /// # Ranges
 impl Clerk {
-    /// Returns the pairs of a range in ascending key order, read page by page. Each page is linearizable by itself, so
-    /// the stream may see writes that happen meanwhile. A [`snapshot`](Self::snapshot) reads all pages from one state.
+    /// Returns the pairs of a range in ascending key order, as they are when the first pair is read. The stream sees no
+    /// later write, so a loop over it may change the map.
+    ///
+    /// A range of more than 16 pairs keeps a [`snapshot`](Self::snapshot) until its last page is read or the stream is
+    /// dropped. If that snapshot expires, the stream goes on as long as its pairs are unchanged, and otherwise ends with
+    /// [`Error::SnapshotExpired`]. [`scan`](Self::scan) reads pages of different moments, and never expires.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -74,7 +67,7 @@ impl Clerk {
     /// ```
     #[doc(alias("iter"))]
     pub fn pairs(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::Map(self.with_one_cluster(), Direction::Ascending), keys)
+        Pairs::new(PageReader::of_map(self, keys, Direction::Ascending))
     }
 
     /// The same as [`pairs`](Self::pairs), under the name that it has on a [`Snapshot`].
@@ -82,7 +75,7 @@ impl Clerk {
         self.pairs(keys)
     }
 
-    /// As [`pairs`](Self::pairs), in descending key order: each page is linearizable by itself.
+    /// As [`pairs`](Self::pairs), in descending key order.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -94,17 +87,12 @@ impl Clerk {
     /// ```
     #[doc(alias("rev", "reverse", "last", "pairs_back"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::Map(self.with_one_cluster(), Direction::Descending), keys)
+        Pairs::new(PageReader::of_map(self, keys, Direction::Descending))
     }
 
     /// Reads a page of which only the keys are needed.
     pub(crate) async fn scan_keys(&self, scan: Scan) -> Result<Page> {
         self.select_page(SelectTarget::KeyPage(scan)).await
-    }
-
-    /// Reads a page in descending key order.
-    async fn scan_back(&self, scan: Scan) -> Result<Page> {
-        self.select_page(SelectTarget::PageBack(scan)).await
     }
 
     /// Reads a page in a single request. The request leaves no state on its server, and so can be resent to any other
@@ -118,17 +106,10 @@ impl Clerk {
 }
 
 impl Pairs {
-    /// Creates a stream of the range `keys`. Nothing is fetched until the stream is polled.
-    pub(super) fn new(source: ScanPageSource, keys: Keys) -> Self {
-        let scan = Some(Scan { keys, after: None, limit: FIRST_SCAN_PAGE_PAIRS });
-        Self {
-            source,
-            scan,
-            fetching: None,
-            page: Vec::new().into_iter(),
-            wanted: usize::MAX,
-            omits_values: false,
-        }
+    /// Creates a stream of the pages of `reader`. Nothing is fetched until the stream is polled.
+    pub(super) fn new(reader: PageReader) -> Self {
+        let page = Vec::new().into_iter();
+        Self { reader: Some(reader), fetching: None, page, wanted: usize::MAX, omits_values: false }
     }
 
     /// Ends the stream after `pairs` more pairs. The stream fetches no more pairs than that.
@@ -154,7 +135,8 @@ impl Pairs {
     /// Returns the next pair, or `None` at the end. This method is cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
-    /// As [`Clerk::scan`] or [`Snapshot::get`]. The deadline applies to each page.
+    /// As [`Clerk::scan`], [`Clerk::snapshot`] and [`Snapshot::get`](crate::Snapshot::get).
+    /// The deadline applies to each page.
     pub async fn next(&mut self) -> Option<Result<Pair>> {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -164,37 +146,24 @@ impl Pairs {
     /// # Errors
     /// As [`next`](Self::next).
     pub async fn into_vec(mut self) -> Result<Vec<Pair>> {
+        // Nobody sees the pairs before the end, so a read that loses its moment may begin again at a later one.
+        let is_fresh = self.reader.as_mut().is_some_and(PageReader::prepare_to_read_all);
+        let mut restarts = if is_fresh { COLLECT_RESTARTS_MAX } else { 0 };
+        let wanted = self.wanted;
+
         let mut pairs = Vec::new();
         while let Some(pair) = self.next().await {
-            pairs.push(pair?);
+            match (pair, &mut self.reader) {
+                (Err(Error::SnapshotExpired), Some(reader)) if restarts > 0 => {
+                    restarts -= 1;
+                    reader.begin_again();
+                    self.wanted = wanted;
+                    pairs.clear();
+                }
+                (pair, _) => pairs.push(pair?),
+            }
         }
         Ok(pairs)
-    }
-}
-
-impl ScanPageSource {
-    /// Returns the handle through which pages are fetched.
-    fn clerk(&self) -> &Clerk {
-        match self {
-            Self::Map(clerk, _) => clerk,
-            Self::Snapshot(snapshot, _) => snapshot.clerk(),
-        }
-    }
-
-    /// Fetches the page of `scan`. `omits_values` says that the caller does not need the values, but the page may still
-    /// contain them.
-    async fn fetch_page(self, scan: Scan, omits_values: bool) -> Result<Page> {
-        match self {
-            Self::Map(clerk, Direction::Ascending) if omits_values => clerk.scan_keys(scan).await,
-            Self::Map(clerk, Direction::Ascending) => clerk.scan(scan).await,
-            Self::Map(clerk, Direction::Descending) => clerk.scan_back(scan).await,
-            Self::Snapshot(snapshot, Direction::Ascending) => {
-                snapshot.read_page(ReadSnapshotSelection::Page(scan)).await
-            }
-            Self::Snapshot(snapshot, Direction::Descending) => {
-                snapshot.read_page(ReadSnapshotSelection::PageBack(scan)).await
-            }
-        }
     }
 }
 
@@ -202,19 +171,26 @@ impl Stream for Pairs {
     type Item = Result<Pair>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { source, scan, fetching, page, wanted, omits_values } = self.get_mut();
+        let Self { reader, fetching, page, wanted, omits_values } = self.get_mut();
         while *wanted > 0 {
+            if let Some(fetch) = fetching {
+                let (returned, fetched) = ready!(fetch.as_mut().poll(context));
+                (*reader, *fetching) = (Some(returned), None);
+                *page = fetched?.pairs.into_iter();
+            }
+            let Some(idle) = reader.as_mut().filter(|idle| page.len() > 0 || !idle.has_ended()) else {
+                break;
+            };
+
             // A closed or forked client ends an unfinished stream with an error, even if pairs are buffered.
-            let is_unfinished = page.len() > 0 || scan.is_some();
-            if let Err(error) = source.clerk().check_usable()
-                && is_unfinished
-            {
-                *scan = None;
+            if let Err(error) = idle.clerk.check_usable() {
+                idle.end();
                 *page = Vec::new().into_iter();
                 return Poll::Ready(Some(Err(error)));
             }
 
             if let Some(mut pair) = page.next() {
+                idle.note_use();
                 if *omits_values {
                     pair.value = bytes::Bytes::new();
                 }
@@ -223,21 +199,14 @@ impl Stream for Pairs {
             }
 
             // The page is used up. Fetch the next one, with no more pairs than the caller still wants.
-            let Some(next) = scan.as_mut() else { break };
-            next.limit = next.limit.min(u32::try_from(*wanted).unwrap_or(u32::MAX));
-            let fetch = fetching
-                .get_or_insert_with(|| Box::pin(source.clone().fetch_page(next.clone(), *omits_values)));
-            let fetched = ready!(fetch.as_mut().poll(context));
-            *fetching = None;
-
-            // Take the scan before checking the result, so that an error ends the stream.
-            let asked = scan.take();
-            let fetched = fetched?;
-            if let Some(rest) = asked.and_then(|asked| asked.next(&fetched)) {
-                let limit = SCAN_PAGE_PAIRS_MAX.min(PAGE_GROWTH_FACTOR * rest.limit);
-                *scan = Some(Scan { limit, ..rest });
-            }
-            *page = fetched.pairs.into_iter();
+            let (wanted, content) =
+                (*wanted, if *omits_values { PageContent::Keys } else { PageContent::Pairs });
+            *fetching = reader.take().map(|mut reader| -> PageFetch {
+                Box::pin(async move {
+                    let fetched = reader.next_page(wanted, content).await;
+                    (reader, fetched.map(|fetched| fetched.page))
+                })
+            });
         }
         Poll::Ready(None)
     }
@@ -245,6 +214,7 @@ impl Stream for Pairs {
 
 impl fmt::Debug for Pairs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pairs").field("scan", &self.scan).finish_non_exhaustive()
+        let scan = self.reader.as_ref().map(|reader| &reader.scan);
+        f.debug_struct("Pairs").field("scan", &scan).finish_non_exhaustive()
     }
 }

@@ -49,7 +49,10 @@ impl Clerk {
         match answer {
             ResponseBody::Page { page, .. }
             | ResponseBody::Selected { selected: SelectResult::Page(page), .. }
-            | ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. } => strip_all(page),
+            | ResponseBody::Snapshot {
+                response: ReadSnapshotResponse::Page(page) | ReadSnapshotResponse::PageWithTtls { page, .. },
+                ..
+            } => strip_all(page),
             ResponseBody::Snapshot {
                 response: ReadSnapshotResponse::Counted { last: Some(last), .. },
                 ..

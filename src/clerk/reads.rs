@@ -25,8 +25,8 @@ use super::connection::shelf::Loan;
 use super::error::{Error, Result};
 use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
 use crate::kv::{
-    ConditionalSelect, KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSelection, Scan,
-    SelectTarget, StateMachine, Versioned,
+    ConditionalSelect, KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, Scan, SelectTarget, StateMachine,
+    Versioned,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -59,8 +59,8 @@ impl Clerk {
 
     /// Returns a page of pairs in key order. Each page is linearizable by itself.
     ///
-    /// [`Scan::next`] returns the scan for the next page. [`pairs`](Self::pairs) does the paging, and a
-    /// [`snapshot`](Self::snapshot) reads all pages from one state.
+    /// [`Scan::next`] returns the scan for the next page. [`pairs`](Self::pairs) does the paging, and reads all
+    /// pages from one state. Use `scan` instead if the pages may differ in age: it keeps no old state, and never expires.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -152,8 +152,8 @@ impl Clerk {
     /// | any other member | `Own`, `Any`, `Within` while it needs no quorum, and those of a read snapshot that this member holds |
     ///
     /// The node withdraws the map while it applies a batch of writes, and a read at that moment waits for the batch.
-    /// Watches, `read_index`, and opening or closing a read snapshot always go to the replica. The node's metrics count
-    /// a read of the lent map with a latency of zero.
+    /// Watches and `read_index` always go to the replica. The node's metrics count a read of the lent map with a latency
+    /// of zero.
     ///
     /// If the map is larger than memory, only a blocking call without a deadline waits for the disk on its own thread.
     /// Any other call tries the block cache, and then goes to the node. On Linux, an async call without a deadline also
@@ -337,36 +337,6 @@ impl Clerk {
         .await
     }
 
-    /// Returns the lent map, if it is as fresh as this handle's reads require. The loan never changes, so a caller can
-    /// read the range of `scan` from it in several parts, without opening a read snapshot.
-    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<Loan>>> {
-        check_key_length(self.prefix.len() + scan.longest_key())?;
-        consume_budget().await;
-        Ok(self.read_from_lent_map(self.reads, |loan| Some(loan.clone())))
-    }
-
-    /// Counts the next part of the range of `scan` in a loan from [`lent_map_for_scan`](Self::lent_map_for_scan).
-    /// Returns the response that a server would give for a read snapshot, or `None` if a table cannot be read on this
-    /// thread.
-    pub(super) fn count_part_in_loan(&self, loan: &Loan, mut scan: Scan) -> Option<ResponseBody> {
-        scan.prepend_prefix(&self.prefix);
-        let _ban = self.page_cache_ban();
-
-        let map = &loan.lent.map;
-        let read = ReadSnapshotSelection::Count(scan);
-        let response = match map.serve_read_snapshot_query(&read) {
-            Ok(response) => response,
-            Err(_) if self.may_block_on_tables() => {
-                map.clone_allowing_blocking_reads().serve_read_snapshot_query(&read).ok()?
-            }
-            Err(_) => return None,
-        };
-
-        let mut answer = ResponseBody::Snapshot { index: map.applied_index(), response };
-        self.strip_prefix(&mut answer);
-        Some(answer)
-    }
-
     /// Serves `query` from `loan`. Returns `None` if the node must serve the query. The node also handles any error of
     /// a table.
     pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<ResponseBody> {
@@ -381,7 +351,7 @@ impl Clerk {
     }
 
     /// Returns whether this thread may wait for the disk, which is so only in a blocking call without a deadline.
-    fn may_block_on_tables(&self) -> bool {
+    pub(super) fn may_block_on_tables(&self) -> bool {
         !self.has_deadline() && super::connection::inline::may_block()
     }
 

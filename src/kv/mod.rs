@@ -74,6 +74,7 @@ pub use self::prefix::PrefixableKeys;
 pub use self::query::changed_keys::ChangedKeys;
 pub use self::query::history::{ChangeHistory, KeyChangeObserver, KeyEffect};
 pub use self::query::outline::Outline;
+pub use self::query::past_state::{KeptStates, PastState};
 pub use self::query::read_snapshot::{
     ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,
     ReadSnapshotStates, ReadSnapshots,
@@ -84,7 +85,7 @@ pub use self::query::select::{
     WithTtl,
 };
 pub use self::query::visit::PairRef;
-pub(crate) use self::query::visit::{Visit, VisitEnd};
+pub(crate) use self::query::visit::{Visit, VisitEnd, VisitedState};
 pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
 pub use self::read_ahead::KeyLookup;
 pub(crate) use self::read_ahead::ReadAheadKeys;

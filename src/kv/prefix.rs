@@ -202,17 +202,24 @@ impl PrefixableKeys for ReadSnapshotRequest {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
             Self::Open { .. } | Self::Close(_) => {}
-            Self::Read(_, ReadSnapshotSelection::Keys(keys)) => {
+            Self::Read(_, read) => read.prepend_prefix(prefix),
+        }
+    }
+}
+
+impl PrefixableKeys for ReadSnapshotSelection {
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
+        match self {
+            Self::Keys(keys) => {
                 for key in keys.iter_mut() {
                     key.0.prepend_prefix(prefix);
                 }
             }
-            Self::Read(
-                _,
-                ReadSnapshotSelection::Page(scan)
-                | ReadSnapshotSelection::PageBack(scan)
-                | ReadSnapshotSelection::Count(scan),
-            ) => scan.prepend_prefix(prefix),
+            Self::Page(scan)
+            | Self::PageBack(scan)
+            | Self::Count(scan)
+            | Self::KeyPage(scan)
+            | Self::PageWithTtls(scan) => scan.prepend_prefix(prefix),
         }
     }
 }

@@ -88,7 +88,7 @@ use self::turns::TransactionTurnQueue;
 use self::writes::rounds::Rounds;
 use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
-use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
+use crate::kv::{KeptStates, ReadSnapshotLimits, ReadSnapshots, StateMachine};
 use crate::raft::{FollowerLogRegression, Leadership, Raft, ReadStamp, RoleKind, SoftState};
 use crate::replica::bounds::WriteBounds;
 use crate::replica::disk::shortage::Shortage;
@@ -143,6 +143,8 @@ pub struct ReplicaConfig {
     pub uncommitted_bytes: u64,
     /// The limits on read snapshots, which are past states of the map that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
+    /// The list of the read snapshots that clients in this process keep by themselves, if there are such clients.
+    pub kept_states: Option<Arc<dyn KeptStates>>,
     /// The size limits for a map that outgrows memory and moves to tables on disk.
     pub tables: TableSizeLimits,
     /// Whether this node transfers leadership as soon as it can.
@@ -312,7 +314,7 @@ impl Replica {
             map,
             membership,
             watches,
-            read_snapshots: ReadSnapshots::new(config.read_snapshots),
+            read_snapshots: ReadSnapshots::new(config.read_snapshots, config.kept_states.clone()),
             reported_leaderships: Arc::default(),
             map_loan: None,
             loan_contended_through: Index(0),

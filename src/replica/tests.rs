@@ -463,6 +463,7 @@ fn replica_config(membership: &StaticMembership, max_raft_state: Option<u64>) ->
         tail_bytes: 1 << 20,
         uncommitted_bytes: 1 << 20,
         history_bytes: 4_096,
+        kept_states: None,
         read_snapshots: crate::kv::ReadSnapshotLimits::default(),
         max_raft_state,
         log_growth: LogGrowthPolicy::Fixed,

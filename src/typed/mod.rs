@@ -272,7 +272,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(deleted)
     }
 
-    /// Returns the first `limit` pairs of a range, in ascending key order. They are read page by page, as by
+    /// Returns the first `limit` pairs of a range, in ascending key order. They are of one moment, as for
     /// [`Clerk::pairs`].
     pub async fn range(&self, range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>> {
         self.pairs(range).limit(limit).into_vec().await

@@ -51,7 +51,7 @@ impl std::fmt::Debug for PendingCheck {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// Returns a stream of the pairs of a range in ascending key order. Like [`Clerk::pairs`](crate::Clerk::pairs), the
-    /// stream reads page by page, so it may see writes that happen meanwhile.
+    /// stream shows one moment, and sees no later write.
     #[doc(alias("iter"))]
     pub fn pairs(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
         self.stream(range, |keys| self.clerk.pairs(keys))

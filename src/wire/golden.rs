@@ -780,6 +780,11 @@ fn read_snapshot_messages_have_their_golden_bytes() {
         (ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Page(scan())), "0106070100017001017109"),
         (ReadSnapshotRequest::Read(id, ReadSnapshotSelection::PageBack(scan())), "0106070200017001017109"),
         (ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Count(scan())), "0106070300017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotSelection::KeyPage(scan())), "0106070400017001017109"),
+        (
+            ReadSnapshotRequest::Read(id, ReadSnapshotSelection::PageWithTtls(scan())),
+            "0106070500017001017109",
+        ),
         (ReadSnapshotRequest::Close(id), "020607"),
     ] {
         let body = RequestBody::Read(Query::Snapshot(request.into()));
@@ -796,6 +801,10 @@ fn read_snapshot_messages_have_their_golden_bytes() {
         (ReadSnapshotResponse::TooLong, "04"),
         (ReadSnapshotResponse::Page(Page::default()), "050000"),
         (ReadSnapshotResponse::Counted { pairs: 3, last: Some("k".into()) }, "060301016b"),
+        (
+            ReadSnapshotResponse::PageWithTtls { page: Page::default(), ttls_ms: vec![Some(9), None] },
+            "07000002010900",
+        ),
     ] {
         check_response(
             Ok(ResponseBody::Snapshot { index: Index(6), response }),

@@ -64,6 +64,25 @@ fn an_export_that_is_not_read_keeps_no_program_out_and_stays_of_its_moment() {
 }
 
 #[test]
+fn a_scan_and_an_export_without_a_copy_stay_of_their_moment_beside_a_host() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(dir.path());
+    let host = Map::open_with(dir.path(), OpenOptions::new().shared()).unwrap();
+    host.put_for("key/last", "of the moment", HOUR).unwrap();
+    let calls = [&["scan", "key/"][..], &["scan", "key/", "--json-lines"], &["export"]];
+    let readers = calls.map(|args| {
+        start_unread(command(dir.path(), TIMEOUT, args).env("TMPDIR", dir.path().join("absent")))
+    });
+
+    host.delete("key/last").unwrap();
+    for (reader, has_ttls) in readers.into_iter().zip([false, true, true]) {
+        let text = String::from_utf8_lossy(&finish(reader).expect_code(0).stdout).into_owned();
+        let last = text.lines().rfind(|line| line.contains("key/")).unwrap();
+        assert!(last.contains("of the moment") && last.contains("for_ms") == has_ttls, "{last}");
+    }
+}
+
+#[test]
 fn a_scan_goes_on_by_itself_when_the_last_host_has_closed() {
     let dir = tempfile::tempdir().unwrap();
     fill(dir.path());

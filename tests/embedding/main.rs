@@ -40,6 +40,7 @@ mod many_ttls;
 mod messages;
 mod options;
 mod quick_opens;
+mod ranges;
 mod read_only;
 mod read_snapshots;
 mod reads;

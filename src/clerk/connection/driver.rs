@@ -89,7 +89,7 @@ pub(in crate::clerk) struct ClientCore {
     timer: Arc<Notify>,
     /// The runtime for the client's tasks. It is stored because responses of the in-process node arrive on that node's
     /// thread, outside this runtime.
-    runtime: Handle,
+    pub(in crate::clerk) runtime: Handle,
     /// Whether new calls are refused. Only set under the lock of `state`.
     is_closed: AtomicBool,
     /// Whether the client was closed because its node has failed, so that its errors give the node's reason.

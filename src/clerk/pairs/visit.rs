@@ -7,34 +7,22 @@
 //! async and the blocking API can drive it. Each part takes the first of these sources that it can:
 //!
 //! 1. `Pairs::page`, the rest of a page that the stream has already fetched.
-//! 2. The lent map, from the position in `Pairs::scan`. Each part takes the newest *loan*, the clone that is published
-//!    at that moment, so a long visit does not keep an old state alive.
-//! 3. A request for the next page, which is left to the caller because it must wait.
+//! 2. The state of the stream's snapshot, if that is in this process. A stream that has not begun reads the lent map,
+//!    and keeps it as its snapshot if more parts follow.
+//! 3. A fetch of the next page, which is left to the caller because it must wait.
 //!
 //! Every source advances the same position, so a visit can switch between them without missing or repeating a pair.
-//!
-//! # Fields of `Pairs` that a visit uses
-//!
-//! | field          | meaning                                                            |
-//! |----------------|--------------------------------------------------------------------|
-//! | `source`       | what is read: the live map, or a read snapshot (a past state)      |
-//! | `scan`         | the request for the next page, or `None` after the last page       |
-//! | `fetching`     | that request while it is in flight                                 |
-//! | `page`         | the fetched pairs that the caller has not received yet             |
-//! | `wanted`       | the number of pairs that the stream's limit still allows           |
-//! | `omits_values` | whether the caller gets empty values                               |
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 
 use tokio::task::coop::consume_budget;
 
-use super::{Pairs, ScanPageSource};
+use super::Pairs;
+use super::reader::PageReader;
 use crate::clerk::error::Result;
-use crate::clerk::{Clerk, Reads};
-use crate::kv::{
-    Direction, PairRef, PrefixableKeys, ReadSnapshotId, SCAN_PAGE_PAIRS_MAX, Scan, Visit, VisitEnd,
-};
+use crate::clerk::reads::check_key_length;
+use crate::kv::{PairRef, PrefixableKeys, SCAN_PAGE_PAIRS_MAX, Scan, Visit, VisitEnd, VisitedState};
 
 /// What the caller of [`Pairs::visit_part`] must do next.
 pub(crate) enum VisitStep<B> {
@@ -52,8 +40,7 @@ impl Pairs {
     /// read, the pairs are neither copied nor shared, which makes this the fastest scan. Otherwise they come in pages,
     /// as for [`next`](Self::next).
     ///
-    /// The scan is as consistent as the stream. `visit` may take long and may use the map: it delays no write, and
-    /// keeps an older state in memory only for a mebibyte of pairs at a time.
+    /// All pairs are of one moment, as in the stream. `visit` may take long and may use the map: it delays no write.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -118,18 +105,21 @@ impl Pairs {
         is_blocking: bool,
         visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> VisitStep<B> {
-        // `next` handles the end of the limit, a request in flight, and a closed client.
-        if self.wanted == 0 || self.fetching.is_some() || self.source.clerk().check_usable().is_err() {
+        // `next` handles a request in flight, the end of the limit, and a closed client.
+        let Some(reader) = &mut self.reader else { return VisitStep::Fetch };
+        if self.wanted == 0 || reader.clerk.check_usable().is_err() {
             return VisitStep::Fetch;
         }
 
         if self.page.len() == 0 {
-            return self.visit_lent_map(is_blocking, visit).unwrap_or(VisitStep::Fetch);
+            let part = LocalPart { wanted: &mut self.wanted, omits_values: self.omits_values, is_blocking };
+            return part.visit(reader, visit).unwrap_or(VisitStep::Fetch);
         }
 
         // Pass on the rest of the page that was already fetched.
         for pair in std::mem::take(&mut self.page).take(self.wanted) {
             self.wanted -= 1;
+            reader.note_use();
             let value = if self.omits_values { &[] } else { &pair.value[..] };
             if let ControlFlow::Break(result) = visit(PairRef { value, ..(&pair).into() }) {
                 return VisitStep::End(Some(result));
@@ -137,98 +127,89 @@ impl Pairs {
         }
         VisitStep::Continue
     }
+}
 
-    /// Visits a page's worth of pairs in the lent map, and advances the stream's scan past them.
+/// One part of a visit that borrows its pairs from a state in this process.
+struct LocalPart<'a> {
+    /// The number of pairs that the stream's limit still allows.
+    wanted: &'a mut usize,
+    omits_values: bool,
+    is_blocking: bool,
+}
+
+impl LocalPart<'_> {
+    /// Visits a page's worth of pairs, and advances `reader` past them.
     ///
-    /// Every `?` in this function returns `None`, which means "request the next page from the node instead". Errors are
-    /// dropped on purpose, because that request handles or reports them. It happens if:
+    /// Every `?` in this function returns `None`, which means "fetch the next page instead". Errors are dropped on
+    /// purpose, because that fetch handles or reports them. It happens if:
     ///
     /// - the scan has ended, or one of its keys is too long;
-    /// - no lent map is fresh enough, or it lacks the read snapshot;
-    /// - the read snapshot is read for the typed map of another client, which the request checks;
+    /// - the state of the stream's moment is not in this process;
     /// - a block of a table cannot be read, for example because it is not cached.
-    fn visit_lent_map<B>(
-        &mut self,
-        is_blocking: bool,
+    fn visit<B>(
+        self,
+        reader: &mut PageReader,
         visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> Option<VisitStep<B>> {
-        if matches!(&self.source, ScanPageSource::Snapshot(snapshot, _) if snapshot.has_other_owner()) {
+        let (clerk, prefix) = (&reader.clerk, &reader.clerk.prefix[..]);
+        if reader.has_ended() {
             return None;
         }
-
-        let VisitSource { clerk, prefix, snapshot, direction } = self.source.for_visit();
-        let stream_scan = self.scan.as_mut()?;
-        crate::clerk::reads::check_key_length(prefix.len() + stream_scan.longest_key()).ok()?;
-
-        // Take the current loan, if it is as fresh as the handle's consistency level requires. A read snapshot never
-        // changes, so any loan that has it will do.
-        let reads = if snapshot.is_some() { Reads::Any } else { clerk.reads };
-        let loan = clerk.read_from_lent_map(reads, |loan| Some(loan.clone()))?;
-
-        // Choose the state to read. `loan.lent` holds the map and its read snapshots, and its reads fail at a block
-        // that is not cached. A blocking call without a deadline may wait for the disk, so it reads a clone of both
-        // that does wait.
-        let may_wait_for_disk = is_blocking && !clerk.has_deadline();
-        let waiting_clone = if may_wait_for_disk { Some(loan.lent.blocking_clone(snapshot)) } else { None };
-        let readable = waiting_clone.as_ref().unwrap_or(&loan.lent);
-        let state = match snapshot {
-            Some(id) => readable.snapshots.state_to_visit(id)?,
-            None => readable.map.state_to_visit(),
-        };
+        check_key_length(prefix.len() + reader.scan.longest_key()).ok()?;
 
         // The stream's keys are relative to the handle's prefix, but the map stores full keys. Add the prefix to the
         // scan here, and strip it below from every key that comes back.
-        let limit = SCAN_PAGE_PAIRS_MAX.min(u32::try_from(self.wanted).unwrap_or(u32::MAX));
-        let mut scan = Scan { limit, ..stream_scan.clone() };
+        let wanted_before = *self.wanted;
+        let limit = SCAN_PAGE_PAIRS_MAX.min(u32::try_from(wanted_before).unwrap_or(u32::MAX));
+        let mut scan = Scan { limit, ..reader.scan.clone() };
         scan.prepend_prefix(prefix);
-        let mut part = Visit { scan, direction, omits_values: self.omits_values };
+        let mut part = Visit { scan, direction: reader.direction, omits_values: self.omits_values };
 
-        // Even a read from the operating system's page cache can block while the disk hangs. If the call has a
-        // deadline, this guard forbids such reads on this thread until the function returns.
-        let _ban = clerk.page_cache_ban();
+        // `part` calls the closure for each pair, and records the last key in `part.scan.after`.
+        let mut run = |state: VisitedState<'_>| {
+            // Even a read from the operating system's page cache can block while the disk hangs, so a call with a
+            // deadline makes none.
+            let _ban = clerk.page_cache_ban();
+            part.run(state, |pair| {
+                *self.wanted -= 1;
+                reader.note_use();
+                visit(PairRef { key: &pair.key[prefix.len()..], ..pair })
+            })
+        };
 
-        // `part` is the scan of this one part. It calls the closure for each pair, and records the last key in
-        // `part.scan.after`.
-        let wanted = &mut self.wanted;
-        let ended = part.run(state, |pair| {
-            *wanted -= 1;
-            visit(PairRef { key: &pair.key[prefix.len()..], ..pair })
-        });
+        // A read fails at a block that is not cached. A blocking call without a deadline may wait for the disk, so it
+        // reads a clone that does.
+        let may_wait = self.is_blocking && !clerk.has_deadline();
+        let (ended, loan) = if reader.has_moment() {
+            let ended = reader.snapshot_of_first_moment()?.with_local_state(|state| match may_wait {
+                true => run(state.blocking_clone().state_to_visit()),
+                false => run(state.state_to_visit()),
+            });
+            (ended?, None)
+        } else {
+            let loan = clerk.read_from_lent_map(clerk.reads, |loan| Some(loan.clone()))?;
+            let ended = match may_wait {
+                true => run(loan.lent.map.clone_allowing_blocking_reads().state_to_visit()),
+                false => run(loan.lent.map.state_to_visit()),
+            };
+            (ended, Some(loan))
+        };
 
-        // Record the progress even after an error, so that the node does not return the visited pairs again.
-        stream_scan.after = part.scan.after.map(|key| key.slice(prefix.len()..));
-        Some(match ended.ok()? {
-            VisitEnd::Broken(result) => VisitStep::End(Some(result)),
-            VisitEnd::Exhausted => VisitStep::End(None),
-            VisitEnd::PageFull => VisitStep::Continue,
-        })
-    }
-}
+        let step = match ended {
+            Ok(VisitEnd::Broken(result)) => return Some(VisitStep::End(Some(result))),
+            Ok(VisitEnd::Exhausted) => return Some(VisitStep::End(None)),
+            Ok(VisitEnd::PageFull) if *self.wanted == 0 => return Some(VisitStep::End(None)),
+            Ok(VisitEnd::PageFull) => VisitStep::Continue,
+            Err(_) => VisitStep::Fetch,
+        };
 
-/// The parts of a [`ScanPageSource`] that a visit of the lent map needs.
-struct VisitSource<'a> {
-    clerk: &'a Clerk,
-    /// The prefix of the stream's keys.
-    prefix: &'a [u8],
-    /// The read snapshot to visit, or `None` for the live map.
-    snapshot: Option<ReadSnapshotId>,
-    direction: Direction,
-}
-
-impl ScanPageSource {
-    /// Describes this source for a visit of the lent map.
-    fn for_visit(&self) -> VisitSource<'_> {
-        match self {
-            Self::Map(clerk, direction) => {
-                VisitSource { clerk, prefix: &clerk.prefix, snapshot: None, direction: *direction }
-            }
-            Self::Snapshot(snapshot, direction) => VisitSource {
-                clerk: snapshot.clerk(),
-                prefix: snapshot.prefix(),
-                snapshot: Some(snapshot.id()),
-                direction: *direction,
-            },
+        // Record the progress even after an error, so that the fetch does not return the visited pairs again.
+        let last = part.scan.after.map(|key| key.slice(prefix.len()..));
+        if let Some(loan) = loan {
+            reader.stay_at(clerk.snapshot_of_loan(&loan));
         }
+        reader.advance(wanted_before - *self.wanted, last);
+        Some(step)
     }
 }
 

@@ -20,6 +20,10 @@
 //! Each read also carries the conditions of all earlier reads, so a body never sees a mixture of two states. If a body
 //! reads `a` and then `b`, and `a` has changed in between, the read of `b` fails with a conflict.
 //!
+//! That would make a long attempt cost the square of its reads. So once the read set is large, a read goes without the
+//! conditions, and is accepted if it would have had the same result in the state in which they were last checked. That
+//! is so if the map has not moved on, or if all keys are found with older versions. Otherwise the read is repeated.
+//!
 //! The leader answers these reads without asking a quorum whether it still leads, so they are *unconfirmed*: a leader
 //! that has been replaced may return old values. That is safe because the commit checks the reads anyway. An attempt
 //! that commits nothing has a quorum confirm its reads at its end.
@@ -62,8 +66,8 @@ use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, Turn, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    Condition, ConditionalSelect, KEYS_PER_READ_MAX, Keys, PartsOwner, PrefixableKeys, SelectResult,
-    SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
+    CONDITIONS_MAX, Condition, ConditionalSelect, KEYS_PER_READ_MAX, Keys, PartsOwner, PrefixableKeys,
+    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
 };
 use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
@@ -82,12 +86,15 @@ const COMMIT_DEADLINE_MARGIN_MAX: Duration = Duration::from_secs(1);
 /// The time that is reserved for a commit is also at least this multiple of the call's slowest commit so far.
 const SLOWEST_COMMIT_FACTOR: u32 = 2;
 
+/// The largest read set that every further read checks again.
+const ALWAYS_CHECKED_READS_MAX: usize = 8;
+
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
 /// All reads of an attempt see one state of the map, plus its own writes except pushes. Clones refer to the same
 /// attempt.
 ///
-/// Each read checks the earlier reads again, so read many keys with one `get_many`. `add` and `append` read nothing,
+/// Each read may be a round trip, so read many keys with one `get_many`. `add` and `append` read nothing,
 /// and cause no conflict. `push` returns a handle that has the key after the commit.
 ///
 /// A condition from `when` that is not met ends the call with `Error::Unmet`, without a retry. The commit has the
@@ -153,6 +160,10 @@ struct TransactionAttemptState {
     read: BTreeMap<Bytes, Option<Versioned>>,
     /// One condition for each scanned range, which is met while the range is unchanged.
     range_conditions: Vec<Condition>,
+    /// The log index of a state in which the whole read set is known to be current.
+    checked_at: Option<u64>,
+    /// Whether the latest read needed the conditions of the earlier ones. The next read then carries them at once.
+    needed_check: bool,
     /// The caller's own conditions, from [`Attempt::when`].
     required: Vec<Condition>,
     /// The buffered writes.
@@ -181,6 +192,25 @@ impl TransactionAttemptState {
         let keys =
             self.read.iter().map(|(key, found)| Condition::At { key: key.clone(), version: version(found) });
         keys.chain(self.range_conditions.iter().cloned()).collect()
+    }
+
+    /// Returns whether the next read should first be tried without the conditions of the read set. A read set that is
+    /// too large for a commit goes with the read, which then fails.
+    fn may_skip_check(&self) -> bool {
+        let reads = self.read.len() + self.range_conditions.len();
+        !self.needed_check && !self.is_stale && reads > ALWAYS_CHECKED_READS_MAX && reads <= CONDITIONS_MAX
+    }
+
+    /// Returns whether `read` would have had the same result in the state in which the read set was last checked.
+    fn agrees_with_checked_state(&self, read: &LeaderRead) -> bool {
+        let Some(checked_at) = self.checked_at else { return false };
+
+        // An absent key has no version, and may have been deleted since.
+        let is_old =
+            |found: &Option<Versioned>| found.as_ref().is_some_and(|found| found.version <= checked_at);
+        let has_old_values =
+            matches!(&read.selected, SelectResult::Values(values) if values.iter().all(is_old));
+        read.index == checked_at || (read.index > checked_at && has_old_values)
     }
 
     /// Returns the transaction to commit, or `None` if a conflict is already known.
@@ -426,20 +456,19 @@ impl Attempt {
         let owners = self.lock_state().owners.clone();
         clerk.check_owners(&owners).await?;
 
-        let conditions = self.lock_state().read_conditions();
-        let select = ConditionalSelect { conditions, wanted: wanted.clone() };
-        let read = if self.confirms_reads {
-            let read = clerk.conditional_read(select).await;
-            read.map(|(index, selected)| LeaderRead { index, selected, is_confirmed: true })
-        } else {
-            clerk.conditional_read_at_leader(select).await
-        };
+        let may_skip_check = self.lock_state().may_skip_check();
+        if may_skip_check {
+            let read = self.select(&clerk, Vec::new(), wanted.clone()).await?;
+            if self.lock_state().agrees_with_checked_state(&read) {
+                return Ok((read.index, read.selected));
+            }
+        }
 
-        // A read that is too large or not permitted was refused for its own sake, and does not indicate an outage.
-        let is_answered = matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
+        let conditions = self.lock_state().read_conditions();
+        let read = self.select(&clerk, conditions, wanted.clone()).await?;
         let mut state = self.lock_state();
-        state.is_unanswered = !is_answered;
-        let LeaderRead { index, selected, is_confirmed } = read?;
+        state.needed_check = !state.agrees_with_checked_state(&read);
+        let LeaderRead { index, selected, is_confirmed } = read;
 
         // This read has checked all earlier reads, so its confirmation covers them too.
         state.needs_confirmation = !is_confirmed;
@@ -454,7 +483,29 @@ impl Attempt {
             missed_ranges.extend(wanted.scan().map(|scan| scan.keys.clone()));
             return Err(Error::Contended);
         }
+        state.checked_at = Some(index);
         Ok((index, selected))
+    }
+
+    /// Sends one read, and records whether it was answered.
+    async fn select(
+        &self,
+        clerk: &Clerk,
+        conditions: Vec<Condition>,
+        wanted: SelectTarget,
+    ) -> Result<LeaderRead> {
+        let select = ConditionalSelect { conditions, wanted };
+        let read = if self.confirms_reads {
+            let read = clerk.conditional_read(select).await;
+            read.map(|(index, selected)| LeaderRead { index, selected, is_confirmed: true })
+        } else {
+            clerk.conditional_read_at_leader(select).await
+        };
+
+        // A read that is too large or not permitted was refused for its own sake, and does not indicate an outage.
+        let is_answered = matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
+        self.lock_state().is_unanswered = !is_answered;
+        read
     }
 
     /// Returns whether a quorum confirms that all reads are current. Also returns false if the reads are too many for

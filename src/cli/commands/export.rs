@@ -2,12 +2,12 @@
 //!
 //! The pairs come from an [`ExportSource`]:
 //!
-//! | flags | source | shows one point in time |
-//! |---|---|---|
-//! | none, or `--servers` | a running cluster, scanned page by page | no |
-//! | `--dir` | a temporary backup of a *private map*, a local map without a network | yes, unless it is scanned instead |
-//! | `--from FILE` | a backup | yes |
-//! | `--from DIR…` | the data directory of a stopped node, with any other sources of a restore | yes |
+//! | flags | source |
+//! |---|---|
+//! | none, or `--servers` | a read snapshot of a running cluster |
+//! | `--dir` | a temporary backup of a *private map*, a local map without a network, or else a read snapshot of it |
+//! | `--from FILE` | a backup |
+//! | `--from DIR…` | the data directory of a stopped node, with any other sources of a restore |
 //!
 //! The last line, the *trailer*, holds the number of pairs and a log index. It is printed only if the export is
 //! complete, which lets `import` recognize a file that was cut short:
@@ -43,7 +43,7 @@ use raftmap::restore::{self, ExportedItem, Found, RestoreError};
 use raftmap::results::{Page, Scan, WithTtl};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
-use raftmap::{Clerk, is_internal};
+use raftmap::{Clerk, Pair, is_internal};
 use serde_json::Value;
 
 use super::backup;
@@ -63,11 +63,14 @@ One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"versio
 key_base64 or value_base64 instead. for_ms is the remaining TTL, and until_ms the Unix time at which it ends. The last line, {\"index\":I,\"pairs\":N}, marks the export \
 as complete: it holds everything written up to log index I, so before the command started, unless that was changed since.
 
-A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one. So is that of a \
-stopped node's data directory, up to its last entry, which may be behind the cluster's or not yet committed.
+An export is of one point in time, with its TTLs. That of a stopped node's data directory goes up to its last entry, which may \
+be behind the cluster's or not yet committed.
 
-With --dir the map is first copied to a nameless file in TMPDIR, so the export is of one point in time, whoever hosts the map \
-meanwhile. If that copy fails, a note says so, and the map is read page by page. So is a --prefix of a map of over 256 MiB.
+A cluster is read from a read snapshot. If that expires and the pairs have changed, the export fails: run it again, or export a \
+backup.
+
+With --dir the map is first copied to a nameless file in TMPDIR, so the export ends whoever hosts the map meanwhile. If that \
+copy fails, a note says so, and the map is read as a cluster is. So is a --prefix of a map of over 256 MiB.
 
 With --skip-damaged, a damaged directory gives every pair that is still certain: never an older value, or a deleted key. The keys \
 that may be left out are named on standard error. The last line is then missing, and the exit code is 1. List the latest backup \
@@ -102,7 +105,7 @@ pub(crate) struct ExportArgs {
 
 /// Where the exported pairs come from.
 enum ExportSource {
-    /// A running map, which is scanned page by page through the library's client.
+    /// A running map, which is read page by page through the library's client.
     Cluster(Clerk),
     /// A backup file, or the temporary copy of a private map.
     Backup(Box<VerifiedBackup>),
@@ -195,11 +198,11 @@ impl ExportSource {
         Ok(Self::Recovered(found.into()))
     }
 
-    /// Copies a private map to a temporary backup, so that its export is of one point in time. Falls back to a scan if
-    /// the copy fails, or would be much work for a prefix.
+    /// Copies a private map to a temporary backup. Falls back to a read snapshot if the copy fails, or would be much work
+    /// for a prefix.
     ///
-    /// The map's read snapshots cannot replace the copy, for two reasons. They do not report TTLs. And they end if the
-    /// process that hosts the map exits, which would cut off an export whose first lines are already printed.
+    /// The copy is better, because a read snapshot ends if the process that hosts the map exits. That could cut off an
+    /// export whose first lines are already printed.
     async fn copy_private_map(clerk: Clerk, has_prefix: bool) -> Result<Self, CliFailure> {
         if has_prefix && clerk.quota().await?.used > COPIED_FOR_PREFIX_BYTES_MAX {
             return Ok(Self::Cluster(clerk));
@@ -217,8 +220,8 @@ impl ExportSource {
             )) => Err(error.into()),
             Err(error) => {
                 output::print_note(&format!(
-                    "raftmap: the export is read page by page, not at one point in time, because the map cannot be copied to \
-                     TMPDIR ({}): {}",
+                    "raftmap: the export is read page by page, and fails if the map's host changes beside writes, because the \
+                     map cannot be copied to TMPDIR ({}): {}",
                     dir.display(),
                     chain(&error)
                 ));
@@ -274,36 +277,72 @@ async fn export_by_scan(
     prefix: &[u8],
     mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
 ) -> Result<(), CliFailure> {
-    let mut rest = Some(Scan::prefix(prefix));
-    while let Some(scan) = rest {
-        let failed = |error| scan_failure(error, scan.after.as_deref());
-        let page = clerk.scan(scan.clone()).await.map_err(failed)?;
+    let mut pages = clerk.pages(Scan::prefix(prefix), true);
+    let mut page_lines = PageLines::new(clerk);
+    let mut after = None;
+    loop {
+        let failed = |error| scan_failure(error, after.as_deref());
+        let (page, ttls) = pages.next(usize::MAX).await.map_err(failed)?;
 
         // The bytes of the whole page are reported with its first line.
         let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-        for json in page_as_json_lines(clerk, &page).await.map_err(failed)? {
+        for json in page_lines.of(&page, ttls).await.map_err(failed)? {
+            pages.note_use();
             take(ExportItem::Line { json, bytes: std::mem::take(&mut bytes) })?;
         }
 
-        rest = scan.next(&page);
-    }
-    Ok(())
-}
-
-/// Returns the JSON lines for the pairs of `page`. A scan returns no TTLs, so this reads the keys a second time, and
-/// omits those that were deleted or have expired meanwhile.
-pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
-    let reread = clerk.ttls_of(&page.pairs).await?;
-    let read_at = SystemTime::now();
-
-    // `current` is the key's value and remaining TTL at the second read, or `None` if the key is gone.
-    let mut lines = Vec::new();
-    for (pair, current) in page.pairs.iter().zip(reread) {
-        if let Some(WithTtl { found, left, .. }) = current {
-            lines.push(pairs::pair_to_json(&pair.key, &found.value, found.version, left, read_at));
+        match page.pairs.last() {
+            Some(last) if page.more => after = Some(last.key.clone()),
+            Some(_) | None => return Ok(()),
         }
     }
-    Ok(lines)
+}
+
+/// Turns the pages of a running map into JSON lines.
+pub(in crate::cli) struct PageLines<'a> {
+    clerk: &'a Clerk,
+    /// Whether the user has been told that the lines are not of one point in time.
+    has_warned: bool,
+}
+
+impl<'a> PageLines<'a> {
+    pub(in crate::cli) fn new(clerk: &'a Clerk) -> Self {
+        Self { clerk, has_warned: false }
+    }
+
+    /// Returns the lines for the pairs of `page`.
+    pub(in crate::cli) async fn of(
+        &mut self,
+        page: &Page,
+        ttls: Option<Vec<Option<Duration>>>,
+    ) -> raftmap::Result<Vec<Value>> {
+        let Some(left) = ttls else { return self.of_present_pairs(page).await };
+        let at = SystemTime::now();
+        let line =
+            |(pair, left): (&Pair, _)| pairs::pair_to_json(&pair.key, &pair.value, pair.version, left, at);
+        Ok(page.pairs.iter().zip(left).map(line).collect())
+    }
+
+    /// Reads the keys of `page` a second time with their TTLs, which a read snapshot lacks below cluster version 7.
+    /// Omits the keys that were deleted or have expired meanwhile.
+    async fn of_present_pairs(&mut self, page: &Page) -> raftmap::Result<Vec<Value>> {
+        let reread = self.clerk.ttls_of(&page.pairs).await?;
+        let read_at = SystemTime::now();
+
+        let mut lines = Vec::new();
+        for (pair, present) in page.pairs.iter().zip(reread) {
+            let is_unchanged = present.as_ref().is_some_and(|present| present.found.version == pair.version);
+            if !is_unchanged && !std::mem::replace(&mut self.has_warned, true) {
+                output::print_note(
+                    "raftmap: keys have changed meanwhile, and the lines are not of one point in time: upgrade all members",
+                );
+            }
+            if let Some(WithTtl { found, left, .. }) = present {
+                lines.push(pairs::pair_to_json(&pair.key, &found.value, found.version, left, read_at));
+            }
+        }
+        Ok(lines)
+    }
 }
 
 /// Prints the export on stdout, and its progress on stderr.

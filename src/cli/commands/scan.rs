@@ -1,21 +1,20 @@
 //! `raftmap scan`: prints the pairs whose keys begin with a prefix, in key order.
 //!
-//! The result may be larger than memory, so it is requested and printed page by page. Each request continues after the
-//! last key of the page before. Every page is a separate read, so the output as a whole is not of one point in time.
+//! The result may be larger than memory, so it is requested and printed page by page. All pages are of one point
+//! in time.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
-use raftmap::results::Page;
-use raftmap::{Clerk, Keys};
+use raftmap::Keys;
 
-use super::export;
+use super::export::PageLines;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
-/// The most pairs that one request asks for.
-const SCAN_PAGE_PAIRS: u32 = 1_000;
+/// The most pairs that the first request asks for.
+const FIRST_PAGE_PAIRS: u32 = 1_000;
 
 const SCAN_HELP: &str = "\
 One line per pair: key, version and value, separated by tabs. In keys and values a backslash, control
@@ -26,7 +25,8 @@ decodes:
 With --json-lines each line is an object with key, version and value; bytes that are not UTF-8 are in key_base64 or value_base64 \
 instead. With --json a single object lists them in `pairs`, and `more` says whether --limit omitted any.
 
-Pairs are read page by page, so the output is not a point-in-time snapshot. Exit code 0 means that all pairs were read.
+All pairs are of one point in time. Exit code 0 means that all pairs were read. If the servers lose that state, for example \
+because the reader pauses for five minutes, and the pairs have changed, the command fails. --after then continues at a later time.
 
 This holds for every command: a terminal never receives the control characters, direction marks or zero-width spaces of a key, \
 value, path or message. They appear as `\\u202e`, and bytes that are not UTF-8 as `\\xff`; JSON keeps its value. Messages, logs \
@@ -63,35 +63,43 @@ impl ScanArgs {
         let style = if self.json_lines { ListOutputStyle::JsonLines } else { style.into() };
         let mut list = ListPrinter::new(style, "pairs");
 
-        let mut scan = raftmap::results::Scan {
-            keys: Keys::Prefix(self.prefix.into_vec().into()),
-            after: self.after.map(|key| key.into_vec().into()),
-            limit: 0,
-        };
-        let mut left = self.limit.unwrap_or(u64::MAX);
+        let mut after = self.after.map(|key| key.into_vec().into());
+        let keys = Keys::Prefix(self.prefix.into_vec().into());
+        let scan = raftmap::results::Scan { keys, after: after.clone(), limit: FIRST_PAGE_PAIRS };
+        let mut pages = clerk.pages(scan, self.json_lines);
+        let mut page_lines = PageLines::new(&clerk);
+        let mut left = self.limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
 
         let more = loop {
-            scan.limit = u32::try_from(left).unwrap_or(SCAN_PAGE_PAIRS).min(SCAN_PAGE_PAIRS);
-            let (page, lines) = match read_page(&clerk, &scan, self.json_lines).await {
+            let read = async {
+                let (page, ttls) = pages.next(left).await?;
+                // JSON lines have the format of `export`, so that `import` can take them.
+                let lines = if self.json_lines { Some(page_lines.of(&page, ttls).await?) } else { None };
+                Ok((page, lines))
+            };
+            let (page, lines) = match read.await {
                 Ok(read) => read,
                 Err(error) => {
                     list.abandon();
-                    return Err(scan_failure(error, scan.after.as_deref()));
+                    return Err(scan_failure(error, after.as_deref()));
                 }
             };
 
-            left = left.saturating_sub(page.pairs.len() as u64);
+            left = left.saturating_sub(page.pairs.len());
             match lines {
-                Some(lines) => lines.into_iter().try_for_each(|line| list.push(String::new, || line))?,
-                None => page
-                    .pairs
-                    .iter()
-                    .try_for_each(|pair| list.push(|| pair_text(pair), || pair_json(pair)))?,
+                Some(lines) => lines.into_iter().try_for_each(|line| {
+                    pages.note_use();
+                    list.push(String::new, || line)
+                })?,
+                None => page.pairs.iter().try_for_each(|pair| {
+                    pages.note_use();
+                    list.push(|| pair_text(pair), || pair_json(pair))
+                })?,
             }
             list.flush()?;
 
             if let Some(last) = page.pairs.last() {
-                scan.after = Some(last.key.clone());
+                after = Some(last.key.clone());
             }
             if !page.more || left == 0 {
                 break page.more;
@@ -104,22 +112,6 @@ impl ScanArgs {
         }
         Ok(CliExitCode::Done)
     }
-}
-
-/// Reads the next page of `scan`. With `as_json_lines`, also returns the page's lines in the format of `export`, which
-/// includes the TTLs, so that `import` can take them.
-async fn read_page(
-    clerk: &Clerk,
-    scan: &raftmap::results::Scan,
-    as_json_lines: bool,
-) -> raftmap::Result<(Page, Option<Vec<serde_json::Value>>)> {
-    let page = clerk.scan(scan.clone()).await?;
-    if !as_json_lines {
-        return Ok((page, None));
-    }
-
-    let lines = export::page_as_json_lines(clerk, &page).await?;
-    Ok((page, Some(lines)))
 }
 
 /// Returns the failure of a scan that stopped part way. Its message names `after`, the last key that was read, so that

@@ -1,7 +1,8 @@
 //! Read snapshots: past states of the map that one member holds, so that a client can make many reads of one state.
 //!
 //! Unlike a Raft snapshot, a read snapshot is not a file and is not replicated. A client opens it, reads from it by its
-//! [`ReadSnapshotId`], and closes it, all on the same member, which keeps it in [`ReadSnapshots`].
+//! [`ReadSnapshotId`], and closes it, all on the same member, which keeps it in [`ReadSnapshots`]. Such a
+//! state is *held*. A client in the member's own process needs no request, and [*keeps*](KeptStates) a state instead.
 //!
 //! # Memory
 //!
@@ -16,7 +17,7 @@
 //! with an index from 100 to 230 is then charged with that tree. The tree counts once, however many read snapshots hold
 //! it.
 //!
-//! A client may vanish without closing its read snapshots. The member therefore limits their number, their lifetime and
+//! A client may vanish without closing its read snapshots. The member therefore limits their number, their idle time and
 //! their memory, and releases the oldest first. A later read then gets [`ReadSnapshotResponse::Gone`].
 
 use std::ops::RangeInclusive;
@@ -28,17 +29,16 @@ use imbl::OrdMap;
 use raftmap_storage::types::Index;
 use serde::{Deserialize, Serialize};
 
+use super::past_state::{KeptStates, PastState};
 use super::scan::{Page, SCAN_PAGE_PAIRS_MAX, Scan};
 use super::select::SelectedKey;
-use super::visit::VisitedState;
 use crate::codec::{self, optional_octets};
+use crate::kv::command::LogTime;
 use crate::kv::layers::{FrozenTree, ReadResult};
 use crate::kv::machine::StateMachine;
 use crate::kv::query::select::KEYS_PER_READ_MAX;
-use crate::kv::store::pairs::{PairStore, Versioned};
+use crate::kv::store::pairs::Versioned;
 
-/// The maximum number of pairs that one request counts. A longer range takes several requests.
-const PAIRS_COUNTED_PER_REQUEST_MAX: u32 = 5 * SCAN_PAGE_PAIRS_MAX;
 /// The maximum number of keys that a [`Scan`] contains: the two bounds of its range, and `after`.
 const KEYS_IN_SCAN_MAX: usize = 3;
 
@@ -79,6 +79,10 @@ pub enum ReadSnapshotSelection {
     PageBack(Scan),
     /// The number of pairs, up to the scan's limit.
     Count(Scan),
+    /// A page in ascending key order whose values are left empty. Requires cluster version 7.
+    KeyPage(Scan),
+    /// A page in ascending key order, with the TTLs of its keys. Requires cluster version 7.
+    PageWithTtls(Scan),
 }
 
 /// The result of a [`ReadSnapshotRequest`].
@@ -107,6 +111,14 @@ pub enum ReadSnapshotResponse {
         #[serde(with = "optional_octets")]
         last: Option<Bytes>,
     },
+    /// The requested page, with the TTLs of its keys.
+    PageWithTtls {
+        /// The pairs.
+        page: Page,
+        /// For each pair, the milliseconds that its TTL had left when the read snapshot was opened, if it has one.
+        #[serde(deserialize_with = "codec::deserialize_at_most::<{ SCAN_PAGE_PAIRS_MAX as usize }, _, _>")]
+        ttls_ms: Vec<Option<u64>>,
+    },
 }
 
 /// The limits on one member's read snapshots.
@@ -114,15 +126,18 @@ pub enum ReadSnapshotResponse {
 pub struct ReadSnapshotLimits {
     /// The maximum number of read snapshots that are held at once. Further ones are refused.
     pub count: usize,
-    /// The time after which a read snapshot is released.
+    /// The time after its last use at which a read snapshot is released.
     pub lifetime: Duration,
     /// The maximum memory in bytes that all read snapshots keep alive. Beyond it, the oldest are released.
     pub bytes: usize,
+    /// Whether that limit applies to kept states too. In a private map it does not, so that a loop can rewrite all the
+    /// pairs that it reads.
+    pub limits_kept_bytes: bool,
 }
 
 impl Default for ReadSnapshotLimits {
     fn default() -> Self {
-        Self { count: 4_096, lifetime: Duration::from_secs(300), bytes: 256 << 20 }
+        Self { count: 4_096, lifetime: Duration::from_secs(300), bytes: 256 << 20, limits_kept_bytes: true }
     }
 }
 
@@ -139,8 +154,8 @@ impl ReadSnapshotLimits {
 #[derive(Debug)]
 pub struct ReadSnapshots {
     limits: ReadSnapshotLimits,
-    /// The states of the open read snapshots.
-    held: ReadSnapshotStates,
+    held: OrdMap<ReadSnapshotId, HeldState>,
+    kept: Option<Arc<dyn KeptStates>>,
     /// A counter that rises whenever `held` changes.
     revision: u64,
     /// The flushed trees that some read snapshot may still hold.
@@ -158,21 +173,36 @@ struct FlushedTree {
     bytes: u64,
 }
 
+impl FlushedTree {
+    /// Returns whether one of these states refers to the tree.
+    fn is_retained(&self, held: &OrdMap<ReadSnapshotId, HeldState>, kept: Option<&dyn KeptStates>) -> bool {
+        let first = held.get_next(&ReadSnapshotId { index: Index(*self.indexes.start()), token: 0 });
+        first.is_some_and(|(id, _)| self.indexes.contains(&id.index.0))
+            || kept.is_some_and(|kept| kept.has_state_in_range(&self.indexes))
+    }
+}
+
 /// The state that one read snapshot holds.
 #[derive(Clone, Debug)]
 struct HeldState {
-    pairs: Arc<PairStore>,
-    /// The time, by the member's clock, at which the read snapshot is released.
-    expires_at: Duration,
+    state: Arc<PastState>,
+    /// The time, by the member's clock, of the latest request for this state.
+    used_at: Duration,
 }
 
-/// The states of a member's read snapshots, oldest first, each with its expiry time by the member's clock. Cloning
-/// copies one pointer, so the states can be handed to readers on other threads.
+/// A member's read snapshots, as readers on other threads see them. Cloning copies two pointers. The default has no
+/// states, and belongs to no member.
 #[derive(Clone, Debug, Default)]
-pub struct ReadSnapshotStates(OrdMap<ReadSnapshotId, HeldState>);
+pub struct ReadSnapshotStates {
+    /// The held states, oldest first.
+    held: OrdMap<ReadSnapshotId, HeldState>,
+    /// The member's list of kept states.
+    kept: Option<Arc<dyn KeptStates>>,
+}
 
 impl ReadSnapshotStates {
-    /// Reads from the state `id`. Returns `None` if that state is not held.
+    /// Reads from the state `id`. Returns `None` if that state is not held, or for a read of no keys. By such a read a
+    /// client reports that it still uses the state, which the member itself must learn.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -181,13 +211,13 @@ impl ReadSnapshotStates {
         id: ReadSnapshotId,
         read: &ReadSnapshotSelection,
     ) -> ReadResult<Option<ReadSnapshotResponse>> {
-        let Some(state) = self.0.get(&id) else { return Ok(None) };
-        state.pairs.serve_read_snapshot_query(read).map(Some)
+        let is_report = matches!(read, ReadSnapshotSelection::Keys(keys) if keys.is_empty());
+        self.state(id).filter(|_| !is_report).map(|state| state.read(read)).transpose()
     }
 
-    /// Returns the state `id` for a scan that borrows its pairs, or `None` if that state is not held.
-    pub(crate) fn state_to_visit(&self, id: ReadSnapshotId) -> Option<VisitedState<'_>> {
-        self.0.get(&id).map(|state| VisitedState(&state.pairs))
+    /// Returns the state `id` for a read, or `None` if that state is not held.
+    pub(crate) fn state(&self, id: ReadSnapshotId) -> Option<&PastState> {
+        self.held.get(&id).map(|held| &*held.state)
     }
 
     /// Returns a set with only the state `id`, whose reads wait for the disk. The set is empty if `id` is `None` or is
@@ -196,18 +226,16 @@ impl ReadSnapshotStates {
     pub fn blocking_clone_of(&self, id: Option<ReadSnapshotId>) -> Self {
         let mut states = Self::default();
         if let Some(id) = id
-            && let Some(state) = self.0.get(&id)
+            && let Some(held) = self.held.get(&id)
         {
-            let pairs = Arc::new(state.pairs.clone_allowing_blocking_reads());
-            states.0.insert(id, HeldState { pairs, expires_at: state.expires_at });
+            states.held.insert(id, HeldState { state: Arc::new(held.state.blocking_clone()), ..*held });
         }
         states
     }
 
-    /// Returns whether any held state has its log index in `indexes`.
-    fn has_state_in_range(&self, indexes: &RangeInclusive<u64>) -> bool {
-        let first = self.0.get_next(&ReadSnapshotId { index: Index(*indexes.start()), token: 0 });
-        first.is_some_and(|(id, _)| indexes.contains(&id.index.0))
+    /// Returns the list of kept states, if this set comes from a member in this process.
+    pub(crate) fn kept_states(&self) -> Option<&dyn KeptStates> {
+        self.kept.as_deref()
     }
 }
 
@@ -222,26 +250,48 @@ impl ReadSnapshotRequest {
 
     /// Returns the keys that the request lists, and its scan if it has one.
     pub fn keys_and_scan(&self) -> (&[SelectedKey], Option<&Scan>) {
-        match self {
-            Self::Open { .. } | Self::Close(_) => (&[], None),
-            Self::Read(_, ReadSnapshotSelection::Keys(keys)) => (keys, None),
-            Self::Read(
-                _,
-                ReadSnapshotSelection::Page(scan)
-                | ReadSnapshotSelection::PageBack(scan)
-                | ReadSnapshotSelection::Count(scan),
-            ) => (&[], Some(scan)),
-        }
+        self.selection().map_or((&[], None), ReadSnapshotSelection::keys_and_scan)
     }
 
     /// Returns the length in bytes of the longest key in the request.
     pub fn longest_key(&self) -> usize {
+        self.selection().map_or(0, ReadSnapshotSelection::longest_key)
+    }
+
+    /// Returns the approximate memory use in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.selection().map_or(0, ReadSnapshotSelection::memory_bytes)
+    }
+
+    fn selection(&self) -> Option<&ReadSnapshotSelection> {
+        match self {
+            Self::Open { .. } | Self::Close(_) => None,
+            Self::Read(_, read) => Some(read),
+        }
+    }
+}
+
+impl ReadSnapshotSelection {
+    /// Returns the listed keys, and the scan if there is one.
+    pub(crate) fn keys_and_scan(&self) -> (&[SelectedKey], Option<&Scan>) {
+        match self {
+            Self::Keys(keys) => (keys, None),
+            Self::Page(scan)
+            | Self::PageBack(scan)
+            | Self::Count(scan)
+            | Self::KeyPage(scan)
+            | Self::PageWithTtls(scan) => (&[], Some(scan)),
+        }
+    }
+
+    /// Returns the length in bytes of the longest key.
+    pub(crate) fn longest_key(&self) -> usize {
         let (keys, scan) = self.keys_and_scan();
         keys.iter().map(|key| key.0.len()).chain(scan.map(Scan::longest_key)).max().unwrap_or_default()
     }
 
     /// Returns the approximate memory use in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let (keys, scan) = self.keys_and_scan();
         let key_bytes: usize = keys.iter().map(|key| size_of_val(key) + key.0.len()).sum();
         let scan_bytes = scan.map_or(0, |scan| KEYS_IN_SCAN_MAX * scan.longest_key());
@@ -250,11 +300,12 @@ impl ReadSnapshotRequest {
 }
 
 impl ReadSnapshots {
-    /// Creates an empty set of read snapshots.
-    pub fn new(limits: ReadSnapshotLimits) -> Self {
+    /// Creates an empty set of read snapshots. `kept` is the list for the clients in this process, if there are any.
+    pub fn new(limits: ReadSnapshotLimits, kept: Option<Arc<dyn KeptStates>>) -> Self {
         Self {
             limits,
-            held: ReadSnapshotStates::default(),
+            held: OrdMap::new(),
+            kept,
             revision: 0,
             written_trees: Vec::new(),
             written_bytes_max: 0,
@@ -263,7 +314,7 @@ impl ReadSnapshots {
 
     /// Returns a cheap clone of the states that are currently held.
     pub fn clone_held_states(&self) -> ReadSnapshotStates {
-        self.held.clone()
+        ReadSnapshotStates { held: self.held.clone(), kept: self.kept.clone() }
     }
 
     /// Returns a number that changes whenever a read snapshot is opened or released. It tells the caller when a clone
@@ -272,28 +323,28 @@ impl ReadSnapshots {
         self.revision
     }
 
-    /// Returns the number of read snapshots that are held.
+    /// Returns the number of read snapshots that are held or kept.
     pub fn count(&self) -> usize {
-        self.held.0.len()
+        self.held.len() + self.kept.as_deref().map_or(0, KeptStates::count)
     }
 
     /// Returns an upper bound of the memory in bytes that the read snapshots keep alive in addition to `map`.
     pub fn retained_bytes_bound(&self, map: &StateMachine) -> u64 {
-        self.retained_overwritten_bytes(map) + self.retained_flushed_tree_bytes()
+        let kept = self.kept.as_deref();
+        self.retained_overwritten_bytes(map, kept) + self.retained_flushed_tree_bytes(kept)
     }
 
-    /// Returns an upper bound of the overwritten pages that are kept alive, in bytes. The map's tree has a running
-    /// total of such pages, `retained.bytes`, so this is the growth of that total since the oldest read snapshot was
-    /// opened.
-    fn retained_overwritten_bytes(&self, map: &StateMachine) -> u64 {
-        let Some((_, oldest)) = self.held.0.get_min() else { return 0 };
-        map.pairs.first_tree().retained.bytes.saturating_sub(oldest.pairs.tree.retained.bytes)
+    /// Returns an upper bound of the overwritten pages that the held states and `kept` keep alive, in bytes.
+    fn retained_overwritten_bytes(&self, map: &StateMachine, kept: Option<&dyn KeptStates>) -> u64 {
+        let of_held = self.held.get_min().map(|(_, oldest)| oldest.state.overwritten_bytes(map));
+        let of_kept = kept.and_then(KeptStates::oldest).map(|(_, oldest)| oldest.overwritten_bytes(map));
+        of_held.max(of_kept).unwrap_or(0)
     }
 
-    /// Returns the bytes of the flushed trees that some read snapshot still holds.
-    fn retained_flushed_tree_bytes(&self) -> u64 {
-        let held = self.written_trees.iter().filter(|tree| self.held.has_state_in_range(&tree.indexes));
-        held.map(|tree| tree.bytes).sum()
+    /// Returns the bytes of the flushed trees that the held states and `kept` keep alive.
+    fn retained_flushed_tree_bytes(&self, kept: Option<&dyn KeptStates>) -> u64 {
+        let retained = self.written_trees.iter().filter(|tree| tree.is_retained(&self.held, kept));
+        retained.map(|tree| tree.bytes).sum()
     }
 
     /// Records that the tree `frozen` has been flushed, so that a table has replaced it in `map`. From now on, read
@@ -304,43 +355,55 @@ impl ReadSnapshots {
         let indexes = frozen.name().after..=map.applied_index().0;
         self.written_trees.push(FlushedTree { indexes, bytes: frozen.memory_bytes() });
 
-        self.written_trees.retain(|tree| self.held.has_state_in_range(&tree.indexes));
+        self.written_trees.retain(|tree| tree.is_retained(&self.held, self.kept.as_deref()));
         self.written_bytes_max = allowance_bytes;
     }
 
     /// Releases the oldest read snapshot, and returns whether it did. Read snapshots with an unlimited lifetime are
     /// left for their client to close.
     pub fn release_oldest(&mut self) -> bool {
-        if self.limits.lifetime == Duration::MAX {
-            return false;
-        }
-
-        let Some((oldest, _)) = self.held.0.get_min() else { return false };
-        self.release(*oldest);
-        true
+        self.limits.lifetime != Duration::MAX && self.release_oldest_state(true)
     }
 
-    /// Serves a request against `map`, the member's applied state. Returns the log index of the state that the response
-    /// is about, and the response.
+    /// Releases the oldest held state, or the oldest of all if `includes_kept`. Returns whether there was one.
+    fn release_oldest_state(&mut self, includes_kept: bool) -> bool {
+        let list = self.kept.as_deref().filter(|_| includes_kept);
+        let kept = list.and_then(KeptStates::oldest).map(|(index, _)| index);
+        match self.held.get_min() {
+            Some((id, _)) if kept.is_none_or(|kept| id.index <= kept) => {
+                self.release(*id);
+                true
+            }
+            Some(_) | None => list.is_some_and(KeptStates::release_oldest),
+        }
+    }
+
+    /// Serves a request against `map`, the member's applied state, whose present log time is `log_time`. Returns the
+    /// log index of the state that the response is about, and the response.
     ///
     /// # Errors
     /// A table cannot be read.
     pub fn serve(
         &mut self,
         now: Duration,
+        log_time: LogTime,
         map: &mut StateMachine,
         request: &ReadSnapshotRequest,
     ) -> ReadResult<(Index, ReadSnapshotResponse)> {
         Ok(match request {
-            ReadSnapshotRequest::Open { .. } if self.held.0.len() >= self.limits.count => {
+            ReadSnapshotRequest::Open { .. } if self.held.len() >= self.limits.count => {
                 (map.applied_index(), ReadSnapshotResponse::TooMany)
             }
             ReadSnapshotRequest::Open { token } => {
-                let id = self.open(now, map, *token);
+                let id = self.open(now, log_time, map, *token);
                 (id.index, ReadSnapshotResponse::Opened)
             }
             ReadSnapshotRequest::Read(id, read) => {
-                (id.index, self.held.read(*id, read)?.unwrap_or(ReadSnapshotResponse::Gone))
+                let response = self.held.get_mut(id).map(|held| {
+                    held.used_at = now;
+                    held.state.read(read)
+                });
+                (id.index, response.transpose()?.unwrap_or(ReadSnapshotResponse::Gone))
             }
             ReadSnapshotRequest::Close(id) => {
                 self.release(*id);
@@ -351,40 +414,31 @@ impl ReadSnapshots {
     }
 
     /// Holds the current state of `map` as a new read snapshot, and returns its id.
-    fn open(&mut self, now: Duration, map: &mut StateMachine, token: u64) -> ReadSnapshotId {
+    fn open(&mut self, now: Duration, time: LogTime, map: &mut StateMachine, token: u64) -> ReadSnapshotId {
         let id = ReadSnapshotId { index: map.applied_index(), token };
+        let state = Arc::new(PastState::lean(map, time.max(map.log_time())));
+        map.count_pages_left_to(Some(&state));
 
-        // A read snapshot needs the TTLs only to hide expired keys.
-        let pairs = match map.pairs.hidden {
-            Some(_) => map.pairs.clone(),
-            None => PairStore {
-                tree: map.pairs.first_tree().clone(),
-                layers: map.pairs.layers_to_read().cloned(),
-                internal_length: map.pairs.internal_length,
-                ..PairStore::default()
-            },
-        };
-
-        // From now on, the map counts the pages that its writes leave to this read snapshot.
-        map.pairs.first_tree_mut().retained.set_newest_snapshot_tree(Some(pairs.first_tree()));
-
-        let expires_at = now.saturating_add(self.limits.lifetime);
-        self.held.0.insert(id, HeldState { pairs: Arc::new(pairs), expires_at });
+        self.held.insert(id, HeldState { state, used_at: now });
         self.revision += 1;
         id
     }
 
-    /// Releases the read snapshots whose lifetime has ended by `now`.
+    /// Releases the read snapshots that have not been used for their lifetime.
     pub fn release_expired(&mut self, now: Duration) {
-        let expired = self.held.0.iter().filter(|(_, state)| state.expires_at <= now).map(|(id, _)| *id);
-        for id in expired.collect::<Vec<_>>() {
+        let lifetime = self.limits.lifetime;
+        let expired = self.held.iter().filter(|(_, held)| now.saturating_sub(held.used_at) >= lifetime);
+        for id in expired.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.release(id);
+        }
+        if let Some(kept) = &self.kept {
+            kept.release_unused(now, lifetime);
         }
     }
 
     /// Releases the read snapshot `id`, if it is held.
     fn release(&mut self, id: ReadSnapshotId) {
-        let released = self.held.0.remove(&id);
+        let released = self.held.remove(&id);
         if released.is_some() {
             self.revision += 1;
         }
@@ -392,79 +446,41 @@ impl ReadSnapshots {
 
     /// Releases the oldest read snapshots until the rest keep no more memory alive than the limit allows.
     pub fn enforce_memory_limit(&mut self, map: &mut StateMachine) {
-        while self.exceeds_memory_limit(map)
-            && let Some((oldest, _)) = self.held.0.get_min()
-        {
-            self.release(*oldest);
-        }
+        while self.exceeds_memory_limit(map) && self.release_oldest_state(self.limits.limits_kept_bytes) {}
+        self.prepare_for_writes(map);
+    }
 
-        // The map counts overwritten pages by comparing with the newest read snapshot, which may have been released
-        // here or since the last call.
-        let newest = self.held.0.get_max().map(|(_, state)| state.pairs.first_tree());
-        map.pairs.first_tree_mut().retained.set_newest_snapshot_tree(newest);
+    /// Makes `map` count the pages that its next writes leave to read snapshots. It finds them by comparing with the
+    /// newest state, which a client may have kept or dropped since the last call.
+    pub fn prepare_for_writes(&self, map: &mut StateMachine) {
+        let held = self.held.get_max().map(|(id, held)| (id.index, Arc::clone(&held.state)));
+        let kept = self.kept.as_deref().and_then(KeptStates::newest);
+        let newest = held.into_iter().chain(kept).max_by_key(|(index, _)| *index);
+        map.count_pages_left_to(newest.as_ref().map(|(_, state)| &**state));
     }
 
     /// Returns whether the read snapshots keep too much memory alive. Flushed trees have an allowance of their own.
     #[inline]
     fn exceeds_memory_limit(&self, map: &StateMachine) -> bool {
-        let overwritten = self.retained_overwritten_bytes(map);
-        let flushed = self.retained_flushed_tree_bytes().saturating_sub(self.written_bytes_max);
+        let kept = self.kept.as_deref().filter(|_| self.limits.limits_kept_bytes);
+        let overwritten = self.retained_overwritten_bytes(map, kept);
+        let flushed = self.retained_flushed_tree_bytes(kept).saturating_sub(self.written_bytes_max);
         overwritten + flushed > self.limits.bytes as u64
     }
 
     /// Releases all read snapshots. Call this when the map is replaced, because each would keep the whole old map
     /// alive.
     pub fn clear(&mut self) {
-        self.held = ReadSnapshotStates::default();
+        self.held.clear();
+        while self.kept.as_deref().is_some_and(KeptStates::release_oldest) {}
         self.revision += 1;
         self.written_trees.clear();
     }
 }
 
-impl StateMachine {
-    /// Serves a read of the kind that read snapshots offer, but from the map's current state.
-    ///
-    /// # Errors
-    /// A table cannot be read.
-    pub fn serve_read_snapshot_query(
-        &self,
-        read: &ReadSnapshotSelection,
-    ) -> ReadResult<ReadSnapshotResponse> {
-        self.pairs.serve_read_snapshot_query(read)
-    }
-}
-
-impl PairStore {
-    fn serve_read_snapshot_query(&self, read: &ReadSnapshotSelection) -> ReadResult<ReadSnapshotResponse> {
-        Ok(match read {
-            ReadSnapshotSelection::Keys(keys) => self
-                .get_each(keys, |_, found| Ok(found))?
-                .map_or(ReadSnapshotResponse::TooLong, ReadSnapshotResponse::Values),
-            ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
-            ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),
-            ReadSnapshotSelection::Count(scan) => self.count_pairs(scan)?,
-        })
-    }
-
-    /// Counts the pairs in the range of `scan`, up to its limit.
-    fn count_pairs(&self, scan: &Scan) -> ReadResult<ReadSnapshotResponse> {
-        let limit = scan.limit.clamp(1, PAIRS_COUNTED_PER_REQUEST_MAX);
-
-        // Look at one key beyond the limit, to learn whether the range has more.
-        let mut seen: u32 = 0;
-        let mut last = None;
-        self.for_each_key(&scan.keys, scan.after.as_deref(), |key, _| {
-            seen += 1;
-            if seen == limit {
-                last = Some(Bytes::copy_from_slice(key));
-            }
-            seen <= limit
-        })?;
-
-        let has_more = seen > limit;
-        Ok(ReadSnapshotResponse::Counted {
-            pairs: seen.min(limit).into(),
-            last: if has_more { last } else { None },
-        })
+impl Drop for ReadSnapshots {
+    /// Takes the kept states away, so that no forgotten snapshot keeps the files of a closed map open.
+    fn drop(&mut self) {
+        self.clear();
     }
 }

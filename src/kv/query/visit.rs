@@ -2,8 +2,7 @@
 //!
 //! An ordinary scan returns a page of owned pairs. A client in the same process as the map can do better, and read the
 //! pairs where they are stored. Each call of [`Visit::run`] passes about one page's worth of pairs to the closure, and
-//! remembers the last key. The client calls it again, possibly on a later state of the map, until the range is
-//! exhausted or the closure breaks off.
+//! remembers the last key. The client calls it again until the range is exhausted or the closure breaks off.
 
 use std::ops::ControlFlow;
 
@@ -143,11 +142,13 @@ impl Visit {
                 Direction::Ascending => {
                     let is_before_end =
                         |(_, pair): &Located<'_>| end.as_deref().is_none_or(|end| pair.key < end);
-                    self.visit_tree(
-                        store.first_tree().ascending(&start).take_while(is_before_end),
-                        budget,
-                        visit,
-                    )
+                    let tree = store.first_tree();
+                    if self.omits_values {
+                        self.visit_tree(tree.ascending(&start).take_while(is_before_end), budget, visit)
+                    } else {
+                        let pairs = tree.ascending_with_prefetch(&start);
+                        self.visit_tree(pairs.take_while(is_before_end), budget, visit)
+                    }
                 }
                 Direction::Descending => {
                     let is_in_range = |(_, pair): &Located<'_>| *pair.key >= *start;

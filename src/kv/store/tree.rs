@@ -53,6 +53,8 @@ use crate::kv::snapshot::format::StoredPair;
 
 /// The maximum number of keys whose paths through the tree are prefetched together.
 pub const KEYS_PER_PREFETCH_MAX: usize = 16;
+/// The number of pages that a long scan prefetches together. A shorter scan prefetches none.
+const PAGES_PER_PREFETCH: usize = 16;
 
 /// A node is small enough to merge with a neighbour if its size is at most its limit divided by this number.
 const SMALL_NODE_DIVISOR: usize = 2;
@@ -85,6 +87,11 @@ impl RetainedMemory {
     /// Sets the tree of the newest read snapshot, or `None` if there is no read snapshot.
     pub(in crate::kv) fn set_newest_snapshot_tree(&mut self, newest: Option<&PairTree>) {
         self.newest = newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root));
+    }
+
+    /// Returns whether [`Self::set_newest_snapshot_tree`] would change nothing.
+    pub(in crate::kv) fn is_newest_snapshot_tree(&self, newest: Option<&PairTree>) -> bool {
+        self.newest.ptr_eq(&newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root)))
     }
 
     /// Returns the bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not
@@ -183,6 +190,24 @@ impl PairTree {
     /// Returns the pairs from `start` on, in ascending order.
     pub(in crate::kv) fn ascending<'a>(&'a self, start: &'a [u8]) -> impl Iterator<Item = Located<'a>> {
         let pairs = self.pages_from(start).flat_map(|page| page.pairs().map(move |pair| (page, pair)));
+        pairs.skip_while(move |(_, pair)| pair.key < start)
+    }
+
+    /// As [`ascending`](Self::ascending), for a caller that reads the values. Once the scan has proved to be long, it
+    /// loads several pages into the processor's cache at a time, so that their misses overlap.
+    pub(in crate::kv) fn ascending_with_prefetch<'a>(
+        &'a self,
+        start: &'a [u8],
+    ) -> impl Iterator<Item = Located<'a>> {
+        let (mut pages, mut passed) = (self.pages_from(start), 0_usize);
+        let pages = iter::from_fn(move || {
+            passed += 1;
+            if passed.is_multiple_of(PAGES_PER_PREFETCH) {
+                pages.prefetch(PAGES_PER_PREFETCH);
+            }
+            pages.next()
+        });
+        let pairs = pages.flat_map(|page| page.pairs().map(move |pair| (page, pair)));
         pairs.skip_while(move |(_, pair)| pair.key < start)
     }
 
@@ -594,6 +619,14 @@ impl TreeChild {
 pub(in crate::kv) struct LeafPageIter<'a> {
     /// The remaining children of each branch on the path from the root.
     path: Vec<slice::Iter<'a, TreeChild>>,
+}
+
+impl LeafPageIter<'_> {
+    /// Loads the next `pages` pages into the processor's cache, as far as they belong to the current branch.
+    fn prefetch(&self, pages: usize) {
+        let next = self.path.last().into_iter().flat_map(|children| children.as_slice().iter().take(pages));
+        force_prefetch_loads(next.map(TreeChild::prefetch_page));
+    }
 }
 
 impl<'a> Iterator for LeafPageIter<'a> {

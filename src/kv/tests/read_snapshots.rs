@@ -11,8 +11,12 @@ use crate::kv::{
     ReadSnapshots,
 };
 
-const LIMITS: ReadSnapshotLimits =
-    ReadSnapshotLimits { count: 2, lifetime: Duration::from_secs(10), bytes: 50_000 };
+const LIMITS: ReadSnapshotLimits = ReadSnapshotLimits {
+    count: 2,
+    lifetime: Duration::from_secs(10),
+    bytes: 50_000,
+    limits_kept_bytes: true,
+};
 
 fn map_with_pairs(pairs: u64) -> StateMachine {
     let mut map = StateMachine::new(Limits::default());
@@ -21,7 +25,9 @@ fn map_with_pairs(pairs: u64) -> StateMachine {
 }
 
 fn open_read_snapshot(held: &mut ReadSnapshots, map: &mut StateMachine, second: u64) -> ReadSnapshotResponse {
-    held.serve(Duration::from_secs(second), map, &ReadSnapshotRequest::Open { token: second }).unwrap().1
+    held.serve(Duration::from_secs(second), map.log_time(), map, &ReadSnapshotRequest::Open { token: second })
+        .unwrap()
+        .1
 }
 
 fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool {
@@ -29,12 +35,12 @@ fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool
         ReadSnapshotId { index: Index(0), token },
         ReadSnapshotSelection::Keys(Vec::new()),
     );
-    held.serve(Duration::ZERO, map, &read).unwrap().1 != ReadSnapshotResponse::Gone
+    held.serve(Duration::ZERO, map.log_time(), map, &read).unwrap().1 != ReadSnapshotResponse::Gone
 }
 
 #[test]
 fn read_snapshots_are_limited_in_number_and_lifetime() {
-    let (mut map, held) = (map_with_pairs(1), &mut ReadSnapshots::new(LIMITS));
+    let (mut map, held) = (map_with_pairs(1), &mut ReadSnapshots::new(LIMITS, None));
     let opened = [1, 2, 3].map(|second| open_read_snapshot(held, &mut map, second));
     assert_eq!(
         opened,
@@ -45,8 +51,43 @@ fn read_snapshots_are_limited_in_number_and_lifetime() {
 }
 
 #[test]
+fn the_lifetime_of_a_read_snapshot_counts_from_its_last_use() {
+    let (mut map, held) = (map_with_pairs(1), &mut ReadSnapshots::new(LIMITS, None));
+    open_read_snapshot(held, &mut map, 1);
+    let (id, report) =
+        (ReadSnapshotId { index: Index(0), token: 1 }, ReadSnapshotSelection::Keys(Vec::new()));
+    assert_eq!(
+        held.clone_held_states().read(id, &report).unwrap(),
+        None,
+        "a loan leaves a report to the member"
+    );
+
+    let report = ReadSnapshotRequest::Read(id, report);
+    held.serve(Duration::from_secs(9), map.log_time(), &mut map, &report).unwrap();
+    for (second, count) in [(18, 1), (19, 0)] {
+        held.release_expired(Duration::from_secs(second));
+        assert_eq!(held.count(), count);
+    }
+}
+
+#[test]
+fn a_read_snapshot_is_charged_for_the_ttls_that_writes_replace() {
+    let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS, None));
+    let touch_all = |map: &mut StateMachine, end| {
+        for key in 0..10_000_u64 {
+            map.pairs.set_expiry(&key.to_be_bytes(), true, Some(crate::kv::LogTime(end))).unwrap();
+        }
+    };
+    touch_all(&mut map, 500);
+    open_read_snapshot(held, &mut map, 1);
+    touch_all(&mut map, 900);
+    held.enforce_memory_limit(&mut map);
+    assert!(!is_held(held, &mut map, 1));
+}
+
+#[test]
 fn a_read_snapshot_survives_rewrites_of_few_keys_and_expires_once_too_many_pages_are_replaced() {
-    let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS));
+    let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS, None));
     let mut write = |held: &mut ReadSnapshots, keys: &mut dyn Iterator<Item = u64>, token| {
         open_read_snapshot(held, &mut map, token);
         keys.for_each(|key| _ = map.pairs.put(&key.to_be_bytes(), &[1; 100], 2).unwrap());
@@ -61,7 +102,7 @@ fn a_read_snapshot_survives_rewrites_of_few_keys_and_expires_once_too_many_pages
 fn the_memory_counted_for_read_snapshots_covers_every_page_they_keep_alive() {
     for seed in 0..20 {
         let (mut random, mut map, mut held) =
-            (SplitMix64(seed), map_with_pairs(3_000), ReadSnapshots::new(LIMITS));
+            (SplitMix64(seed), map_with_pairs(3_000), ReadSnapshots::new(LIMITS, None));
         // Every second page is half empty, and will be merged with a neighbour although no write touches it.
         let width = map.pairs.tree.pages_from(&[]).next().map_or(1, |page| page.pairs().count() as u64);
         let is_touched = |key: &u64| (key / width).is_multiple_of(2);
@@ -88,7 +129,7 @@ fn the_memory_counted_for_read_snapshots_covers_every_page_they_keep_alive() {
 
 #[test]
 fn pages_held_only_by_other_clones_of_the_map_are_not_charged_to_a_read_snapshot() {
-    let (mut map, held) = (map_with_pairs(1_000), &mut ReadSnapshots::new(LIMITS));
+    let (mut map, held) = (map_with_pairs(1_000), &mut ReadSnapshots::new(LIMITS, None));
     open_read_snapshot(held, &mut map, 1);
     let counted = [1, 2, 3].map(|version| {
         let _image = map.snapshot_image();
@@ -102,7 +143,7 @@ fn pages_held_only_by_other_clones_of_the_map_are_not_charged_to_a_read_snapshot
 #[test]
 fn repeated_puts_and_deletes_of_a_key_are_charged_to_a_read_snapshot_once() {
     for (neighbour_bytes, key) in [(100_000, b"m/a"), (100_000, b"m/z"), (10, b"m/z")] {
-        let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS));
+        let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS, None));
         map.pairs.put(b"m/m", &vec![7; neighbour_bytes], 0).unwrap();
         open_read_snapshot(held, &mut map, 1);
         let counted = [1, 2, 3].map(|version| {

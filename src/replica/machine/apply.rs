@@ -349,6 +349,7 @@ impl Replica {
     ) -> Result<(), StopReason> {
         let Some(last) = entries.last() else { return Ok(()) };
         self.withdraw_loan_unless_contended(last.position.index, effects);
+        self.read_snapshots.prepare_for_writes(&mut self.map);
 
         self.membership.mark_acknowledged(entries, &self.raft, effects);
         let mut unsent = UnsentResponses::new(effects);

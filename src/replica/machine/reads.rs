@@ -369,7 +369,8 @@ impl Replica {
             Query::Snapshot(request) => {
                 let cost =
                     if matches!(**request, ReadSnapshotRequest::Read(..)) { SCAN_PAGE_READ_COST } else { 1 };
-                let (index, response) = self.read_snapshots.serve(now, &mut self.map, request)?;
+                let log_time = self.log_time_for_ttls();
+                let (index, response) = self.read_snapshots.serve(now, log_time, &mut self.map, request)?;
                 (cost, ResponseBody::Snapshot { index, response })
             }
         })

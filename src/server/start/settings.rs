@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use raftmap_storage::Wal;
 use raftmap_storage::fs::Fs;
@@ -13,8 +14,10 @@ use raftmap_storage::types::{DiskId, NodeId};
 
 use super::bootstrap::{bootstrap_error, describe_settings};
 use super::sizes::NodeSizeLimits;
+use crate::clerk::KeptList;
 use crate::config::{RAFT_TICK, duration_to_ticks};
 use crate::kv::Limits;
+use crate::kv::ReadSnapshotLimits;
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{NodeRunId, RaftConfig, Version};
@@ -58,8 +61,10 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         read_snapshots: match &options.private {
             // The only client of an unshared private map is in the same process, and decides how long it holds them.
             Some(private) if !private.is_shared => sizes.read_snapshots.without_expiry(),
-            Some(_) | None => sizes.read_snapshots,
+            Some(_) => ReadSnapshotLimits { limits_kept_bytes: false, ..sizes.read_snapshots },
+            None => sizes.read_snapshots,
         },
+        kept_states: Some(Arc::new(KeptList::default())),
         tables: sizes.tables,
         no_lead: options.no_lead,
         scrub_period: (!options.is_read_only()).then_some(options.scrub_period),

@@ -121,6 +121,12 @@ fn expected_response(
         ),
         ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(page(scan, false)),
         ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(page(scan, true)),
+        ReadSnapshotSelection::KeyPage(scan) => {
+            let mut page = page(scan, false);
+            page.pairs.iter_mut().for_each(|pair| pair.value.clear());
+            ReadSnapshotResponse::Page(page)
+        }
+        ReadSnapshotSelection::PageWithTtls(_) => unreachable!("no reader asks for TTLs"),
         ReadSnapshotSelection::Count(scan) => {
             let Page { pairs, more } = page(scan, false);
             ReadSnapshotResponse::Counted {
