@@ -144,7 +144,7 @@ def web_load(load: Load, counts_writes: bool, run: Run, engine: str, options: ar
 
     steps = load.steps(random.Random(0))
     spent, counted, gets = 0.0, 0, 0
-    hits_before = sum(worker.do("board_hits") for worker in workers)
+    hits_before = sum(worker.do("view_reads") for worker in workers)
     for turn in range(options.turns):
         worker, taken = workers[turn % WORKERS], list(itertools.islice(steps, STEPS_PER_TURN))
         if not counts_writes:
@@ -157,7 +157,7 @@ def web_load(load: Load, counts_writes: bool, run: Run, engine: str, options: ar
         counted += len(taken)
         gets += sum(not writes for writes, _ in taken)
 
-    hits = sum(worker.do("board_hits") for worker in workers) - hits_before
+    hits = sum(worker.do("view_reads") for worker in workers) - hits_before
     return {"µs of CPU": spent / counted, "% hits": 100 * hits / gets}
 
 

@@ -66,7 +66,7 @@ class Store(ABC):
             if len(get(key)) != VALUE_BYTES:
                 wrong(key)
 
-    def board_hits(self) -> int:
+    def view_reads(self) -> int:
         return 0
 
     def calls(self) -> dict[str, Callable[[], object]]:
@@ -81,8 +81,8 @@ class Raftmap(Store):
     def load(self, pairs: Iterable[Pair]) -> None:
         self.handle.update(pairs)
 
-    def board_hits(self) -> int:
-        return int(self.handle._client.handle.board_hits())
+    def view_reads(self) -> int:
+        return int(self.handle._client.handle.view_reads())
 
     def calls(self) -> dict[str, Callable[[], object]]:
         numbers = import_module("raftmap").open("map")
@@ -300,8 +300,8 @@ class Worker:
             else:
                 self.store.get_all(keys)
 
-    def board_hits(self) -> int:
-        return self.store.board_hits()
+    def view_reads(self) -> int:
+        return self.store.view_reads()
 
     def call(self, name: str, count: int) -> None:
         self.calls = self.calls or self.store.calls()

@@ -166,7 +166,7 @@ impl Handle {
             _ => Cow::Owned(self.stored(key.extract()?)),
         };
 
-        // A read in the host or from its board ends at its first poll, which needs neither a waker nor the runtime.
+        // A read in the host or from its view ends at its first poll, which needs neither a waker nor the runtime.
         let mut get = pin!(self.clerk().get(stored));
         let mut held = HeldTasks::default();
         if let Poll::Ready(found) =
@@ -180,9 +180,9 @@ impl Handle {
         block_on(py, &self.shared.runtime, Length::Short, held, pin!(get))
     }
 
-    /// Returns how many gets of the connection were answered by a host's board. For tests and benchmarks.
-    fn board_hits(&self) -> u64 {
-        self.shared.clerk.board_hits()
+    /// Returns how many reads of the connection were answered by a host's view. For tests and benchmarks.
+    fn view_reads(&self) -> u64 {
+        self.shared.clerk.view_reads()
     }
 
     fn get_many(&self, keys: Vec<Key>) -> Call {

@@ -1,4 +1,4 @@
-"""A guest's gets from the board of its host, and its waits on the host's socket."""
+"""A guest's gets from the view of its host, and its waits on the host's socket."""
 
 import sys
 
@@ -15,10 +15,10 @@ def host(tmp_path):
         yield
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has boards")
-def test_gets_come_from_the_board_and_follow_every_write(host, tmp_path, face):
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has views")
+def test_gets_come_from_the_view_and_follow_every_write(host, tmp_path, face):
     with raftmap.open(tmp_path) as m:
-        hits = m._client.handle.board_hits
+        hits = m._client.handle.view_reads
 
         def hits_and_finds(scope, value):
             before = hits()

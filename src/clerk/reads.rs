@@ -11,13 +11,14 @@
 //! if it needs a block that is not cached, unless the caller's thread may wait for the disk.
 //!
 //! The *general path* is `run_query`: it builds a [`Query`], adds the handle's key prefix, and tries both ways in
-//! order. `get` first tries a *fast path*, which reads the lent map without building a query. In a guest of a shared map,
-//! it then tries the *board*, on which the host posts recent pairs.
+//! order. `get` first tries a *fast path*, which reads the lent map without building a query.
+//!
+//! In a guest of a shared map, the lent map reads the host's [view](super::connection::view).
 
 use std::pin::Pin;
 use std::sync::Arc;
 
-use raftmap_storage::table::PageCacheBan;
+use raftmap_storage::table::{PageCacheBan, TableError};
 use raftmap_storage::types::Index;
 use tokio::task::coop::consume_budget;
 
@@ -235,11 +236,6 @@ impl Clerk {
         if let Some((_, found)) = self.get_from_lent_map(key, reads) {
             return Ok(found);
         }
-        if self.is_shared
-            && let Some(found) = self.get_from_board(key)
-        {
-            return Ok(found);
-        }
         Ok(self.get_by_query(key, reads).await?.1)
     }
 
@@ -343,11 +339,16 @@ impl Clerk {
         let age = || loan.age();
         match loan.lent.serve_query(query, age) {
             // A block may be missing from the cache. Read again, and wait for the disk.
-            Err(_) if self.may_block_on_tables() => {
+            Err(error) if self.may_block_for(&error) => {
                 loan.lent.blocking_clone_for(query).serve_query(query, age).ok()?
             }
             answer => answer.ok()?,
         }
+    }
+
+    /// Returns whether a read that has failed with `error` is repeated on this thread, instead of being sent as a request.
+    fn may_block_for(&self, error: &TableError) -> bool {
+        !matches!(error, TableError::NotInView) && self.may_block_on_tables()
     }
 
     /// Returns whether this thread may wait for the disk, which is so only in a blocking call without a deadline.

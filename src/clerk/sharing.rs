@@ -5,21 +5,26 @@
 //! other process is a *guest*, and sends its requests to the host over a local socket. When the host exits, a guest
 //! takes over. Each process keeps the same client throughout, so its calls wait for the next host instead of failing.
 
-use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 
 use super::connection::driver::Connection;
 use super::connection::link::{Connector, LocalServer, ServerLink};
+use super::connection::shelf::Loan;
 use super::connection::shortcuts::{HostShortcuts, ShortcutGuard};
+use super::connection::view::ViewCell;
 use super::error::Result;
 use super::machine::{ServerAddress, ServerId};
 use super::{Clerk, ConnectionEventForwarder};
-use crate::kv::Versioned;
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::members::Address;
+
+/// How often a guest that needs a view asks one host, and how long it waits for each answer.
+const VIEW_ATTEMPTS: u32 = 4;
+const VIEW_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Clerk {
     /// Creates the client of a shared map. Its calls wait until it has a host.
@@ -70,25 +75,40 @@ impl Clerk {
         ShortcutGuard::new(Arc::clone(&self.shared), host)
     }
 
-    /// Reads `key` from the board of this guest's host. Returns `None` if the read must take the general path.
-    pub(super) fn get_from_board(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        self.check_usable().ok()?;
-        let stored =
-            if self.prefix.is_empty() { Cow::Borrowed(key) } else { [&self.prefix, key].concat().into() };
-        let (index, found) = self.shared.shortcuts.get_from_board(&stored)?;
-
-        // The general path tells a handle that is bound to one cluster that the map was restored.
-        if self.bound_cluster.is_some_and(|bound| bound != self.shared.cluster_changes()) {
-            return None;
-        }
-        self.shared.lent_map_reader.note_read_at(index);
-        Some(found)
+    /// Returns the cell into which a guest's connection puts its host's view.
+    pub(crate) fn view_cell(&self) -> Arc<ViewCell> {
+        self.shared.lent_map_reader.view.get_or_init(Arc::default).clone()
     }
 
-    /// Returns how many gets of this client were answered by the board of a shared map's host.
+    /// Returns a loan of the newest state, for which a guest asks its host for a view. Such a loan outlives the host. Returns
+    /// `None` if the map is not shared, or its host gives no view.
+    pub(super) async fn loan_from_view(&self) -> Result<Option<Arc<Loan>>> {
+        let newest = || self.read_from_lent_map(self.reads, |loan| Some(loan.clone()));
+        let mut refusals = 0;
+        while self.is_shared && refusals < VIEW_ATTEMPTS {
+            let hosts = self.host_count();
+            if let Some(host) = self.shared.shortcuts.host() {
+                let Some(answer) = host.ask_for_view(self.deadline.min(VIEW_PATIENCE)) else { break };
+                let _is_dropped = answer.await;
+            }
+            if let Some(loan) = newest() {
+                return Ok(Some(loan));
+            }
+
+            // This waits for a host that is applying writes, or for the next host.
+            self.read_index().await?;
+            if let Some(loan) = newest() {
+                return Ok(Some(loan));
+            }
+            refusals += u32::from(self.host_count() == hosts);
+        }
+        Ok(None)
+    }
+
+    /// Returns how many reads of this guest have needed no request. For tests and benchmarks.
     #[doc(hidden)]
-    pub fn board_hits(&self) -> u64 {
-        self.shared.shortcuts.board_hits()
+    pub fn view_reads(&self) -> u64 {
+        self.shared.lent_map_reader.view.get().map_or(0, |view| view.reads.sum())
     }
 
     /// Sends all further requests to the node that this process has started as the new host. The arguments are

@@ -78,7 +78,7 @@ impl OpenOptions {
     /// The program's own memory is not counted. A warning is logged when the process has reached nine tenths of its
     /// limit. If that happens, give each map its own `memory`.
     ///
-    /// The [board](Self::shared) of a shared map takes one file descriptor in the host, and two in a guest.
+    /// The [view](Self::shared) of a shared map takes one file descriptor in the host. A guest may hold one for each table.
     ///
     /// Each table holds a file descriptor, and a private map holds six more. The maps divide up to a quarter of the
     /// open-file limit among their tables, from 1 to 96 for each map. A map with more tables than its part merges them,
@@ -204,16 +204,15 @@ impl OpenOptions {
     ///   happens if takeovers keep failing.
     /// - A slow sync in the host can delay scans, `len`, and the open of a new guest.
     ///
-    /// # The board
+    /// # The view
     ///
-    /// On Linux, the host publishes recently used pairs on a *board* in memory, where a guest's `get` finds them without a request.
-    /// `get_with_index` and reads of TTLs do not use the board, and the host's metrics do not count gets from it. If the host is
-    /// suspended, the board may show an expired key for up to half a second.
-    /// The board's memory comes from the part that the host reserves for its process.
+    /// On Linux, the host keeps a *view* of the map in shared memory, from which guests read without a request. The host's metrics
+    /// do not count those reads. If the host is suspended, they go on until half a second after the next key expires. The view
+    /// takes up to half of the memory that the host reserves for its process.
     ///
-    /// There is no board if the file system is not known to be local, or if the host runs under `ulimit -f`. A guest gets no board
-    /// if it uses `shared().read_only()`, is on a read-only mount, or runs in the host's own process. If the guest or the host was
-    /// out of file descriptors when they connected, that guest has no board until the next host.
+    /// There is no view if the file system is not known to be local, or if the host runs under `ulimit -f`. A process under
+    /// `ulimit -v` neither makes nor reads one. A guest whose map has more tables than a sixteenth of its limit on open files reads
+    /// only a view of the whole map.
     ///
     /// # The directory
     ///

@@ -18,7 +18,8 @@
 use std::time::Duration;
 
 use crate::kv::{
-    LogTime, ReadResult, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotStates, SelectTarget, StateMachine,
+    ConditionalSelect, LogTime, ReadResult, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotStates,
+    SelectTarget, StateMachine,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -99,6 +100,11 @@ impl LentMap {
             Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
             Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.serve_scan(scan)? }),
             Query::Len => Some(ResponseBody::Len { index, pairs: map.visible_len()? as u64 }),
+            // A view has no TTLs.
+            Query::Select(ConditionalSelect {
+                wanted: SelectTarget::Ttls(_) | SelectTarget::Outlines(_),
+                ..
+            }) if map.is_of_view() => None,
             Query::Select(select) => {
                 // Only a query for TTLs needs the present time.
                 let wants_ttls = matches!(select.wanted, SelectTarget::Ttls(_));

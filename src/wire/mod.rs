@@ -17,7 +17,6 @@
 //! pin the bytes of every format, so that a change to a type cannot alter its encoding unnoticed.
 
 pub mod addresses;
-pub mod board;
 pub mod client;
 pub mod cluster;
 pub mod footprint;

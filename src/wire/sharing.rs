@@ -9,20 +9,22 @@
 //! ```text
 //! guest  the hello, in one message with a descriptor of NODE:
 //!        "RAFTGUES", protocol (u32), client protocol (u32), newest cluster version (u32), may host (u8),
-//!        if it wants a board, the newest layout that it reads (u8)
+//!        0 (u8), and its wish for a view: the layout (u8), urgency (u8), slow reads (u32), generation (u64)
 //! host   a frame: "RAFTHOST", protocol (u32), and then
 //!        0, wall-clock TTLs (u8), restore epoch (u32), has a cluster id (u8), that id (16),    a welcome
 //!           the device and the inode of the host's directory (u64 each),
-//!           in one message with a descriptor of a board, that board's layout (u8)
+//!           0 (u8), if it has views: their layout (u8), generation (u64), its uptime in milliseconds (u64),
+//!           and for a wish that it has granted, in one message with the view's descriptor
 //!        1, the reason as text                                                                 or a refusal
 //! both   frames with the requests and responses of the client protocol
 //! ```
 //!
 //! A frame is its length (u32), followed by a *body* of that many bytes. A later release may append fields to the hello
-//! and the welcome, so the decoders ignore trailing bytes.
+//! and the welcome, so the decoders ignore trailing bytes. The two zeros tell release 0.8.0 that there is no cache of its kind.
 //!
 //! A process that wants the map to itself sends a [knock](raftmap_storage::os::socket::KNOCK) in place of a hello.
 
+use raftmap_storage::view::VIEW_LAYOUT;
 use serde::Serialize;
 
 use super::WireError;
@@ -51,6 +53,72 @@ const FRAME_BODY_BYTES_MAX: usize = RESPONSE_BYTES_MAX;
 /// The size in bytes of the length that precedes a frame's body.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
+/// The id of the response by which a host tells its guests that it has retired a view. No request has it.
+pub const VIEW_RETIRED_ID: u64 = u64::MAX;
+
+/// How much a guest needs a [view](raftmap_storage::view).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// Not yet. This connection is for requests, and for the [notices](VIEW_RETIRED_ID) of retired views.
+    #[default]
+    Later = 0,
+    /// If its slow reads make one pay. For this urgency and the next ones, the connection ends after the welcome.
+    Counted = 1,
+    /// It has read, and is no short run.
+    Stayed = 2,
+    /// A caller waits for one, to take a read snapshot.
+    Now = 3,
+}
+
+/// A guest's wish for a view.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ViewWish {
+    /// How much it needs one.
+    pub urgency: Urgency,
+    /// Its reads since its last wish that were requests, or that may have read tables.
+    pub slow_reads: u32,
+    /// The generation of the view that it has, or 0.
+    pub generation: u64,
+}
+
+impl ViewWish {
+    fn encode(self) -> Vec<u8> {
+        let head = [0, VIEW_LAYOUT, self.urgency as u8];
+        [&head[..], &self.slow_reads.to_le_bytes(), &self.generation.to_le_bytes()].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let [0, VIEW_LAYOUT, urgency, rest @ ..] = bytes else { return None };
+        let (slow_reads, rest) = rest.split_first_chunk()?;
+        Some(Self {
+            urgency: *[Urgency::Later, Urgency::Counted, Urgency::Stayed, Urgency::Now]
+                .get(usize::from(*urgency))?,
+            slow_reads: u32::from_le_bytes(*slow_reads),
+            generation: u64::from_le_bytes(*rest.first_chunk()?),
+        })
+    }
+}
+
+/// What a host that has views says of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostViews {
+    /// The generation of the view whose descriptor comes with the welcome, or 0.
+    pub generation: u64,
+    /// The host's uptime when the hello had arrived.
+    pub uptime_ms: u64,
+}
+
+impl HostViews {
+    fn encode(self) -> Vec<u8> {
+        [&[0, VIEW_LAYOUT][..], &self.generation.to_le_bytes(), &self.uptime_ms.to_le_bytes()].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let [generation, uptime_ms] = bytes.strip_prefix(&[0, VIEW_LAYOUT])?.as_chunks().0.first_chunk()?;
+        Some(Self { generation: u64::from_le_bytes(*generation), uptime_ms: u64::from_le_bytes(*uptime_ms) })
+    }
+}
+
 /// A guest's first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuestHello {
@@ -59,20 +127,21 @@ pub struct GuestHello {
     pub max_version: Version,
     /// Whether the guest would become the host when the current host exits.
     pub may_host: bool,
-    /// The newest layout of a [board](super::board) that the guest reads, or `None` if it wants no board.
-    pub board_layout: Option<u8>,
+    /// Its wish for a view, or `None` if it reads none.
+    pub view: Option<ViewWish>,
 }
 
 impl GuestHello {
-    /// Creates the hello of this release, for a guest that wants no board.
+    /// Creates the hello of this release, for a guest that reads no view.
     pub fn new(may_host: bool) -> Self {
-        Self { max_version: Version::NEWEST, may_host, board_layout: None }
+        Self { max_version: Version::NEWEST, may_host, view: None }
     }
 
     /// Encodes the hello.
     pub fn encode(self) -> Vec<u8> {
         let versions = [SHARING_PROTOCOL, CLIENT_PROTOCOL, self.max_version.0].map(u32::to_le_bytes);
-        [HELLO_MAGIC, versions.as_flattened(), &[self.may_host.into()], self.board_layout.as_slice()].concat()
+        let wish = self.view.map(ViewWish::encode).unwrap_or_default();
+        [HELLO_MAGIC, versions.as_flattened(), &[self.may_host.into()], &wish].concat()
     }
 
     /// Decodes a hello, or returns `None` if `bytes` are not a hello.
@@ -85,9 +154,9 @@ impl GuestHello {
         let (_client_protocol, rest) = rest.split_first_chunk::<4>()?;
         let (max_version, rest) = rest.split_first_chunk::<4>()?;
         let may_host = *rest.first()? != 0;
-        let board_layout = rest.get(1).copied().filter(|layout| *layout != 0);
+        let view = ViewWish::decode(&rest[1..]);
 
-        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host, board_layout })
+        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host, view })
     }
 }
 
@@ -101,8 +170,8 @@ pub struct HostWelcome {
     /// The device and inode numbers of the host's directory. They reveal to a guest that it has connected through a
     /// hard-linked copy of the directory. `None` if the host does not send them.
     pub directory: Option<[u64; 2]>,
-    /// The layout of the [board](super::board) that comes with the welcome, if one does. Only sent with `directory`.
-    pub board_layout: Option<u8>,
+    /// `None` if the host has no views, or the guest reads none. Only sent with `directory`.
+    pub views: Option<HostViews>,
 }
 
 /// The host's answer to a hello. The error is the reason why the host refuses the guest.
@@ -113,7 +182,7 @@ pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
     let mut body = [ANSWER_MAGIC, &SHARING_PROTOCOL.to_le_bytes()].concat();
 
     match answer {
-        Ok(HostWelcome { era, cluster_id, directory, board_layout }) => {
+        Ok(HostWelcome { era, cluster_id, directory, views }) => {
             // The second byte says that TTLs follow the clock, which a host of 0.8.0 may deny.
             body.extend([WELCOME_TAG, 1]);
             body.extend(era.to_le_bytes());
@@ -122,7 +191,7 @@ pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
             if let Some([device, inode]) = directory {
                 body.extend(device.to_le_bytes());
                 body.extend(inode.to_le_bytes());
-                body.extend(board_layout);
+                body.extend(views.iter().flat_map(|views| views.encode()));
             }
         }
         Err(why) => {
@@ -164,7 +233,7 @@ fn decode_welcome(fields: &[u8]) -> Option<HostWelcome> {
         era: u32::from_le_bytes(*era),
         cluster_id: (*has_id != 0).then_some(ClusterUuid::from_bytes(*id)),
         directory,
-        board_layout: rest.get(16).copied().filter(|layout| *layout != 0),
+        views: rest.get(16..).and_then(HostViews::decode),
     })
 }
 
@@ -218,25 +287,30 @@ mod tests {
     #[test]
     fn the_hello_has_its_golden_bytes_and_may_grow() {
         let golden = b"RAFTGUES\x01\0\0\0\x05\0\0\0\x05\0\0\0\x01";
-        let hello = GuestHello { max_version: Version::V5, may_host: true, board_layout: None };
+        let hello = GuestHello { max_version: Version::V5, may_host: true, view: None };
         assert_eq!(hello.encode(), golden);
         assert_eq!(GuestHello::decode(golden), Some(hello));
         assert_eq!(GuestHello::decode(&[golden, &b"\0later"[..]].concat()), Some(hello));
 
-        let with_board = GuestHello { board_layout: Some(1), ..hello };
-        assert_eq!(with_board.encode(), [golden, &b"\x01"[..]].concat());
-        assert_eq!(GuestHello::decode(&[golden, &b"\x01later"[..]].concat()), Some(with_board));
+        let view = Some(ViewWish { urgency: Urgency::Now, slow_reads: 16, generation: 5 });
+        let with_wish = [golden, &b"\0\x01\x03\x10\0\0\0\x05\0\0\0\0\0\0\0"[..]].concat();
+        assert_eq!(GuestHello { view, ..hello }.encode(), with_wish);
+        assert_eq!(
+            GuestHello::decode(&[&with_wish, &b"later"[..]].concat()),
+            Some(GuestHello { view, ..hello })
+        );
+        assert_eq!(GuestHello::decode(&[golden, &b"\x01"[..]].concat()), Some(hello));
         assert!((0..golden.len()).all(|length| GuestHello::decode(&golden[..length]).is_none()));
     }
 
     #[test]
     fn the_answers_have_their_golden_bytes() {
         let cluster_id = Some(ClusterUuid::from_bytes(*b"0123456789abcdef"));
-        let welcome = HostWelcome { era: 2, cluster_id, directory: None, board_layout: None };
+        let welcome = HostWelcome { era: 2, cluster_id, directory: None, views: None };
         let cases: [(HostAnswer, &[u8]); 4] = [
             (
-                Ok(HostWelcome { directory: Some([7, 9]), board_layout: Some(1), ..welcome }),
-                b"\x34\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x01",
+                Ok(HostWelcome { directory: Some([7, 9]), views: Some(HostViews { generation: 5, uptime_ms: 6 }), ..welcome }),
+                b"\x45\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\0\x01\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0",
             ),
             (
                 Ok(HostWelcome { directory: Some([7, 9]), ..welcome }),

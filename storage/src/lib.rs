@@ -99,6 +99,8 @@ mod tests;
 pub mod types;
 mod usage;
 mod verify;
+#[doc(hidden)]
+pub mod view;
 mod wal;
 
 pub use error::{Damage, OpenError, StoreError};

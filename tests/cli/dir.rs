@@ -149,7 +149,7 @@ fn a_short_torture_of_two_sharing_processes_passes() {
         assert!(report["counts"][name].as_u64() >= Some(1), "{report}");
     }
     assert_eq!(
-        report["counts"]["reads_from_the_board"].as_u64() >= Some(1),
+        report["counts"]["reads_from_a_view"].as_u64() >= Some(1),
         cfg!(target_os = "linux"),
         "{report}"
     );

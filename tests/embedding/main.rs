@@ -10,8 +10,6 @@
 )]
 
 mod backups;
-#[cfg(target_os = "linux")]
-mod boards;
 mod causes;
 mod child;
 mod clients;
@@ -59,4 +57,6 @@ mod threads;
 mod typed_names;
 mod unknown;
 mod vacancies;
+#[cfg(target_os = "linux")]
+mod views;
 mod visits;

@@ -79,10 +79,21 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "raftmap_storage::random",
             "raftmap_storage::table",
             "raftmap_storage::types",
+            "raftmap_storage::view",
         ],
     ),
     ("src/raft", &["crate::raft", "raftmap_storage::random", "raftmap_storage::types"]),
-    ("src/wire", &["crate::wire", "crate::kv", "crate::raft", "crate::codec", "raftmap_storage::types"]),
+    (
+        "src/wire",
+        &[
+            "crate::wire",
+            "crate::kv",
+            "crate::raft",
+            "crate::codec",
+            "raftmap_storage::types",
+            "raftmap_storage::view::VIEW_LAYOUT",
+        ],
+    ),
     (
         "src/config.rs",
         &["crate::config", "crate::kv::Limits", "crate::raft::entry", "raftmap_storage::types"],
@@ -100,7 +111,9 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "raftmap_storage::os::Tenure",
             "raftmap_storage::random",
             "raftmap_storage::table::PageCacheBan",
+            "raftmap_storage::table::TableError",
             "raftmap_storage::types",
+            "raftmap_storage::view::View",
         ],
     ),
     // The four layers of a node, from the bottom up. The replica's tests also run it with the server's inbox and jobs.
@@ -501,6 +514,7 @@ const UNSAFE_FILES: &[&str] = &[
     "storage/process/src/fork.rs",
     "storage/process/src/heap.rs",
     "storage/process/src/peer.rs",
+    "storage/process/src/shared_memory.rs",
     "storage/process/src/threads.rs",
     "storage/src/os/map.rs",
 ];

@@ -11,7 +11,8 @@
 //! | `direct`  | sends requests to one fixed server, bypassing the state machine      |
 //! | `inline`  | lets a blocking caller run a private map's replica on its own thread |
 //! | `shelf`   | lets callers read the in-process node's map on their own threads     |
-//! | `shortcuts` | lets a guest's callers read its host's board, and its socket       |
+//! | `view`    | lets a guest's callers read its host's view on their own threads     |
+//! | `shortcuts` | lets a guest's callers wait on its host's socket                   |
 
 pub(super) mod connect;
 pub(crate) mod direct;
@@ -23,3 +24,4 @@ pub(crate) mod names;
 pub(super) mod pool;
 pub(crate) mod shelf;
 pub(crate) mod shortcuts;
+pub(crate) mod view;

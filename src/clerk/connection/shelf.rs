@@ -39,9 +39,10 @@ use raftmap_storage::os::Tenure;
 use raftmap_storage::table::PageCacheBan;
 use raftmap_storage::types::Index;
 
+use super::view::ViewCell;
 use crate::clerk::clock::time_since_boot;
 use crate::clerk::machine::{ClientMachine, ReadFreshnessFloor, Reads};
-use crate::kv::KEY_BYTES_MAX;
+use crate::kv::{KEY_BYTES_MAX, StateMachine};
 use crate::wire::client::{ReadStamp, RequestBody, ResponseBody};
 use crate::wire::lent::LentMap;
 
@@ -58,8 +59,8 @@ pub(crate) struct LentMapCell {
     is_closed: AtomicBool,
     /// The node's hold on its directory, if a pause of this process can cost it that hold.
     pub(crate) tenure: OnceLock<Tenure>,
-    /// The number of reads served, spread over several counters. Only the node's metrics use it.
-    reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
+    /// The reads that were served. Only the node's metrics use it.
+    reads: ReadCounter,
 }
 
 // A panic cannot leave the cell inconsistent: a lent map never changes, and is replaced in one step.
@@ -74,6 +75,11 @@ pub(in crate::clerk) struct Loan {
 }
 
 impl Loan {
+    /// Begins a loan now.
+    pub(super) fn begin(lent: LentMap) -> Arc<Self> {
+        Arc::new(Self { lent, since: time_since_boot() })
+    }
+
     /// Returns how long the loan has lasted, including any time for which the system was suspended.
     pub(in crate::clerk) fn age(&self) -> Duration {
         time_since_boot().saturating_sub(self.since)
@@ -85,10 +91,30 @@ impl Loan {
 #[repr(align(128))]
 struct ReadCounterStripe(AtomicU64);
 
+/// A number of reads, spread over several counters.
+#[derive(Debug, Default)]
+pub(in crate::clerk) struct ReadCounter([ReadCounterStripe; READ_COUNTER_STRIPES]);
+
+impl ReadCounter {
+    pub(in crate::clerk) fn sum(&self) -> u64 {
+        self.0.iter().map(|stripe| stripe.0.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Counts a read on this thread's counter.
+    fn count(&self) {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % READ_COUNTER_STRIPES);
+
+        // A thread that is exiting may have lost its thread-local, and then uses the first counter.
+        let stripe = STRIPE.try_with(|stripe| *stripe).unwrap_or(0);
+        self.0[stripe].0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
     pub(crate) fn set_lent_map(&self, lent: Option<LentMap>) {
-        self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: time_since_boot() })));
+        self.loan.store(lent.map(Loan::begin));
     }
 
     /// Replaces the read stamp. `None` withdraws it.
@@ -125,23 +151,18 @@ impl LentMapCell {
         // this process's own calls.
         let _ban = PageCacheBan::begin();
         let Ok(Some(answer)) = loan.lent.serve_query(query, || loan.age()) else { return None };
-        self.count_read();
+        self.reads.count();
         Some(answer)
     }
 
     /// Returns the number of reads that were served from the shelf.
     pub(crate) fn reads_served(&self) -> u64 {
-        self.reads.iter().map(|stripe| stripe.0.load(Ordering::Relaxed)).sum()
+        self.reads.sum()
     }
 
-    /// Counts a read on this thread's counter.
-    fn count_read(&self) {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % READ_COUNTER_STRIPES);
-
-        // A thread that is exiting may have lost its thread-local, and then uses the first counter.
-        let stripe = STRIPE.try_with(|stripe| *stripe).unwrap_or(0);
-        self.reads[stripe].0.fetch_add(1, Ordering::Relaxed);
+    /// Returns a clone of the lent map whose reads wait for the disk, or `None` if none is lent.
+    pub(crate) fn blocking_clone_of_map(&self) -> Option<StateMachine> {
+        Some(self.loan.load().as_ref()?.lent.map.clone_allowing_blocking_reads())
     }
 }
 
@@ -152,6 +173,8 @@ impl LentMapCell {
 pub(in crate::clerk) struct LentMapReader {
     /// The shelf of the in-process node, if the client has such a node.
     shelf: OnceLock<Arc<LentMapCell>>,
+    /// The view of the client's host, which takes the shelf's place while the client is a guest of a shared map.
+    pub(in crate::clerk) view: OnceLock<Arc<ViewCell>>,
     /// An `Option<u64>`, stored as 0 for `None` and `n + 1` for `Some(n)`.
     ///
     /// It is `None` until the in-process node has reported its cluster id, and the shelf serves no read until then.
@@ -254,44 +277,44 @@ impl LentMapReader {
         now: impl FnOnce() -> Duration,
         read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
-        let shelf = self.shelf.get()?;
-
         // Load the copies in the opposite order to that in which they are stored.
         let changes = self.cluster_changes()?;
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);
         let floor = ReadFreshnessFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
+        if bound.is_some_and(|bound| bound != changes) {
+            return None;
+        }
 
-        // The loan must be fresh enough, still valid, and of the caller's cluster.
+        let read_loan = |loan: &Arc<Loan>, counter: &ReadCounter| {
+            // A leader with TTLs gives its loan a deadline, after which keys may have expired. The node sets that
+            // deadline, so it is in system uptime and not on the client's clock.
+            if !loan.lent.is_fresh_enough(reads, floor, now) || loan.lent.is_overdue(time_since_boot) {
+                return None;
+            }
+            let result = read(loan)?;
+
+            // Make sure that no later read of this client sees an older state. Load first, so that most reads write
+            // nothing.
+            let index = loan.lent.map.applied_index();
+            if index > floor.seen {
+                self.note_read_at(index);
+            }
+            counter.count();
+            Some(result)
+        };
+
+        let Some(shelf) = self.shelf.get() else {
+            let view = self.view.get()?;
+            return view.read(|loan| read_loan(loan, &view.reads));
+        };
         let guard = shelf.loan.load();
         let loan = guard.as_ref()?;
-        if !loan.lent.is_fresh_enough(reads, floor, now) {
-            return None;
-        }
-        if shelf.may_be_superseded() || bound.is_some_and(|bound| bound != changes) {
-            return None;
-        }
-        // A leader with TTLs gives its loan a deadline, after which keys may have expired. The node sets that
-        // deadline, so it is in system uptime and not on the client's clock.
-        if loan.lent.is_overdue(time_since_boot) {
-            return None;
-        }
-
-        let result = read(loan)?;
-
-        // Make sure that no later read of this client sees an older state. Load first, so that most reads write
-        // nothing.
-        let index = loan.lent.map.applied_index();
-        if index > floor.seen {
-            self.note_read_at(index);
-        }
-
-        shelf.count_read();
-        Some(result)
+        if shelf.may_be_superseded() { None } else { read_loan(loan, &shelf.reads) }
     }
 
     /// Records for the state machine that a caller has read the state at `index` without it.
     #[inline]
-    pub(in crate::clerk) fn note_read_at(&self, index: Index) {
+    fn note_read_at(&self, index: Index) {
         if index.0 > self.unreported.load(Ordering::SeqCst) {
             self.unreported.fetch_max(index.0, Ordering::SeqCst);
         }

@@ -1,22 +1,20 @@
-//! The two ways in which the callers of a *guest*, a process whose shared map runs in another process, spare other
-//! threads: they read the host's *board* of recent pairs, and wait on the host's socket themselves.
+//! What the callers of a *guest*, a process whose shared map runs in another process, do with its connection themselves: they
+//! wait on the host's socket, which spares other threads, and ask for a [view](super::view).
 
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use raftmap_storage::types::Index;
+use tokio::sync::oneshot;
 
 use super::driver::ClientCore;
 use super::inline::WaitRunner;
-use crate::kv::Versioned;
 
 /// A connection to a host, as seen by a caller.
 pub(crate) trait HostShortcuts: Send + Sync {
-    /// Reads `key` linearizably without a request. Returns the value with the log index of a state that had it, which
-    /// may be old, or `None` if the host must be asked.
-    fn get_from_board(&self, key: &[u8]) -> Option<(Index, Option<Versioned>)>;
+    /// Asks for a view now. The receiver ends with the answer or after `patience`. Returns `None` if the host has no views.
+    fn ask_for_view(&self, patience: Duration) -> Option<oneshot::Receiver<()>>;
 
     /// Calls `submit`, which may send a request. If it does, waits a moment for the response, within `run_wait`.
     fn submit_and_receive(&self, submit: &mut dyn FnMut(), run_wait: WaitRunner);
@@ -26,8 +24,6 @@ pub(crate) trait HostShortcuts: Send + Sync {
 #[derive(Default)]
 pub(in crate::clerk) struct ShortcutCell {
     host: ArcSwapOption<Arc<dyn HostShortcuts>>,
-    /// The number of gets that boards have answered.
-    board_hits: AtomicU64,
 }
 
 // A panic cannot leave the cell inconsistent: its content is replaced in one step.
@@ -50,18 +46,7 @@ impl Drop for ShortcutGuard {
 }
 
 impl ShortcutCell {
-    pub(super) fn host(&self) -> Option<Arc<dyn HostShortcuts>> {
+    pub(in crate::clerk) fn host(&self) -> Option<Arc<dyn HostShortcuts>> {
         self.host.load().as_deref().cloned()
-    }
-
-    /// As [`HostShortcuts::get_from_board`].
-    pub(in crate::clerk) fn get_from_board(&self, key: &[u8]) -> Option<(Index, Option<Versioned>)> {
-        let hit = self.host.load().as_ref()?.get_from_board(key)?;
-        self.board_hits.fetch_add(1, Ordering::Relaxed);
-        Some(hit)
-    }
-
-    pub(in crate::clerk) fn board_hits(&self) -> u64 {
-        self.board_hits.load(Ordering::Relaxed)
     }
 }

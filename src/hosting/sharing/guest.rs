@@ -3,37 +3,35 @@
 //!
 //! [`HostConnection::open`] sends a hello together with a *proof*: an open descriptor of the map's file `NODE`, whose
 //! mode shows whether this process may write. The host answers with a *welcome* or a refusal. After a welcome, the
-//! guest's client sends requests through a [`HostLink`], and [`HostConnection::run`] delivers the responses. The
-//! welcome may bring the host's [board](super::board).
+//! guest's client sends requests through a [`HostLink`], and [`HostConnection::run`] delivers the responses. Most
+//! reads need no request, once the guest has a [view](super::views).
 //!
 //! A backup uses a second connection, which [`relay`] opens and serves.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use raftmap_process::peer_user;
 use raftmap_process::runtime::boxed;
 use raftmap_process::socket::AsyncSocket;
-use raftmap_storage::os::{Access, AccessProof, BoardFile, ParentOnly, SharedDir, socket};
-use raftmap_storage::types::Index;
+use raftmap_storage::os::{Access, AccessProof, ParentOnly, SharedDir, socket};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
-use super::board::GuestBoard;
 use super::responses::{Claim, Responses};
 use super::stream::{FrameReader, FrameStream};
-use crate::clerk::clock::time_since_boot;
+use super::views::{ViewFetcher, ViewNeeds};
 use crate::clerk::connection::inline::WaitRunner;
 use crate::clerk::connection::link::{LocalServer, SendOutcome};
 use crate::clerk::connection::shortcuts::HostShortcuts;
+use crate::clerk::connection::view::ViewCell;
 use crate::clerk::machine::ServerClusterInfo;
-use crate::kv::Versioned;
-use crate::wire::board::BOARD_LAYOUT;
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response};
-use crate::wire::sharing::{GuestHello, HostWelcome, append_frame, decode_answer};
+use crate::wire::sharing::{GuestHello, HostWelcome, VIEW_RETIRED_ID, append_frame, decode_answer};
 use crate::wire::turn::TransactionTurnRequest;
 
 /// The limit on the bytes of requests that wait to be sent to the host. At this limit, the client must retry later.
@@ -79,15 +77,18 @@ impl JoinError {
     }
 }
 
-/// A connection that the host has welcomed.
-pub(super) struct HostConnection {
-    /// The part that the guest's client shares.
-    link: Arc<HostLink>,
+/// A host's welcome, and the connection on which it has come.
+pub(super) struct Greeting {
+    pub(super) welcome: HostWelcome,
+    /// The descriptor that has come with the welcome, if any.
+    pub(super) file: Option<ParentOnly<OwnedFd>>,
+    stream: FrameStream,
+    reader: FrameReader,
 }
 
-impl HostConnection {
+impl Greeting {
     /// Greets the host at the other end of `socket`, and waits without a time limit for its answer.
-    pub(super) async fn open(
+    pub(super) async fn exchange(
         socket: ParentOnly<UnixStream>,
         dir: &SharedDir,
         proof: AccessProof,
@@ -106,7 +107,7 @@ impl HostConnection {
         stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &hello, proof.as_fd()))?;
 
         let mut reader = FrameReader::default();
-        let board_file = reader.wait_for_frame_with_file(&stream).await?;
+        let file = reader.wait_for_frame_with_file(&stream).await?;
         let Some(answer) = reader.next_frame()?.and_then(decode_answer) else {
             return Err(JoinError::Refused(
                 "it speaks another protocol: run the same release in both".into(),
@@ -120,16 +121,30 @@ impl HostConnection {
             return Err(JoinError::NoHost);
         }
 
-        // Without a board, as for lack of descriptors, this guest only reads more slowly.
-        let board = board_file
-            .filter(|_| welcome.board_layout == Some(BOARD_LAYOUT))
-            .and_then(|file| GuestBoard::new(BoardFile::received(file).ok()?, dir).ok());
+        Ok(Self { welcome, file, stream, reader })
+    }
+}
 
+/// A connection that the host has welcomed.
+pub(super) struct HostConnection {
+    /// The part that the guest's client shares.
+    link: Arc<HostLink>,
+}
+
+impl HostConnection {
+    /// As [`Greeting::exchange`], for a connection that goes on with requests.
+    pub(super) async fn open(
+        socket: ParentOnly<UnixStream>,
+        dir: &SharedDir,
+        proof: AccessProof,
+        hello: GuestHello,
+    ) -> Result<Self, JoinError> {
+        let Greeting { welcome, stream, reader, .. } = Greeting::exchange(socket, dir, proof, hello).await?;
         let link = HostLink {
             stream,
             responses: Responses::new(reader),
             prompt_requests: AtomicU64::new(0),
-            board,
+            view_needs: Arc::default(),
             welcome,
             dir: dir.clone(),
             runtime: Handle::current(),
@@ -142,19 +157,32 @@ impl HostConnection {
         self.link.clone()
     }
 
-    /// Returns the board and the socket, for the guest's client.
+    /// Returns the socket and the way to a view, for the guest's client.
     pub(super) fn shortcuts(&self) -> Arc<dyn HostShortcuts> {
         self.link.clone()
+    }
+
+    /// Returns a future that keeps the host's view in `cell`, and never ends. `may_stay` is as for [`ViewFetcher::run`].
+    pub(super) fn fetch_views(
+        &self,
+        cell: Arc<ViewCell>,
+        may_stay: bool,
+    ) -> impl Future<Output = ()> + use<> {
+        let HostLink { view_needs, dir, welcome, .. } = &*self.link;
+        boxed(
+            ViewFetcher { cell, needs: view_needs.clone(), dir: dir.clone(), welcome: *welcome }
+                .run(may_stay),
+        )
     }
 
     /// Passes the host's responses to `deliver`, and sends the requests that did not fit the socket, until the
     /// connection ends.
     pub(super) async fn run(self, mut deliver: impl FnMut(Vec<Response>) + Send + 'static) {
         let HostLink { stream, responses, .. } = &*self.link;
-        let link = Arc::downgrade(&self.link);
-        let note_and_deliver = move |responses: Vec<Response>| {
-            if let Some(HostLink { board: Some(board), .. }) = link.upgrade().as_deref() {
-                responses.iter().for_each(|response| board.on_response(response));
+        let view_needs = self.link.view_needs.clone();
+        let note_and_deliver = move |mut responses: Vec<Response>| {
+            if responses.extract_if(.., |response| response.id == VIEW_RETIRED_ID).count() > 0 {
+                view_needs.changed.notify_one();
             }
             deliver(responses);
         };
@@ -192,7 +220,7 @@ struct HostLink {
     responses: Responses,
     /// The number of requests so far that the host answers without waiting for another client.
     prompt_requests: AtomicU64,
-    board: Option<GuestBoard>,
+    view_needs: Arc<ViewNeeds>,
     welcome: HostWelcome,
     /// The map's directory, through which a backup opens its own connection.
     dir: SharedDir,
@@ -215,9 +243,6 @@ impl LocalServer for HostLink {
         }
 
         let query = request.body.query();
-        if let (Some(Query::Get { .. }), Some(board)) = (query, &self.board) {
-            board.on_get_sent(request.id, time_since_boot());
-        }
         let is_turn_awaited = matches!(&request.body, RequestBody::Turn(turn) if matches!(**turn, TransactionTurnRequest::Take { .. }));
         if !is_turn_awaited && !matches!(query, Some(Query::WatchRequest(_))) {
             self.prompt_requests.fetch_add(1, Ordering::Relaxed);
@@ -241,8 +266,8 @@ impl LocalServer for HostLink {
 }
 
 impl HostShortcuts for HostLink {
-    fn get_from_board(&self, key: &[u8]) -> Option<(Index, Option<Versioned>)> {
-        self.board.as_ref()?.get(key, time_since_boot())
+    fn ask_for_view(&self, patience: Duration) -> Option<oneshot::Receiver<()>> {
+        self.welcome.views.map(|_| self.view_needs.ask_now(patience))
     }
 
     fn submit_and_receive(&self, submit: &mut dyn FnMut(), run_wait: WaitRunner) {

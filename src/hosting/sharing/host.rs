@@ -8,9 +8,11 @@
 //! 2. Check the proof and take one of the limited *places* for guests. Then send a welcome, or the reason for a
 //!    refusal.
 //! 3. Serve requests. A read is answered at once if possible, from the *lent map*, a clone of the map that the replica
-//!    publishes for readers in its process. The answer to such a get is also posted on the
-//!    [board](crate::server::io::board). Every other request is queued for the replica, which responds through [`Guest`].
+//!    publishes for readers in its process. Every other
+//!    request is queued for the replica, which responds through [`Guest`].
 //! 4. Once the guest has left, release its [`Holdings`]: its sessions, read snapshots and transaction turns.
+//!
+//! A connection whose hello wishes for a [view](crate::server::io::views) ends with the welcome, which brings the view.
 //!
 //! A guest cannot make the host's memory grow without bound. The host stops reading from a guest that has too many
 //! requests without a response, or too many responses that it has not read.
@@ -19,12 +21,12 @@
 
 mod long_reads;
 
+use std::convert::Infallible;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, Weak};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use raftmap_process::is_peer_other_process;
 use raftmap_process::socket::run_on_socket_thread;
 use raftmap_storage::os::{Access, HostLock, ParentOnly, SharedDir, socket};
 use rustix::process::{Resource, getrlimit};
@@ -36,6 +38,7 @@ use super::SESSION_OWNER;
 use super::holdings::{Holdings, Verdict};
 use super::listener::Listener;
 use super::stream::{FrameReader, FrameStream};
+use crate::clerk::clock::time_since_boot;
 use crate::raft::Version;
 use crate::replica::machine::{ClientId, ReplicaInput};
 use crate::server::io::clients::ResponseSink;
@@ -44,10 +47,11 @@ use crate::server::io::node_state::{SharedNodeState, lock};
 use crate::server::io::permissions::ClientPermissions;
 use crate::server::io::remote_client::is_response_to_read;
 use crate::server::io::serve::submit_request;
-use crate::wire::board::{BOARD_LAYOUT, Record};
-use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
+use crate::server::io::views::Views;
+use crate::wire::client::{Refusal, Request, RequestBody, Response};
 use crate::wire::sharing::{
-    GuestHello, HELLO_BYTES_MAX, HostWelcome, append_frame, decode_request, encode_answer,
+    GuestHello, HELLO_BYTES_MAX, HostViews, HostWelcome, Urgency, VIEW_RETIRED_ID, ViewWish, append_frame,
+    decode_request, encode_answer,
 };
 
 /// The most guests that may write, however high the process's limit on open files is.
@@ -92,6 +96,8 @@ pub(super) struct Host {
     long_reads: Arc<LongReads>,
     /// Each guest of an earlier release holds a clone.
     old_guests: Arc<()>,
+    /// Whether the directory's locks last as long as this process, without which a view could be outdated.
+    is_plainly_local: OnceLock<bool>,
 }
 
 impl Host {
@@ -113,6 +119,7 @@ impl Host {
             connections_max: writers + 2 * readers,
             long_reads: Arc::default(),
             old_guests: Arc::default(),
+            is_plainly_local: OnceLock::new(),
         })
     }
 
@@ -170,50 +177,49 @@ impl Host {
         };
 
         let _holds_version_back = (hello.max_version < Version::NEWEST).then(|| self.old_guests.clone());
-        if self.welcome(&stream, hello, access).is_err() {
-            return;
+        let views = self.node.views.get().filter(|views| hello.view.is_some() && views.may_have_view());
+        let views = views.filter(|_| *self.is_plainly_local.get_or_init(|| self.dir.is_plainly_local()));
+        if let Some(wish) = hello.view.filter(|wish| wish.urgency != Urgency::Later) {
+            return self.grant(&stream, views, wish).await;
         }
+        stream.send(&encode_answer(&Ok(self.welcome(views.is_some()))));
 
         // Serve the guest until receiving or sending fails.
         let connection = GuestConnection::new(&self, stream, access);
         let error = tokio::select! {
             Err(error) = connection.receive_requests() => error,
             error = connection.guest.stream.send_backlog() => error,
+            never = notify_of_retired_views(&connection.guest.stream, views) => match never {},
         };
 
         tracing::debug!(target: "raftmap::node::sharing::host", %error, "a guest has left");
         connection.release_holdings().await;
     }
 
-    /// Sends the welcome, and with it the board if the guest wants and may have that.
-    fn welcome(&self, stream: &FrameStream, hello: GuestHello, access: Access) -> io::Result<()> {
+    fn welcome(&self, has_views: bool) -> HostWelcome {
         // The era counts how often the map was restored from a backup. The directory's inode lets the guest check that
         // it has reached the right map.
-        let welcome = HostWelcome {
+        HostWelcome {
             era: self.node.restore_epoch().unwrap_or(0),
             cluster_id: self.node.cluster_id(),
             directory: self.dir.device_and_inode(),
-            board_layout: None,
-        };
-
-        // The descriptor can write the board. A guest in this process would end the board's lock by closing it.
-        let gets_board = hello.board_layout.is_some_and(|newest| newest >= BOARD_LAYOUT)
-            && access == Access::Write
-            && stream.socket.with(|socket| Ok(is_peer_other_process(socket)))?;
-        let send_with_board = |file: BorrowedFd<'_>| {
-            let answer = encode_answer(&Ok(HostWelcome { board_layout: Some(BOARD_LAYOUT), ..welcome }));
-            stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &answer, file))
-        };
-
-        let board = self.node.board.get().filter(|_| gets_board);
-        match board.and_then(|board| board.share(&self.dir, send_with_board)) {
-            // A part of the welcome is out, so no other can follow.
-            Some(Err(error)) if error.kind() == io::ErrorKind::WriteZero => return Err(error),
-            Some(Ok(())) => {}
-            // The system may refuse to pass a descriptor.
-            Some(Err(_)) | None => stream.send(&encode_answer(&Ok(welcome))),
+            views: has_views
+                .then(|| HostViews { generation: 0, uptime_ms: time_since_boot().as_millis() as u64 }),
         }
-        Ok(())
+    }
+
+    /// Answers a `wish` with a welcome, which brings the view if that is new to the guest.
+    async fn grant(&self, stream: &FrameStream, views: Option<&Arc<Views>>, wish: ViewWish) {
+        let mut welcome = self.welcome(views.is_some());
+        let offer = if let Some(views) = views { views.ask(wish).await } else { None };
+        let Some(offer) = offer.filter(|offer| offer.generation != wish.generation) else {
+            return stream.send(&encode_answer(&Ok(welcome)));
+        };
+
+        welcome.views = welcome.views.map(|views| HostViews { generation: offer.generation, ..views });
+        let answer = encode_answer(&Ok(welcome));
+        let _asks_again =
+            stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &answer, offer.file.as_fd()));
     }
 
     /// Decides whether to accept a guest. Returns what the guest may do, and its place, which is freed when the permit
@@ -250,6 +256,22 @@ impl Host {
             .map_err(|_| "it has as many guests as it may: close some, or raise its `ulimit -n`")?;
         Ok((access, place))
     }
+}
+
+/// Tells a guest whenever one of `views` was retired, so that an idle guest keeps neither its memory nor its tables.
+async fn notify_of_retired_views(stream: &FrameStream, views: Option<&Arc<Views>>) -> Infallible {
+    if let Some(views) = views {
+        let mut guest = views.add_guest();
+        let mut notice = Vec::new();
+        let _always_fits =
+            append_frame(&mut notice, &Response { id: VIEW_RETIRED_ID, body: Err(Refusal::Busy) });
+        while guest.wait_for_retirement().await {
+            if stream.unsent_bytes() < UNREAD_BYTES_MAX {
+                stream.send(&notice);
+            }
+        }
+    }
+    std::future::pending().await
 }
 
 /// Receives a guest's hello, and the descriptor that it has sent as its proof, if one has arrived.
@@ -395,13 +417,6 @@ impl GuestConnection {
             Ok(()) => node.shelf.serve(&request.body).map(Ok),
             Err(refusal) => Some(Err(refusal)),
         };
-        if let Some(Ok(ResponseBody::Got { index, found })) = &answer
-            && let Some(Query::Get { key }) = request.body.query()
-            && let Some(board) = node.board.get()
-        {
-            board.on_answered(Record::of_get(key, found.as_ref(), index.0));
-        }
-
         // Count the size in memory if that is larger, as it is for a transaction of many short parts.
         let length = length.max(request.approximate_len());
         let verdict = match answer {

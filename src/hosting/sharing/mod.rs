@@ -27,10 +27,9 @@
 //! | `holdings` | counts and limits what each guest holds at the host |
 //! | `guest` | a guest's side of the socket |
 //! | `responses` | receives a guest's responses, on the connection's task or on the thread that waits for one |
-//! | `board` | reads the pairs that the host posts for its guests |
+//! | `views` | fetches the host's views, from which a guest reads without a request |
 //! | `stream` | sends and receives frames on the socket |
 
-mod board;
 mod guest;
 mod holdings;
 mod host;
@@ -42,6 +41,7 @@ mod seat;
 mod stand_in;
 mod stream;
 pub mod succession;
+mod views;
 
 use std::path::{Path, PathBuf};
 

@@ -71,8 +71,7 @@ use crate::server::io::local::LocalGateway;
 use crate::server::open_options::OpenOptions;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
-use crate::wire::board::BOARD_LAYOUT;
-use crate::wire::sharing::GuestHello;
+use crate::wire::sharing::{GuestHello, ViewWish};
 
 /// How long a connecting process waits for the host's answer before it logs a warning.
 const SILENT_HOST_WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -487,10 +486,8 @@ impl SharingProcess {
         let access = proof.access;
         let may_host = self.options.role() == Role::Heir && proof.allows_hosting();
 
-        // A board is safe only for a guest that holds `LOCK`. The command reads too little to gain from one.
-        let wants_board = access == Access::Write && self.options.command_timeout.is_none();
-        let hello =
-            GuestHello { board_layout: wants_board.then_some(BOARD_LAYOUT), ..GuestHello::new(may_host) };
+        let view = own_socket.is_none().then(ViewWish::default);
+        let hello = GuestHello { view, ..GuestHello::new(may_host) };
 
         let socket = match own_socket {
             Some(socket) => socket,
@@ -606,7 +603,9 @@ impl SharingProcess {
 
         // Deliver the host's responses until the connection ends. The client then waits for the next host.
         let forwarder = events.clone();
+        let views = connection.fetch_views(self.clerk.view_cell(), self.options.command_timeout.is_none());
         tokio::select! {
+            () = views => {}
             () = connection.run(move |responses| forwarder.deliver_responses(responses)) => {}
             _ = self.wait_for_ending() => {}
         }

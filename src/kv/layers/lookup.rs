@@ -15,6 +15,7 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use raftmap_storage::table::{self, DiskWaitPolicy, KeySpace, Table, TableSearch};
 
 use super::{ReadResult, StorageLayers};
@@ -32,6 +33,8 @@ pub(super) const CLEARED_KEYS_PER_LOOKUP: u64 = 16;
 pub(in crate::kv) enum FoundPair<'a> {
     /// The pair is in memory, in this page of the active tree, the frozen tree or the resident copy.
     InTree(&'a LeafPage, StoredPair<'a>),
+    /// The pair is in a guest's view, with this value and version.
+    InView(&'a [u8], u64),
     /// The pair is in this table. The policy says whether reading the value may wait for the disk.
     InTable(&'a Table, table::FoundRecord, DiskWaitPolicy),
 }
@@ -40,6 +43,7 @@ impl<'a> FoundPair<'a> {
     pub(in crate::kv) fn version(&self) -> u64 {
         match self {
             Self::InTree(_, pair) => pair.version,
+            Self::InView(_, version) => *version,
             Self::InTable(_, found, _) => found.version,
         }
     }
@@ -52,6 +56,7 @@ impl<'a> FoundPair<'a> {
     pub(in crate::kv) fn value_length(&self) -> usize {
         match self {
             Self::InTree(_, pair) => pair.value.len(),
+            Self::InView(value, _) => value.len(),
             Self::InTable(_, found, _) => found.value_length(),
         }
     }
@@ -60,6 +65,7 @@ impl<'a> FoundPair<'a> {
     pub(in crate::kv) fn value(&self) -> ReadResult<Cow<'a, [u8]>> {
         match self {
             Self::InTree(_, pair) => Ok(pair.value.into()),
+            Self::InView(value, _) => Ok((*value).into()),
             Self::InTable(table, found, access) => Ok(Vec::from(table.value(found, *access)?).into()),
         }
     }
@@ -68,6 +74,7 @@ impl<'a> FoundPair<'a> {
     pub(in crate::kv) fn read_versioned(&self) -> ReadResult<Versioned> {
         let value = match self {
             Self::InTree(page, pair) => page.value(*pair),
+            Self::InView(value, _) => Bytes::copy_from_slice(value),
             Self::InTable(table, found, access) => table.value(found, *access)?,
         };
         Ok(Versioned { value, version: self.version() })
@@ -77,6 +84,9 @@ impl<'a> FoundPair<'a> {
 impl StorageLayers {
     /// Looks up a key that has no pair in the active tree.
     pub(in crate::kv) fn find_below_newest_layer(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
+        if let Some(record) = self.find_in_view(key)? {
+            return Ok(record.value.map(|value| FoundPair::InView(value, record.version)));
+        }
         self.find_below(KeySpace::Pairs, &self.tombstones, key)
     }
 

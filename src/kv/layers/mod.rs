@@ -58,6 +58,7 @@ mod merging;
 mod resident;
 mod scan;
 mod searches;
+mod view;
 
 use std::sync::Arc;
 
@@ -66,6 +67,7 @@ use raftmap_storage::table::{
     DiskWaitPolicy, KeySpace, RECORD_OVERHEAD_BYTES, ReadAllowance, Table, TableError, TableFormat,
     TableName, TablePart, TableRecord,
 };
+use raftmap_storage::view::View;
 
 pub(super) use self::lookup::FoundPair;
 pub use self::merging::FlushKind;
@@ -121,6 +123,8 @@ struct ImmutableLayers {
     last_key: Bytes,
     /// How far the searches of `tables` have come, for the keys of a background job. Empty in any other map.
     searches: TableSearches,
+    /// In a guest's map, the [view] that takes the place of the active and the frozen tree.
+    view: Option<View>,
 }
 
 /// A former active tree, which stays readable until its table is written.
@@ -159,7 +163,7 @@ impl ImmutableLayers {
             Some(last.key)
         });
         let last_key = Bytes::copy_from_slice(last_of_tables.chain(last_of_frozen).max().unwrap_or_default());
-        Arc::new(Self { frozen, tables, last_key, searches: TableSearches::default() })
+        Arc::new(Self { frozen, tables, last_key, searches: TableSearches::default(), view: None })
     }
 }
 

@@ -44,6 +44,7 @@ use bytes::Bytes;
 use raftmap_storage::table::{
     Direction, DiskWaitPolicy, KeySpace, ScanSkipHint, Table, TableCursor, TableError, TablePart, TableRecord,
 };
+use raftmap_storage::view::ViewCursor;
 
 use super::{ReadResult, StorageLayers};
 use crate::kv::query::scan::Pair;
@@ -129,6 +130,8 @@ enum LayerPairSource<'a> {
     /// A layer in memory. The first field is the current pair with the tree page that stores it, or `None` at the end.
     /// The second field yields the pairs after it.
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
+    /// A guest's view.
+    View(ViewCursor<'a>),
     /// A layer on disk. The first field is the position in the table. The second field is the run of removed pairs that
     /// the cursor has just skipped, if any.
     Table(TableCursor, Option<RemovedRun>),
@@ -147,6 +150,7 @@ struct RemovedRun {
 /// Looks up the tombstones of one layer.
 enum LayerTombstoneCursor<'a> {
     Tree(&'a PairTree),
+    View(&'a StorageLayers),
     Table(Box<TableCursor>),
 }
 
@@ -215,7 +219,16 @@ impl<'a> MergedScan<'a> {
         layers.allowance.spend();
 
         // Add the layers from newest to oldest, which is the order that `tombstones` must have.
-        self.add_tree(ACTIVE_TREE_AGE, newest.records, newest.tombstones);
+        if let Some(view) = &layers.older.view {
+            let pairs =
+                LayerPairSource::View(layers.cursor_in(view, (self.start, self.end), self.direction)?);
+            self.cursors.push(Box::new(LayerCursor { age: ACTIVE_TREE_AGE, pairs }));
+            if !layers.older.tables.is_empty() {
+                self.tombstones.push((ACTIVE_TREE_AGE, LayerTombstoneCursor::View(layers)));
+            }
+        } else {
+            self.add_tree(ACTIVE_TREE_AGE, newest.records, newest.tombstones);
+        }
         if let Some(frozen) = &layers.older.frozen {
             self.add_tree(FROZEN_TREE_AGE, frozen.tree(space.records()), frozen.tree(space.tombstones()));
         }
@@ -276,6 +289,7 @@ impl<'a> MergedScan<'a> {
         Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
             None => None,
             Some(LayerPairSource::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
+            Some(LayerPairSource::View(cursor)) => cursor.current().map(|(key, _, version)| (key, version)),
             Some(LayerPairSource::Table(cursor, _)) => {
                 let version = cursor.version()?;
                 cursor.key().map(|key| (key, version))
@@ -289,6 +303,9 @@ impl<'a> MergedScan<'a> {
         Ok(match self.cursors.first_mut().map(|layer| &mut layer.pairs) {
             None => (0, false),
             Some(LayerPairSource::Tree(next, _)) => (next.map_or(0, |(_, pair)| pair.value.len()), false),
+            Some(LayerPairSource::View(cursor)) => {
+                (cursor.current().map_or(0, |(_, value, _)| value.len()), false)
+            }
             Some(LayerPairSource::Table(cursor, _)) => (cursor.value_length()?, true),
         })
     }
@@ -300,6 +317,9 @@ impl<'a> MergedScan<'a> {
             None => None,
             Some(LayerPairSource::Tree(next, _)) => {
                 next.map(|(_, pair)| PairRef { key: pair.key, value: pair.value, version: pair.version })
+            }
+            Some(LayerPairSource::View(cursor)) => {
+                cursor.current().map(|(key, value, version)| PairRef { key, value, version })
             }
             Some(LayerPairSource::Table(cursor, _)) => {
                 let TableRecord { key, value, version, .. } = cursor.record()?;
@@ -319,6 +339,11 @@ impl<'a> MergedScan<'a> {
                 key: Bytes::copy_from_slice(pair.key),
                 value: page.value(pair),
                 version: pair.version,
+            }),
+            Some(LayerPairSource::View(cursor)) => cursor.current().map(|(key, value, version)| Pair {
+                key: Bytes::copy_from_slice(key),
+                value: Bytes::copy_from_slice(value),
+                version,
             }),
             // A pair that is sliced from a table's block keeps the whole block in memory. If most records are skipped,
             // a copy is smaller.
@@ -406,6 +431,7 @@ impl<'a> MergedScan<'a> {
 
         match (&mut layer.pairs, removal) {
             (LayerPairSource::Tree(next, rest), _) => *next = rest.next(),
+            (LayerPairSource::View(cursor), _) => cursor.step()?,
             // The pair exists, or its removal is not settled. No hint may cover it, so it ends the run.
             (LayerPairSource::Table(cursor, run), None) => {
                 *run = None;
@@ -525,6 +551,7 @@ impl LayerCursor<'_> {
     fn key(&self) -> Option<&[u8]> {
         match &self.pairs {
             LayerPairSource::Tree(next, _) => next.map(|(_, pair)| pair.key),
+            LayerPairSource::View(cursor) => cursor.current().map(|(key, ..)| key),
             LayerPairSource::Table(cursor, _) => cursor.key(),
         }
     }
@@ -543,6 +570,8 @@ impl LayerTombstoneCursor<'_> {
     fn tombstone_index_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
         match self {
             Self::Tree(tree) => Ok(tree.get(key).map(|(_, tombstone)| tombstone.version)),
+            // A key that has a value in the view is taken from there, and is never asked for.
+            Self::View(layers) => Ok(layers.find_in_view(key)?.map(|removal| removal.version)),
             Self::Table(cursor) => {
                 cursor.seek(key)?;
                 if cursor.key() != Some(key) {

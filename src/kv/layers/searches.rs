@@ -38,6 +38,7 @@ impl StateMachine {
 
         let ImmutableLayers { frozen, tables, last_key, .. } = &*layers.older;
         layers.older = Arc::new(ImmutableLayers {
+            view: None,
             frozen: frozen.clone(),
             tables: tables.clone(),
             last_key: last_key.clone(),

@@ -85,7 +85,7 @@ impl TableDamage {
     pub fn from_read_error(error: &TableError) -> Option<Self> {
         match error {
             TableError::File(error) => Self::from_error(error),
-            TableError::NotCached | TableError::Announced => None,
+            TableError::NotCached | TableError::Announced | TableError::NotInView => None,
         }
     }
 

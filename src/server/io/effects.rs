@@ -134,22 +134,16 @@ impl<F: Fs> ReplicaEffects for ProductionEffects<F> {
     }
 
     fn lend_map(&mut self, lent: Option<LentMap>) {
-        let is_linearizable = lent.as_ref().is_some_and(|lent| lent.is_linearizable);
-        let deadline = lent.as_ref().and_then(|lent| lent.clock?.deadline);
-        self.shared.shelf.set_lent_map(lent);
-
-        let Some(board) = self.shared.board.get() else { return };
-        if deadline.is_some_and(|deadline| time_since_boot() >= deadline) {
-            board.clear();
-        } else if is_linearizable {
-            board.on_lent();
+        match self.shared.views.get() {
+            Some(views) => views.lend(lent),
+            None => self.shared.shelf.set_lent_map(lent),
         }
     }
 
     #[inline]
     fn announce_change(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
-        if let Some(board) = self.shared.board.get() {
-            board.on_key_changed(index, key, effect);
+        if let Some(views) = self.shared.views.get() {
+            views.on_key_changed(index, key, effect);
         }
     }
 
@@ -327,8 +321,8 @@ impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
             .registration
             .as_ref()
             .map_or(UsageResponse::ALONE, |registration| registration.report(usage));
-        if let Some(board) = self.shared.board.get() {
-            board
+        if let Some(views) = self.shared.views.get() {
+            views
                 .set_memory(usage.memory_bytes.min(response.share.memory_bytes) / response.share.maps.max(1));
         }
         response

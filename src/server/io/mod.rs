@@ -12,7 +12,6 @@
 //! `node_state` has what all threads of a node share, and `snapshot` follows a snapshot from one node to another.
 
 mod address_space;
-pub(crate) mod board;
 pub mod clients;
 pub(crate) mod clock_file;
 pub mod cluster_name;
@@ -42,4 +41,5 @@ pub mod state_files;
 pub(crate) mod table_threads;
 pub mod ticker;
 pub mod timings;
+pub(crate) mod views;
 pub mod worker;

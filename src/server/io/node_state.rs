@@ -16,11 +16,11 @@ use crate::clerk::connection::shelf::LentMapCell;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::replica::membership::PeerAdmission;
 use crate::replica::stop::StopReason;
-use crate::server::io::board::Board;
 use crate::server::io::clients::ConnectedClients;
 use crate::server::io::inbox::{Inbox, InboxLimits};
 use crate::server::io::signals::FaultCell;
 use crate::server::io::timings::LatencyHistograms;
+use crate::server::io::views::Views;
 use crate::wire::client::{Leadership, ServerHistory, ServerTiming, ServerWelcome};
 use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
@@ -55,8 +55,8 @@ pub struct SharedNodeState {
     pub latency_histograms: LatencyHistograms,
     /// Holds the *lent map*: a clone of the map that the client in this process reads without asking the replica.
     pub(crate) shelf: Arc<LentMapCell>,
-    /// Where the host of a shared map posts pairs for its guests. It is set before the replica starts, or never.
-    pub(crate) board: std::sync::OnceLock<Board>,
+    /// The views from which the guests of a shared map read. They are set before the replica starts, or never.
+    pub(crate) views: std::sync::OnceLock<Arc<Views>>,
     /// Why the node has stopped by itself, if it has.
     pub(crate) fault: FaultCell,
     /// The rules for accepting peers that the replica has last published.
@@ -108,11 +108,11 @@ impl SharedNodeState {
         self.close();
     }
 
-    /// Closes the inbox, which ends the replica's task, and stops reads from the lent map and the board.
+    /// Closes the inbox, which ends the replica's task, and stops reads from the lent map and the views.
     pub fn close(&self) {
         self.shelf.end_all_loans();
-        if let Some(board) = self.board.get() {
-            board.close();
+        if let Some(views) = self.views.get() {
+            views.close();
         }
         self.inbox.close();
     }

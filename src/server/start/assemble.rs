@@ -42,7 +42,6 @@ use crate::replica::machine::Replica;
 use crate::replica::membership::SiblingWait;
 use crate::replica::stop::StopReason;
 use crate::server::error::StartError;
-use crate::server::io::board::Board;
 use crate::server::io::cluster_name::ClusterName;
 use crate::server::io::driver::ReplicaDriver;
 use crate::server::io::effects::{self, ProductionEffects};
@@ -59,6 +58,7 @@ use crate::server::io::runtime::NodeRuntime;
 use crate::server::io::serve::ClientAcceptor;
 use crate::server::io::signals::NodeSignals;
 use crate::server::io::snapshot::receive::SnapshotReceiver;
+use crate::server::io::views::Views;
 use crate::server::io::{leader_client, serve};
 use crate::server::options::NodeOptions;
 use crate::server::running::{MemberNetwork, NodeLink, RunningNode};
@@ -149,7 +149,7 @@ pub(crate) fn start_node<F: Fs>(
     if let Some(tenure) = tenure.clone().filter(Tenure::can_lapse) {
         shared.shelf.tenure.get_or_init(|| tenure);
     } else if options.private.as_ref().is_some_and(|private| private.is_shared) {
-        shared.board.get_or_init(|| Board::new(usable_memory));
+        shared.views.get_or_init(|| Views::new(shared.shelf.clone(), usable_memory));
     }
     let tokenless = tenure.filter(|tenure| !tenure.can_lapse() && network.is_some());
 

@@ -13,7 +13,8 @@
 //! | `caller_io`, `held` | a thread of the program that waits for a response may do the runtime's I/O meanwhile |
 //!
 //! In addition, [`error`] ensures that an error of the library shows its message when `main` returns it. And [`heap`]
-//! keeps the memory of maps bounded without changing the settings of the program's allocator.
+//! keeps the memory of maps bounded without changing the settings of the program's allocator. [`shared_memory`] lets
+//! other processes read a map.
 
 #[cfg(feature = "runtime")]
 mod async_io;
@@ -34,6 +35,7 @@ mod reactor;
 mod relief;
 #[cfg(feature = "runtime")]
 pub mod runtime;
+pub mod shared_memory;
 #[cfg(feature = "runtime")]
 pub mod socket;
 pub mod threads;
@@ -42,7 +44,7 @@ pub mod wait;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use fork::{ParentOnly, without_forks};
-pub use peer::{is_peer_other_process, peer_user};
+pub use peer::peer_user;
 pub use proc_files::read_proc_file;
 
 /// Locks `mutex`, ignoring poison. No code of this package leaves a value half changed when it panics.

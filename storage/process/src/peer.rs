@@ -18,19 +18,6 @@ pub fn peer_user(socket: &UnixStream) -> io::Result<u32> {
     Ok(credentials(socket)?.uid)
 }
 
-/// Returns whether the peer is known to be another process than this one.
-#[cfg(any(target_os = "linux", target_os = "android"))]
-pub fn is_peer_other_process(socket: &UnixStream) -> bool {
-    // A peer in another PID namespace may have the id 0.
-    credentials(socket).is_ok_and(|peer| peer.pid.cast_unsigned() != std::process::id())
-}
-
-/// Returns `false`, because only Linux is asked for the peer's process.
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-pub fn is_peer_other_process(_socket: &UnixStream) -> bool {
-    false
-}
-
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn credentials(socket: &UnixStream) -> io::Result<libc::ucred> {
     let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
@@ -71,6 +58,5 @@ mod tests {
     fn the_peer_within_one_process_is_its_user() {
         let (ours, _theirs) = UnixStream::pair().unwrap();
         assert_eq!(peer_user(&ours).unwrap(), rustix::process::geteuid().as_raw());
-        assert!(!is_peer_other_process(&ours));
     }
 }

@@ -10,14 +10,13 @@
 //! - `UnnamedFileFs` creates only scratch files that have no name.
 //!
 //! The module also has the locks that give a data directory a single writer (`lock.rs`, `tenure/`), and the means by which several
-//! processes share one map (`shared.rs`, `socket.rs`, `board.rs`). Every descriptor is wrapped in a `ParentOnly`, which closes the
+//! processes share one map (`shared.rs`, `socket.rs`). Every descriptor is wrapped in a `ParentOnly`, which closes the
 //! descriptor in a forked child.
 //!
 //! Only local disks are supported. On a network file system, `flock` and `fdatasync` promise less than the log needs.
 
 mod base;
 mod birth;
-mod board;
 mod dir;
 mod file_lock;
 mod holders;
@@ -47,8 +46,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base::{BaseDir, TempName};
-#[doc(hidden)]
-pub use board::{BoardFile, PinnedSocket};
 use bytes::Bytes;
 pub use dir::{PinnedDirFile, PinnedDirFs, absolute_path_if_accessible};
 #[doc(hidden)]

@@ -58,6 +58,8 @@ use crate::error::is_no_space;
 use crate::fs::{DirectoryLockMode, LOCK, LockError};
 use crate::names::HOST_LOCK_FILE;
 use crate::node_file::NODE_FILE_NAME;
+use crate::table::{BlockCache, TableDir};
+use crate::types::DiskId;
 
 /// The path of the shared directory, relative to its own descriptor.
 const HERE: &str = ".";
@@ -177,6 +179,17 @@ impl SharedDir {
     /// Returns the file system through which the directory's files are reached.
     pub fn fs(&self) -> &PinnedDirFs {
         &self.0
+    }
+
+    /// Returns the directory's tables, for a guest that only reads them.
+    pub fn tables(&self, disk: DiskId, cache: BlockCache) -> TableDir<PinnedDirFs> {
+        TableDir::new(self.0.clone(), self.0.path(), disk, cache)
+    }
+
+    /// Returns whether the kernel itself is known to keep the directory's locks, so that they last as long as their process.
+    pub fn is_plainly_local(&self) -> bool {
+        let directory = self.0.base().and_then(|base| base.open_dir(".".as_ref()));
+        directory.is_ok_and(|directory| super::mounts::is_plainly_local(&directory))
     }
 
     /// Returns the file system for the host's node. When the node locks the directory

@@ -151,6 +151,9 @@ pub enum TableError {
     /// [`DiskWaitPolicy::Announcing`] returns this error.
     #[error("the read needs a block that the disk is still reading; repeat it on a thread that may block")]
     Announced,
+    /// A guest's [view](crate::view) has no answer, or only a slow one. Ask its host.
+    #[error("the shared memory of this map cannot answer the read")]
+    NotInView,
     /// The file is damaged, or a file system call has failed.
     #[error(transparent)]
     File(Box<SnapshotError>),
@@ -175,7 +178,7 @@ impl From<TableError> for SnapshotError {
     fn from(error: TableError) -> Self {
         match error {
             TableError::File(error) => *error,
-            TableError::NotCached | TableError::Announced => Self::Io {
+            TableError::NotCached | TableError::Announced | TableError::NotInView => Self::Io {
                 op: crate::snapshot::READ_OPERATION_TEXT,
                 path: "a table".into(),
                 source: std::io::ErrorKind::WouldBlock.into(),

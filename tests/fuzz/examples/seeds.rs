@@ -40,7 +40,7 @@ fn main() {
     config();
     spans();
     certificates();
-    ["wal_ops", "raft_step", "session_table"].into_iter().for_each(noise);
+    ["wal_ops", "raft_step", "session_table", "view"].into_iter().for_each(noise);
     // Random inputs from which the `message` target generates valid messages.
     noise_with_prefix("message", &[128]);
 }

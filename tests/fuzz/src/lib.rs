@@ -26,6 +26,7 @@ mod session_table;
 mod snapshot;
 mod span;
 mod table;
+mod view;
 mod wal;
 
 // Models shared with other tests, under the module names that those use.
@@ -53,6 +54,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "message", run: message::message },
     Target { name: "snapshot", run: snapshot::snapshot },
     Target { name: "table", run: table::table },
+    Target { name: "view", run: view::view },
     Target { name: "raft_step", run: raft_step::raft_step },
     Target { name: "session_table", run: session_table::session_table },
     Target { name: "span", run: span::span },

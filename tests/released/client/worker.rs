@@ -16,7 +16,6 @@
 //! | `finish`      | ends that work                                                 | the number of its rounds        |
 //! | `backup FILE` | takes a backup                                                 | the number of its pairs         |
 //! | `get KEY`     | reads a key                                                    | its value, or `absent`          |
-//! | `hits`        | counts the gets that a board has answered                      | their number                    |
 //! | `runs`        | checks whether this process runs the member                    | `true` or `false`               |
 //! | `ready`       | waits until the member is ready                                | `ready`                         |
 //! | `close`       | closes the map                                                 | `closed`                        |
@@ -105,7 +104,6 @@ impl Worker {
                 Some(found) => Ok(String::from_utf8(found.value.to_vec())?),
                 None => Ok("absent".into()),
             },
-            ("hits", "") => Ok(self.map.clerk().board_hits().to_string()),
             ("runs", "") => Ok(self.map.node().ok_or("no member")?.monitor().runs_member().to_string()),
             ("ready", "") => {
                 self.map.wait_ready(CALL_DEADLINE)?;

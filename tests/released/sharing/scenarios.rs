@@ -84,24 +84,20 @@ fn each_build_hosts_guests_of_both_and_takes_over_from_the_other_under_load() {
     map.close_and_verify(host);
 }
 
-/// The test's own guest has read from a board. Python gives that board a process of its own.
+/// The test's own guest has read from a view. Python gives its host a process of its own.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_guest_that_has_read_a_board_misses_no_write_after_the_release_takes_over() {
+fn a_guest_that_has_read_a_view_misses_no_write_after_the_release_takes_over() {
     for ending in [Ending::Kill, Ending::Close] {
         let (mut map, host) = SharedMap::open(|dir| RunningWorker::open_in_python(Build::Current, dir));
         let heir = RunningWorker::open(Build::Released, "shared", &map.dir);
         eventually_blocking("a hit", || {
             COUNTERS.repeat(2).into_iter().for_each(|key| drop(map.reader.get(key).unwrap()));
-            (map.reader.clerk().board_hits() > 0).then_some(())
+            (map.reader.clerk().view_reads() > 0).then_some(())
         });
 
-        // A guest that has not noticed the end yet relies on this.
-        let socket = raftmap::storage::os::SharedDir::new(&map.dir).pin_socket().unwrap();
-        assert!(socket.has_its_name());
         end(host, ending);
         let busy = map.put_to_work(heir);
-        assert!(!socket.has_its_name());
         let heir = map.finish_work(busy);
         map.assert_all_rounds_count_once();
         map.close_and_verify(heir);

@@ -52,9 +52,9 @@ pub(super) enum Observation {
     /// A transaction has raised the sum to `sum`, and was acknowledged before the time `at`. Reads after the transaction
     /// have found `own` in the worker's counter, and `read` in the sum.
     Added { sum: i64, at: u64, own: i64, read: i64 },
-    /// A read that began after the time `at` has found `sum`. `board_hits` reads since the last such report were answered
-    /// by the host's board.
-    Read { sum: i64, at: u64, board_hits: u64 },
+    /// A read that began after the time `at` has found `sum`. `view_reads` reads since the last such report were answered
+    /// by the host's view.
+    Read { sum: i64, at: u64, view_reads: u64 },
     /// The lock was certainly held with the fencing `token` from `since` to `until`, in microseconds of a clock that
     /// all processes share. A later report for the same token extends the hold.
     Held { token: u64, since: u64, until: u64 },
@@ -136,8 +136,8 @@ pub(super) struct Checks {
     sums: BTreeMap<i64, u64>,
     /// The sums that readers have found in this cycle, each with the time at which the last such read began.
     read_sums: BTreeMap<i64, u64>,
-    /// The number of reads that a board has answered, in all cycles.
-    pub(super) board_hit_count: u64,
+    /// The number of reads that a view has answered, in all cycles.
+    pub(super) view_read_count: u64,
     /// The sum at the start of this cycle. Every sum that an earlier cycle has returned is at most this value.
     sum_before_cycle: i64,
     /// The highest sum that a write or a command has returned. No later read may find less.
@@ -170,10 +170,10 @@ impl Checks {
     pub(super) fn observe(&mut self, worker: u64, observation: Observation) {
         match observation {
             Observation::Added { sum, at, own, read } => self.observe_transaction(worker, sum, at, own, read),
-            Observation::Read { sum, at, board_hits } => {
+            Observation::Read { sum, at, view_reads } => {
                 let latest = self.read_sums.entry(sum).or_default();
                 *latest = at.max(*latest);
-                self.board_hit_count += board_hits;
+                self.view_read_count += view_reads;
             }
             Observation::Held { token, since, until } => _ = self.holds.insert(token, Hold { since, until }),
             Observation::Forked { pid } => _ = self.forked_pids.insert(worker, pid),
@@ -351,7 +351,7 @@ mod tests {
     #[test]
     fn each_broken_promise_is_reported_and_a_write_in_flight_is_not() {
         let added = |sum, own, read| Observation::Added { sum, at: 10, own, read };
-        let read = |sum, at| Observation::Read { sum, at, board_hits: 0 };
+        let read = |sum, at| Observation::Read { sum, at, view_reads: 0 };
         let held = |token, since, until| Observation::Held { token, since, until };
         assert_eq!(
             problems(&[(1, added(1, 1, 2)), (1, held(5, 0, 9)), (2, held(6, 9, 20))], &[(1, 2)], 2),

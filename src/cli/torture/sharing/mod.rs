@@ -581,7 +581,7 @@ impl SharingRun {
         let counts = self.faults.iter().map(|(fault, count)| (fault.name(), *count)).chain(events).chain([
             ("unshared opens refused", self.unshared_opens_refused),
             ("acknowledged writes", checks.write_count),
-            ("reads from the board", checks.board_hit_count),
+            ("reads from a view", checks.view_read_count),
             ("holds of the lock", checks.hold_count),
             ("cycles", self.cycles),
         ]);

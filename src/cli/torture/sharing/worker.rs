@@ -270,8 +270,8 @@ async fn read_twins(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
             sum = found;
         }
 
-        let hits = map.board_hits();
-        report(worker, Observation::Read { sum, at, board_hits: hits - reported_hits })?;
+        let hits = map.view_reads();
+        report(worker, Observation::Read { sum, at, view_reads: hits - reported_hits })?;
         reported_hits = hits;
         tokio::time::sleep(BURST_INTERVAL).await;
     }

@@ -1,0 +1,389 @@
+//! Memory that one process writes, and that other processes read without a lock or a system call. Only Linux has it.
+//!
+//! It is a file without a name, which has a header and three *arenas* of equal size. One arena has words, and the other two
+//! have bytes. Only what the writer has allocated takes memory.
+//!
+//! # Invariants
+//!
+//! 1. **The file keeps its size.** It is sealed before it is shared, and a reader checks the seals. So no access inside the
+//!    mapping raises `SIGBUS`.
+//! 2. **Only the creator's mapping can write,** by another seal, and only its one [`SharedMemoryWriter`] does.
+//! 3. **A word is only ever accessed atomically.**
+//! 4. **A byte below its arena's published end never changes,** and no slice reaches beyond that end.
+//! 5. **A forked child has no mapping.** [`SharedMemory::is_writer_alive`] is false there, and the drop does nothing.
+//! 6. **The [`Lifeline`] is unlocked by the thread that locked it, before the memory is unmapped.** It is a robust mutex in
+//!    the header. When a process dies, Linux clears such a mutex before it frees the process's file locks.
+
+#![allow(unsafe_code)] // the standard library has neither shared mappings nor robust mutexes
+
+use std::fs::File;
+use std::io;
+use std::marker::PhantomData;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::ptr::NonNull;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering, fence};
+
+use crate::fork::{Origin, ParentOnly};
+
+/// The header's words 0 and 1 are the published ends of the two arenas of bytes.
+const HEADER_BYTES: usize = 4_096;
+/// The header's word that holds the number of the mutex's word with its owner.
+const OWNER_POINTER_WORD: usize = 2;
+/// The header's word at which the mutex begins, on a cache line of its own.
+const MUTEX_WORD: usize = 32;
+/// The bits of a robust mutex's word that name its owner.
+const OWNER_BITS: u32 = 0x3fff_ffff;
+/// The largest arena, whose offsets must fit a word.
+const ARENA_BYTES_MAX: usize = 1 << 30;
+/// An arena is given memory in steps of at least this size.
+const RESERVATION_BYTES: usize = 32 << 10;
+
+/// One of the two arenas of bytes.
+#[derive(Clone, Copy, Debug)]
+pub enum Arena {
+    /// The first.
+    Keys = 0,
+    /// The second.
+    Values = 1,
+}
+
+/// A mapping of the memory.
+#[derive(Debug)]
+pub struct SharedMemory {
+    base: NonNull<u8>,
+    arena_bytes: usize,
+    origin: Origin,
+}
+
+// SAFETY: by invariants 3 and 4, all access through a shared reference is atomic or reads bytes that never change.
+unsafe impl Send for SharedMemory {}
+// SAFETY: as for `Send`.
+unsafe impl Sync for SharedMemory {}
+
+impl SharedMemory {
+    /// Maps the memory that another process has sent, for reading.
+    ///
+    /// # Errors
+    /// The file is no such memory, the address space is limited, or a system call has failed.
+    pub fn open(file: BorrowedFd<'_>) -> io::Result<Self> {
+        system::check_sealed(file)?;
+        let length = usize::try_from(rustix::fs::fstat(file)?.st_size).unwrap_or_default();
+        let arena_bytes = length.saturating_sub(HEADER_BYTES) / 3;
+        if arena_bytes == 0 || arena_bytes > ARENA_BYTES_MAX || !arena_bytes.is_multiple_of(HEADER_BYTES) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Self::map(file, arena_bytes, false)
+    }
+
+    fn map(file: BorrowedFd<'_>, arena_bytes: usize, writes: bool) -> io::Result<Self> {
+        let origin = Origin::current();
+        let base = crate::without_forks(|| system::map(file, HEADER_BYTES + 3 * arena_bytes, writes))?;
+        Ok(Self { base, arena_bytes, origin })
+    }
+
+    /// Returns the word with this `number`, counted from the start of the header, unless it lies behind the arena of words.
+    #[inline]
+    fn atomic(&self, number: usize) -> Option<&AtomicU32> {
+        // SAFETY: the word is aligned and inside the mapping, and invariant 3 holds for it.
+        (number < (HEADER_BYTES + self.arena_bytes) / 4)
+            .then(|| unsafe { &*self.base.as_ptr().cast::<AtomicU32>().add(number) })
+    }
+
+    #[inline]
+    fn load(&self, number: usize) -> Option<u32> {
+        // Memory that is mapped read-only allows only relaxed loads.
+        let word = self.atomic(number)?.load(Ordering::Relaxed);
+        fence(Ordering::Acquire);
+        Some(word)
+    }
+
+    /// Returns a word of the arena of words, or `None` if there is no such word. The caller then also sees all that the
+    /// writer did before it stored that word.
+    #[inline]
+    pub fn word(&self, at: u32) -> Option<u32> {
+        self.load(HEADER_BYTES / 4 + at as usize)
+    }
+
+    /// Returns the number of words in their arena.
+    pub fn word_count(&self) -> u32 {
+        (self.arena_bytes / 4) as u32
+    }
+
+    /// Returns `length` bytes of `arena`, or `None` unless the writer has appended them all.
+    #[inline]
+    pub fn bytes(&self, arena: Arena, at: u32, length: u32) -> Option<&[u8]> {
+        let end = (self.load(arena as usize)? as usize).min(self.arena_bytes);
+        // SAFETY: the bytes are inside the mapping, and never change by invariant 4.
+        (at.checked_add(length)? as usize <= end).then(|| unsafe {
+            std::slice::from_raw_parts(
+                self.base.as_ptr().add(self.start_of(arena) + at as usize),
+                length as usize,
+            )
+        })
+    }
+
+    /// Returns whether the writer still holds its [`Lifeline`]. Ask this before any other use in a process that may be a fork.
+    #[inline]
+    pub fn is_writer_alive(&self) -> bool {
+        let owner = || self.load(self.load(OWNER_POINTER_WORD)? as usize);
+        !self.is_inherited() && owner().is_some_and(|word| word & OWNER_BITS != 0)
+    }
+
+    /// Returns whether this process is a fork of the one that has mapped the memory.
+    #[inline]
+    pub fn is_inherited(&self) -> bool {
+        self.origin.is_ancestor()
+    }
+
+    fn start_of(&self, arena: Arena) -> usize {
+        HEADER_BYTES + (1 + arena as usize) * self.arena_bytes
+    }
+
+    fn mutex(&self) -> *mut libc::pthread_mutex_t {
+        self.base.as_ptr().wrapping_add(4 * MUTEX_WORD).cast()
+    }
+}
+
+impl Drop for SharedMemory {
+    fn drop(&mut self) {
+        if !self.is_inherited() {
+            // SAFETY: this is the whole mapping, and every slice of it has borrowed `self`.
+            unsafe { libc::munmap(self.base.as_ptr().cast(), HEADER_BYTES + 3 * self.arena_bytes) };
+        }
+    }
+}
+
+/// Tells readers that the writer is alive, until it is dropped or its thread ends.
+#[derive(Debug)]
+pub struct Lifeline(Arc<SharedMemory>, PhantomData<*const ()>);
+
+impl Drop for Lifeline {
+    fn drop(&mut self) {
+        if !self.0.is_inherited() {
+            // SAFETY: this thread has locked the mutex, since a lifeline is not `Send`, and the memory is still mapped.
+            unsafe { libc::pthread_mutex_unlock(self.0.mutex()) };
+        }
+    }
+}
+
+/// The one writer of the memory. Its allocations fail with [`io::ErrorKind::StorageFull`] at its capacity.
+#[derive(Debug)]
+pub struct SharedMemoryWriter {
+    memory: Arc<SharedMemory>,
+    file: Arc<ParentOnly<File>>,
+    /// The bytes that are allocated, and those that have memory: of the keys, the values and the words.
+    ends: [usize; 3],
+    reserved: [usize; 3],
+}
+
+impl SharedMemoryWriter {
+    /// Creates memory whose three arenas together hold about `capacity` bytes. The calling thread holds its lifeline.
+    ///
+    /// # Errors
+    /// The system has no such memory, the process has a limit on its address space or its files, or a system call has failed.
+    pub fn create(capacity: usize) -> io::Result<(Self, Lifeline)> {
+        let arena_bytes = capacity.clamp(1, ARENA_BYTES_MAX).next_multiple_of(RESERVATION_BYTES);
+        let file = ParentOnly::open(|| system::create((HEADER_BYTES + 3 * arena_bytes) as u64))?;
+        let memory = Arc::new(SharedMemory::map(file.as_fd(), arena_bytes, true)?);
+        system::seal(file.as_fd())?;
+        system::reserve(file.as_fd(), 0, HEADER_BYTES)?;
+
+        let owner = system::lock_robustly(&memory)?;
+        let lifeline = Lifeline(memory.clone(), PhantomData);
+
+        // Each C library keeps the owner in another word of its mutex.
+        let word = (MUTEX_WORD..MUTEX_WORD + 4).find(|word| memory.load(*word) == Some(owner));
+        let writer = Self { memory, file: Arc::new(file), ends: [0; 3], reserved: [0; 3] };
+        writer.store_at(OWNER_POINTER_WORD, word.ok_or(io::ErrorKind::Unsupported)? as u32);
+        Ok((writer, lifeline))
+    }
+
+    /// Returns the writer's own mapping.
+    pub fn memory(&self) -> &Arc<SharedMemory> {
+        &self.memory
+    }
+
+    /// Returns the file, which gives another process no way to change the memory.
+    pub fn file(&self) -> &Arc<ParentOnly<File>> {
+        &self.file
+    }
+
+    /// Stores a word that was allocated. A reader that loads it also sees all earlier stores and appends.
+    #[inline]
+    pub fn store(&self, at: u32, word: u32) {
+        self.store_at(HEADER_BYTES / 4 + at as usize, word);
+    }
+
+    #[inline]
+    fn store_at(&self, number: usize, word: u32) {
+        if let Some(atomic) = self.memory.atomic(number) {
+            atomic.store(word, Ordering::Release);
+        }
+    }
+
+    /// Allocates `count` words, which are 0, and returns the number of the first.
+    ///
+    /// # Errors
+    /// The capacity is reached, or the system is out of memory.
+    #[inline]
+    pub fn allocate_words(&mut self, count: usize) -> io::Result<u32> {
+        Ok((self.allocate(2, HEADER_BYTES, count.saturating_mul(4))? / 4) as u32)
+    }
+
+    /// Appends `bytes` to `arena`, and returns their offset.
+    ///
+    /// # Errors
+    /// As [`Self::allocate_words`].
+    #[inline]
+    pub fn append(&mut self, arena: Arena, bytes: &[u8]) -> io::Result<u32> {
+        let start = self.memory.start_of(arena);
+        let at = self.allocate(arena as usize, start, bytes.len())?;
+        // SAFETY: the place is inside the writable mapping and behind the published end, so no slice has it.
+        unsafe {
+            self.memory.base.as_ptr().add(start + at).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len())
+        };
+        self.store_at(arena as usize, self.ends[arena as usize] as u32);
+        Ok(at as u32)
+    }
+
+    /// Returns the offset of `length` more bytes in the arena `part`, which begins at `start`. They lie within that arena.
+    #[inline]
+    fn allocate(&mut self, part: usize, start: usize, length: usize) -> io::Result<usize> {
+        let at = self.ends[part];
+        let end = at.saturating_add(length);
+        if end > self.reserved[part] {
+            self.reserve(part, start, end)?;
+        }
+        self.ends[part] = end;
+        Ok(at)
+    }
+
+    /// Gives an arena memory up to `end`. A write to a page without memory could only fail by a signal.
+    #[cold]
+    fn reserve(&mut self, part: usize, start: usize, end: usize) -> io::Result<()> {
+        self.memory.origin.check_is_current()?;
+        let from = self.reserved[part];
+        let free = self.memory.arena_bytes - self.reserved.iter().sum::<usize>();
+        if end - from > free {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
+        let step = (end - from).max(from.min(free) / 8).next_multiple_of(RESERVATION_BYTES).min(free);
+        system::reserve(self.file.as_fd(), start + from, step)?;
+        self.reserved[part] += step;
+        Ok(())
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod system {
+    use std::mem::MaybeUninit;
+    use std::os::fd::AsRawFd;
+
+    use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
+    use rustix::process::{Resource, getrlimit};
+
+    use super::{BorrowedFd, File, NonNull, SharedMemory, io};
+
+    const SEALS: SealFlags =
+        SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::FUTURE_WRITE).union(SealFlags::SEAL);
+
+    fn check_unlimited(resource: Resource) -> io::Result<()> {
+        if getrlimit(resource).current.is_some() { Err(io::ErrorKind::Unsupported.into()) } else { Ok(()) }
+    }
+
+    pub(super) fn create(length: u64) -> io::Result<File> {
+        // Exceeding this limit ends the process.
+        check_unlimited(Resource::Fsize)?;
+        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+        let file = File::from(rustix::fs::memfd_create("raftmap-view", flags)?);
+        file.set_len(length)?;
+        Ok(file)
+    }
+
+    pub(super) fn seal(file: BorrowedFd<'_>) -> io::Result<()> {
+        Ok(rustix::fs::fcntl_add_seals(file, SEALS)?)
+    }
+
+    pub(super) fn check_sealed(file: BorrowedFd<'_>) -> io::Result<()> {
+        let is_sealed = rustix::fs::fcntl_get_seals(file)?.contains(SEALS);
+        if is_sealed { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+    }
+
+    pub(super) fn reserve(file: BorrowedFd<'_>, at: usize, length: usize) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, at as u64, length as u64)?)
+    }
+
+    pub(super) fn map(file: BorrowedFd<'_>, length: usize, writes: bool) -> io::Result<NonNull<u8>> {
+        // The mapping would take what the program has set aside for its own allocations.
+        check_unlimited(Resource::As)?;
+        let access = if writes { libc::PROT_READ | libc::PROT_WRITE } else { libc::PROT_READ };
+
+        // SAFETY: a new mapping at a place of the kernel's choice affects no other memory.
+        unsafe {
+            let base =
+                libc::mmap(std::ptr::null_mut(), length, access, libc::MAP_SHARED, file.as_raw_fd(), 0);
+            if base == libc::MAP_FAILED {
+                return Err(io::Error::last_os_error());
+            }
+            if libc::madvise(base, length, libc::MADV_DONTFORK) != 0 {
+                let error = io::Error::last_os_error();
+                libc::munmap(base, length);
+                return Err(error);
+            }
+            NonNull::new(base.cast()).ok_or(io::ErrorKind::Unsupported.into())
+        }
+    }
+
+    /// Makes and locks the mutex of new `memory`, and returns the id of the calling thread.
+    pub(super) fn lock_robustly(memory: &SharedMemory) -> io::Result<u32> {
+        let mut attributes = MaybeUninit::uninit();
+        let (mut list, mut length) = (0_usize, 0_usize);
+
+        // SAFETY: each call gets pointers to memory of the size that it needs, and no other thread has the mutex yet.
+        unsafe {
+            // An emulator may keep no list of robust mutexes, and would leave this one locked after a death.
+            let is_locked = libc::pthread_mutexattr_init(attributes.as_mut_ptr()) == 0
+                && libc::pthread_mutexattr_setpshared(attributes.as_mut_ptr(), libc::PTHREAD_PROCESS_SHARED)
+                    == 0
+                && libc::pthread_mutexattr_setrobust(attributes.as_mut_ptr(), libc::PTHREAD_MUTEX_ROBUST)
+                    == 0
+                && libc::pthread_mutex_init(memory.mutex(), attributes.as_ptr()) == 0
+                && libc::syscall(libc::SYS_get_robust_list, 0, &raw mut list, &raw mut length) == 0
+                && libc::pthread_mutex_lock(memory.mutex()) == 0;
+            if is_locked {
+                Ok(libc::syscall(libc::SYS_gettid) as u32)
+            } else {
+                Err(io::ErrorKind::Unsupported.into())
+            }
+        }
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod system {
+    use super::{BorrowedFd, File, NonNull, SharedMemory, io};
+
+    pub(super) fn create(_length: u64) -> io::Result<File> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub(super) fn seal(_file: BorrowedFd<'_>) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub(super) use self::seal as check_sealed;
+
+    pub(super) fn reserve(file: BorrowedFd<'_>, _at: usize, _length: usize) -> io::Result<()> {
+        seal(file)
+    }
+
+    pub(super) fn map(_file: BorrowedFd<'_>, _length: usize, _writes: bool) -> io::Result<NonNull<u8>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub(super) fn lock_robustly(_memory: &SharedMemory) -> io::Result<u32> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
