@@ -354,7 +354,7 @@ async fn accept_connections(socket: ParentOnly<TcpListener>, server: Arc<RedisSe
     let mut connections = JoinSet::new();
     let limiter = Arc::new(ConnectionLimiter::new());
 
-    for id in 1.. {
+    for id in 1..=i64::MAX {
         let accepted = ParentOnly::open_async(async { Ok(socket.accept().await?.0) }).await;
 
         // Reap the finished tasks, so that `connections` holds only open connections.

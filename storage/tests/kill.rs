@@ -28,7 +28,7 @@ fn open_dir(dir: &Path) -> (Wal<OsFs>, RecoveredLog) {
 fn write_until_killed(dir: &Path) {
     let (mut wal, recovered) = open_dir(dir);
     let term = recovered.hard_state.term.next();
-    for number in 1.. {
+    for number in 1..=u64::MAX {
         let hard_state = (number == 1).then_some(HardState { term, vote: Some(NodeId(term.0)) });
         let position = Position::new(recovered.last.index.0 + number, term.0);
         let entries = vec![Entry::new(position, Bytes::from(format!("entry {position}")))];

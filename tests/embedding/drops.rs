@@ -117,7 +117,7 @@ fn async_handles_can_be_dropped_in_a_thread_local_destructor_and_after_their_run
             run_at_thread_exit(&dir.join(outlives_its_runtime.to_string()), |dir| {
                 let runtime = Runtime::new().unwrap();
                 let handles = runtime.block_on(async_handles(dir));
-                let runtime = Some(runtime).filter(|_| !outlives_its_runtime);
+                let runtime = (!outlives_its_runtime).then_some(runtime);
                 move || {
                     drop(handles);
                     runtime.into_iter().for_each(Runtime::shutdown_background);
@@ -132,7 +132,7 @@ fn the_last_handles_may_be_dropped_by_a_panic_or_inside_any_runtime() {
     let places: [fn(Handles); 4] = [
         |handles| {
             let panics = move || {
-                handles.map.clone().transact::<(), Error>(move |_| panic!("holding {:?}", &handles.lock))
+                handles.map.clone().transact::<(), Error>(move |_| panic!("holding {:?}", handles.lock))
             };
             assert!(catch_unwind(AssertUnwindSafe(panics)).is_err());
         },

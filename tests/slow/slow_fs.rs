@@ -35,10 +35,10 @@ pub(crate) struct SlowFs {
 impl SlowFs {
     fn check_descriptor_available(&self) -> io::Result<()> {
         let less = |left: u32| left.checked_sub(1);
-        if self.opens_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
+        if self.opens_left.try_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok() {
             return Ok(());
         }
-        match self.opens_to_fail.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less) {
+        match self.opens_to_fail.try_update(Ordering::SeqCst, Ordering::SeqCst, less) {
             Ok(_) => Err(io::Error::from_raw_os_error(EMFILE)),
             Err(_) => Ok(()),
         }

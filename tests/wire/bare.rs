@@ -49,6 +49,7 @@ pub(crate) fn credentials_valid_between(
 }
 
 /// TLS as a client of this authority would do it; early data is tried if the server ever offers it.
+#[allow(deprecated, reason = "raftmap uses ring too")]
 pub(crate) fn tls_config(authority: &Path, shown: ClientCredentials, alpn: &[u8]) -> rustls::ClientConfig {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority.join("ca.pem")).unwrap()).unwrap();

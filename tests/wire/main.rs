@@ -1,7 +1,7 @@
 //! The transport on real sockets: friends, strangers, restarts, bursts and hostile bytes. `nodes` attacks whole nodes.
 //! The bounds on its times are in `tests/timed/transport.rs`.
 
-#![expect(
+#![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,

@@ -52,6 +52,7 @@ fn start_with_warnings() -> (ServerFixture, Warnings) {
 }
 
 /// Listens as a node that knows only the obsolete protocol.
+#[allow(deprecated, reason = "raftmap uses ring too")]
 fn listen(credentials: ClientCredentials) -> Endpoint {
     let (certificate, key) = credentials.unwrap();
     let mut tls =

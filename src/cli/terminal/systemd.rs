@@ -28,7 +28,7 @@ const WATCHDOG_FEEDS_PER_TIMEOUT: u64 = 4;
 /// The start is reported without waiting for a quorum, because systemd may start the other members only after this one.
 pub(crate) async fn report_status_to_systemd(monitor: Monitor) -> Infallible {
     if std::env::var_os(SYSTEMD_SOCKET_VARIABLE).is_none() {
-        return std::future::pending().await;
+        std::future::pending::<Infallible>().await;
     }
 
     notify_systemd("READY=1");
@@ -61,9 +61,7 @@ async fn report_readiness_to_systemd(monitor: &Monitor) -> Infallible {
 /// Sends signs of life as long as the node responds, with or without a quorum. Does nothing unless the service manager
 /// expects them from this process (`WatchdogSec=`).
 async fn feed_systemd_watchdog(monitor: &Monitor) -> Infallible {
-    let Some(timeout_micros) = watchdog_timeout_micros() else {
-        return std::future::pending().await;
-    };
+    let Some(timeout_micros) = watchdog_timeout_micros() else { std::future::pending::<Infallible>().await };
 
     loop {
         if monitor.report().await.is_ok() {

@@ -32,50 +32,50 @@ pub(super) const CLEARED_KEYS_PER_LOOKUP: u64 = 16;
 /// A pair that a lookup has found in some layer. Its value is read only when it is needed.
 pub(in crate::kv) enum FoundPair<'a> {
     /// The pair is in memory, in this page of the active tree, the frozen tree or the resident copy.
-    InTree(&'a LeafPage, StoredPair<'a>),
+    Tree(&'a LeafPage, StoredPair<'a>),
     /// The pair is in a guest's view, with this value and version.
-    InView(&'a [u8], u64),
+    View(&'a [u8], u64),
     /// The pair is in this table. The policy says whether reading the value may wait for the disk.
-    InTable(&'a Table, table::FoundRecord, DiskWaitPolicy),
+    Table(&'a Table, table::FoundRecord, DiskWaitPolicy),
 }
 
 impl<'a> FoundPair<'a> {
     pub(in crate::kv) fn version(&self) -> u64 {
         match self {
-            Self::InTree(_, pair) => pair.version,
-            Self::InView(_, version) => *version,
-            Self::InTable(_, found, _) => found.version,
+            Self::Tree(_, pair) => pair.version,
+            Self::View(_, version) => *version,
+            Self::Table(_, found, _) => found.version,
         }
     }
 
     pub(in crate::kv) fn is_in_table(&self) -> bool {
-        matches!(self, Self::InTable(..))
+        matches!(self, Self::Table(..))
     }
 
     /// Returns the length of the value in bytes, without reading the value.
     pub(in crate::kv) fn value_length(&self) -> usize {
         match self {
-            Self::InTree(_, pair) => pair.value.len(),
-            Self::InView(value, _) => value.len(),
-            Self::InTable(_, found, _) => found.value_length(),
+            Self::Tree(_, pair) => pair.value.len(),
+            Self::View(value, _) => value.len(),
+            Self::Table(_, found, _) => found.value_length(),
         }
     }
 
     /// Returns the value: borrowed from a tree, or copied from a table.
     pub(in crate::kv) fn value(&self) -> ReadResult<Cow<'a, [u8]>> {
         match self {
-            Self::InTree(_, pair) => Ok(pair.value.into()),
-            Self::InView(value, _) => Ok((*value).into()),
-            Self::InTable(table, found, access) => Ok(Vec::from(table.value(found, *access)?).into()),
+            Self::Tree(_, pair) => Ok(pair.value.into()),
+            Self::View(value, _) => Ok((*value).into()),
+            Self::Table(table, found, access) => Ok(Vec::from(table.value(found, *access)?).into()),
         }
     }
 
     /// Returns the value and its version, in a form that outlives the map.
     pub(in crate::kv) fn read_versioned(&self) -> ReadResult<Versioned> {
         let value = match self {
-            Self::InTree(page, pair) => page.value(*pair),
-            Self::InView(value, _) => Bytes::copy_from_slice(value),
-            Self::InTable(table, found, access) => table.value(found, *access)?,
+            Self::Tree(page, pair) => page.value(*pair),
+            Self::View(value, _) => Bytes::copy_from_slice(value),
+            Self::Table(table, found, access) => table.value(found, *access)?,
         };
         Ok(Versioned { value, version: self.version() })
     }
@@ -85,7 +85,7 @@ impl StorageLayers {
     /// Looks up a key that has no pair in the active tree.
     pub(in crate::kv) fn find_below_newest_layer(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         if let Some(record) = self.find_in_view(key)? {
-            return Ok(record.value.map(|value| FoundPair::InView(value, record.version)));
+            return Ok(record.value.map(|value| FoundPair::View(value, record.version)));
         }
         self.find_below(KeySpace::Pairs, &self.tombstones, key)
     }
@@ -99,7 +99,7 @@ impl StorageLayers {
         key: &[u8],
     ) -> ReadResult<Option<FoundPair<'_>>> {
         if let Some(resident) = &self.resident {
-            return Ok(resident.tree(space).get(key).map(|(page, pair)| FoundPair::InTree(page, pair)));
+            return Ok(resident.tree(space).get(key).map(|(page, pair)| FoundPair::Tree(page, pair)));
         }
 
         // The key is above everything in the older layers, or the newest layer has removed it.
@@ -109,7 +109,7 @@ impl StorageLayers {
 
         if let Some(frozen) = &self.older.frozen {
             if let Some((page, pair)) = frozen.tree(space.records()).get(key) {
-                return Ok(Some(FoundPair::InTree(page, pair)));
+                return Ok(Some(FoundPair::Tree(page, pair)));
             }
             if frozen.tree(space.tombstones()).get(key).is_some() {
                 return Ok(None);
@@ -133,7 +133,7 @@ impl StorageLayers {
                 return Ok(None);
             }
         }
-        Ok(Some(FoundPair::InTable(&tables[position], found, self.access)))
+        Ok(Some(FoundPair::Table(&tables[position], found, self.access)))
     }
 
     /// Returns whether a table that is newer than the damaged record of `key` has a tombstone for it.

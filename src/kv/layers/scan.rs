@@ -125,7 +125,6 @@ struct LayerCursor<'a> {
 }
 
 /// The position of a [`LayerCursor`].
-#[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 enum LayerPairSource<'a> {
     /// A layer in memory. The first field is the current pair with the tree page that stores it, or `None` at the end.
     /// The second field yields the pairs after it.

@@ -69,7 +69,7 @@ impl PairStore {
         }
 
         match (self.first_tree().get(key), self.layers_to_read()) {
-            (Some((page, pair)), _) => Ok(Some(FoundPair::InTree(page, pair))),
+            (Some((page, pair)), _) => Ok(Some(FoundPair::Tree(page, pair))),
             (None, Some(layers)) => layers.find_below_newest_layer(key),
             (None, None) => Ok(None),
         }

@@ -520,8 +520,8 @@ pub(crate) fn map_key_length(record: TableRecord<'_>) -> Option<usize> {
 
 /// Returns the key under which `key` is in the expiry queue. The time is big-endian, so that keys sort by it.
 fn queue_key(expires_at: LogTime, key: &[u8]) -> SmallVec<u8, 128> {
-    let mut queue_key = SmallVec::from_slice(&expires_at.0.to_be_bytes());
-    queue_key.extend_from_slice(key);
+    let mut queue_key = SmallVec::from(expires_at.0.to_be_bytes());
+    queue_key.extend(key);
     queue_key
 }
 

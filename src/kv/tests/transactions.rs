@@ -68,7 +68,7 @@ fn an_unmet_condition_reports_the_version_or_count_it_found() {
     let mut check = |condition: Condition, found: Option<u64>| {
         let expected = found.map(|current| Transacted::Unmet { condition: 0, current });
         let transacted = log.transact(Transaction::new().when(condition)).unwrap();
-        assert_eq!(Some(transacted).filter(|_| expected.is_some()), expected);
+        assert_eq!(expected.is_some().then_some(transacted), expected);
         assert_eq!(matches!(transacted, Transacted::Done { .. }), expected.is_none());
     };
     check(Condition::at("a1", 2), None);

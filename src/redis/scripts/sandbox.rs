@@ -40,8 +40,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mlua::chunk::ChunkMode;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaOptions, LuaResult, LuaString, LuaTable, LuaValue};
-use mlua::{ChunkMode, FromLuaMulti, HookTriggers, IntoLuaMulti, StdLib, VmState};
+use mlua::state::{GcIncParams, GcMode};
+use mlua::{FromLuaMulti, HookTriggers, IntoLuaMulti, StdLib, VmState};
 
 use super::budget::{
     BYTES_PER_SCRIPT_STEP, SCRIPT_STEPS_PER_CLOCK_CHECK, ScriptBudget, ScriptBudgetExceeded,
@@ -263,11 +265,12 @@ impl LuaInterpreter {
         // 1. Collect, to measure the live memory.
         // 2. Collect again with the pause that gives the wanted size: 2,048% if 100 KiB are live.
         // 3. Restore the default pause for the later collections.
+        let set_pause = |percent| lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().pause(percent)));
         lua.gc_collect()?;
         let pause_percent = 100 * FIRST_COLLECTION_BYTES / lua.used_memory().max(100);
-        lua.gc_set_pause(pause_percent as i32);
+        set_pause(pause_percent as i32);
         lua.gc_collect()?;
-        lua.gc_set_pause(COLLECTOR_PAUSE_PERCENT);
+        set_pause(COLLECTOR_PAUSE_PERCENT);
 
         Ok(interpreter)
     }

@@ -231,7 +231,7 @@ impl TableThreadPools {
     /// Reserves a thread that helps to read ahead. Returns `None` if all helpers are busy, or no thread is available.
     fn reserve_spare_reader(&self) -> Option<ReservedTableThread> {
         self.spare_readers
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spare| spare.checked_sub(1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |spare| spare.checked_sub(1))
             .ok()?;
 
         let thread = self.reads.reserve(&self.shared);

@@ -24,7 +24,8 @@
 //! The arena of keys begins with the base: the id of the disk, and each table's two log indexes, in little-endian order.
 
 mod read;
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;
 mod write;
 

@@ -73,7 +73,8 @@ fn every_state_of_a_view_is_that_of_a_btree_map_after_random_writes() {
         }
 
         for (index, state) in (first..).zip(&states) {
-            let (start, end) = (key(), Some(key()).filter(|_| random.below(2) == 0));
+            let (start, end) = (key(), key());
+            let end = (random.below(2) == 0).then_some(end);
             let found =
                 view.get(&start, index).unwrap().and_then(|it| Some((it.value?.to_vec(), it.version)));
             assert_eq!(found.as_ref(), state.get(&start), "seed {seed}");
@@ -204,5 +205,8 @@ fn a_view_has_its_golden_bytes() {
     let memory = writer.memory.memory();
     let words =
         (0..memory.word_count()).filter_map(|at| Some((at, memory.word(at).filter(|word| *word != 0)?)));
-    assert_eq!(format!("{:?}", Vec::from_iter(words)), "[(0, 8241), (1, 4096), (2, 1), (4, 2135587861), (5, 2654435769), (6, 32), (20, 8224), (21, 8224), (22, 8224), (436, 1177490064), (437, 8224), (8224, 8236), (8225, 32), (8226, 17), (8227, 16), (8232, 3), (8234, 10), (8236, 8231), (8237, 4294967295), (8239, 11), (8241, 11), (8243, 12), (8245, 13), (8247, 14)]");
+    assert_eq!(
+        format!("{:?}", Vec::from_iter(words)),
+        "[(0, 8241), (1, 4096), (2, 1), (4, 2135587861), (5, 2654435769), (6, 32), (20, 8224), (21, 8224), (22, 8224), (436, 1177490064), (437, 8224), (8224, 8236), (8225, 32), (8226, 17), (8227, 16), (8232, 3), (8234, 10), (8236, 8231), (8237, 4294967295), (8239, 11), (8241, 11), (8243, 12), (8245, 13), (8247, 14)]"
+    );
 }

@@ -84,6 +84,7 @@ fn another_local_user_needs_a_password() {
 }
 
 /// A client with the identity in `dir`. Its later connections resume the TLS session of an earlier one.
+#[allow(deprecated, reason = "raftmap uses ring too")]
 fn tls_config(dir: &Path) -> Arc<ClientConfig> {
     let certificate = |name| CertificateDer::from_pem_file(dir.join(name)).unwrap();
     let mut roots = rustls::RootCertStore::empty();

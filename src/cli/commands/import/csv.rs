@@ -37,7 +37,7 @@ use super::formats::{FORMAT_DETECTION_BYTES, ImportFileSummary, ImportOptions, P
 use super::rows::{CsvCell, CsvRow, CsvRowReader};
 
 /// The delimiters that are detected, in the order in which they are tried.
-const CSV_DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const CSV_DELIMITERS: [u8; 4] = *b",;\t|";
 /// Maximum number of lines with text above the header, such as a title or Excel's `sep=;`.
 const LINES_ABOVE_CSV_HEADER_MAX: usize = 10;
 /// The beginnings of words that mark a column as changing what a pair means, by a TTL or an encoding. Such a column is

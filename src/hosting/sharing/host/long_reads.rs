@@ -159,7 +159,7 @@ mod tests {
         let reads = Arc::<LongReads>::default();
         let observer = reads.observer();
         let guest = async {
-            for id in 1.. {
+            for id in 1..=u64::MAX {
                 let snapshot = ReadSnapshotId { index: Index(1), token: 1 };
                 let count =
                     ReadSnapshotRequest::Read(snapshot, ReadSnapshotSelection::Count(Scan::prefix("")));

@@ -269,9 +269,9 @@ impl LuaJsonDecoder<'_> {
 /// if they are invalid.
 fn decode_unicode_escape(text: &[u8]) -> Option<char> {
     // Each escape is one UTF-16 code unit, in four hexadecimal digits.
-    let unit = |escape: &[u8]| {
+    let unit = |escape: &[u8; UNICODE_ESCAPE_BYTES]| {
         let digits = escape.strip_prefix(b"\\u")?;
         digits.iter().try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))
     };
-    char::decode_utf16(text.chunks_exact(UNICODE_ESCAPE_BYTES).map_while(unit)).next()?.ok()
+    char::decode_utf16(text.as_chunks().0.iter().map_while(unit)).next()?.ok()
 }

@@ -53,9 +53,10 @@ pub(super) fn load_cjson(lua: &Lua, budget: &Arc<ScriptBudget>) -> LuaResult<Lua
             to_pcall_results(lua, encode::encode_lua_as_json(lua, budget, value, &settings, &next))
         },
     )?;
-    let decode = metered_function(lua, budget, |lua, budget, (text, settings): (mlua::String, LuaTable)| {
-        to_pcall_results(lua, decode::decode_json_to_lua(lua, budget, &text.as_bytes(), &settings))
-    })?;
+    let decode =
+        metered_function(lua, budget, |lua, budget, (text, settings): (mlua::LuaString, LuaTable)| {
+            to_pcall_results(lua, decode::decode_json_to_lua(lua, budget, &text.as_bytes(), &settings))
+        })?;
 
     LIBRARY.load(lua)?.call((encode, decode, LuaValue::NULL))
 }

@@ -11,7 +11,8 @@
 //! holds the view's lifeline, and sleeps. A host without a view has no such thread.
 
 mod plan;
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;
 
 use std::fs::File;

@@ -148,7 +148,7 @@ impl Client {
     }
 
     async fn keep_reading(self, reader: u64) {
-        for round in 0.. {
+        for round in 0..=u64::MAX {
             let call = self.calls.read().await;
             self.read((reader + round * 37) % FIRST_KEYS).await;
             drop(call);
