@@ -77,7 +77,8 @@ fn test_or_file_exists(test: &str, text: impl Fn(&str) -> Option<String>) -> boo
 
 /// Whether the function of this name has a test's attribute above it, or is one that pytest runs.
 fn is_test(content: &str, name: &str) -> bool {
-    if name.starts_with("test_") && content.contains(&format!("\ndef {name}(")) {
+    let is_defined = |keyword| content.contains(&format!("\n{keyword} {name}("));
+    if name.starts_with("test_") && (is_defined("def") || is_defined("async def")) {
         return true;
     }
 
