@@ -45,8 +45,8 @@ const KEYS_OF_SMALL_COUNT_MAX: u32 = 256;
 /// disconnected. A stream of the snapshot's pairs then ends with that error, and never continues in another state.
 ///
 /// The snapshots of a [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in
-/// memory until it is dropped. The snapshots of a [shared](crate::OpenOptions::shared) map may expire as a member's do,
-/// and also when the process that hosts the map changes.
+/// memory until it is dropped. In a [shared](crate::OpenOptions::shared) map, those of the process that hosts the map
+/// may expire as a member's do. Those of the other processes outlive their host on Linux, and end with it elsewhere.
 ///
 /// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The
 /// quota does not count this memory, which is up to one copy of the map per snapshot. If the map is larger than memory,
@@ -105,8 +105,12 @@ impl Clerk {
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         tokio::task::coop::consume_budget().await;
-        match self.read_from_lent_map(self.reads, |loan| Some(self.snapshot_of_loan(loan))) {
-            Some(snapshot) => Ok(snapshot),
+        if let Some(snapshot) = self.read_from_lent_map(self.reads, |loan| Some(self.snapshot_of_loan(loan)))
+        {
+            return Ok(snapshot);
+        }
+        match self.loan_from_view().await? {
+            Some(loan) => Ok(self.snapshot_of_loan(&loan)),
             None => self.snapshot_on_member().await,
         }
     }

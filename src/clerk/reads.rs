@@ -228,7 +228,7 @@ impl Clerk {
         }
     }
 
-    /// Reads `key` at the consistency level `reads`. Only this read may use a board, whose log indexes are old.
+    /// Reads `key` at the consistency level `reads`.
     pub(super) async fn get_value(&self, key: &[u8], reads: Reads) -> Result<Option<Versioned>> {
         // A task that never needs a request would otherwise never yield to the other tasks of its thread.
         consume_budget().await;

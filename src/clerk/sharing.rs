@@ -70,7 +70,7 @@ impl Clerk {
         self.shared.attach_local_node(|_| link)
     }
 
-    /// Lets callers use the board and the socket of the host that is about to be attached, until the guard is dropped.
+    /// Lets callers use the shortcuts to the host that is about to be attached, until the guard is dropped.
     pub(crate) fn use_shortcuts(&self, host: Arc<dyn HostShortcuts>) -> ShortcutGuard {
         ShortcutGuard::new(Arc::clone(&self.shared), host)
     }

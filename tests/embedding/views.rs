@@ -260,6 +260,37 @@ fn a_guest_misses_no_write_of_the_next_host() {
 }
 
 #[test]
+fn a_guests_snapshot_and_range_outlive_their_host_in_memory_and_above_tables() {
+    for (options, value_bytes) in [(shared(), 8), (shared().read_only(), 8), (shared(), 4_000)] {
+        let mut host = Host::start(open);
+        let writer = host.join(shared());
+        let fill = |byte| {
+            for part in 0..20 {
+                let pair = |number| (format!("{part:02}/{number:02}"), vec![byte; value_bytes]);
+                writer.put_many((0..100).map(pair)).unwrap();
+            }
+        };
+        fill(1);
+        eventually_blocking("a table", || {
+            (value_bytes == 8 || !tables_in(host.home.path()).is_empty()).then_some(())
+        });
+
+        // The snapshot is this guest's first read.
+        let guest = host.join(options);
+        let snapshot = guest.snapshot().unwrap();
+        let mut range = guest.range(Keys::all());
+        range.next().unwrap().unwrap();
+        host.kill();
+        fill(2);
+
+        let is_old = |pair: &raftmap::Result<Pair>| pair.as_ref().unwrap().value[0] == 1;
+        assert_eq!(range.filter(is_old).count(), 1_999);
+        assert_eq!(snapshot.range_back(Keys::all()).filter(is_old).count(), 2_000);
+        assert_eq!(guest.get("00/00").unwrap().unwrap().value[0], 2);
+    }
+}
+
+#[test]
 fn a_reader_misses_no_write_of_a_program_that_opens_the_map_alone_after_the_host() {
     for is_killed in [true, false] {
         let mut host = Host::start(open);

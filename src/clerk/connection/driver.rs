@@ -103,7 +103,7 @@ pub(in crate::clerk) struct ClientCore {
     forked_state: OnceLock<Box<Mutex<ClientDriverState>>>,
     /// Reads the in-process node's map directly, without the lock of `state`.
     pub(in crate::clerk) lent_map_reader: LentMapReader,
-    /// The board and the socket of a guest's host.
+    /// The shortcuts to a guest's host.
     pub(in crate::clerk) shortcuts: ShortcutCell,
     /// The device and the inode of a private map's directory, which tell it from its copies.
     pub(in crate::clerk) directory: OnceLock<(u64, u64)>,
