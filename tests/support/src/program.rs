@@ -60,9 +60,9 @@ impl Program {
     }
 }
 
-/// The directory of the build profile. The running test's executable is `PROFILE/deps/NAME`.
+/// The directory of the build profile. The running test's executable is `PROFILE/build/PACKAGE/HASH/out/NAME`.
 fn profile_dir() -> PathBuf {
-    std::env::current_exe().unwrap().ancestors().nth(2).unwrap().into()
+    std::env::current_exe().unwrap().ancestors().nth(5).unwrap().into()
 }
 
 /// The directory of the programs, after cargo has brought them up to date. A test cannot depend on another package's binary,

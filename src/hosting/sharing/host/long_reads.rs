@@ -1,4 +1,5 @@
-//! Lets a closing host wait for its guests' *long reads*: counts, which read one state of the map in several parts.
+//! Lets a closing host wait for its guests' *long reads*: backups and counts, which read one state of the map in
+//! several parts.
 //!
 //! The *host* is the process that runs a shared map, and its *guests* are the other processes. The state that a long
 //! read sees ends with its host, so the guest must begin again at the next host. If each host lived for only a moment,
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection};
 use crate::server::io::node_state::lock;
-use crate::wire::client::{Query, Request, Response, ResponseBody};
+use crate::wire::client::{Query, Request, RequestBody, Response, ResponseBody};
 
 /// The longest that a close waits for long reads. The close of a private map may wait as long for a merge.
 const CLOSE_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -39,13 +40,13 @@ pub(super) struct LongReads {
     next_connection: AtomicU64,
 }
 
-/// A count that is under way.
+/// A backup or a count that is under way.
 #[derive(Debug)]
 struct LongRead {
     /// The number of the connection that the read belongs to.
     connection: u64,
-    /// The read snapshot that the count reads from.
-    snapshot: ReadSnapshotId,
+    /// The read snapshot that a count reads from. `None` for a backup, which has a connection of its own.
+    snapshot: Option<ReadSnapshotId>,
     stage: Stage,
     /// Whether the read was under way when the close began. A close does not wait for later reads, because there might
     /// always be another one.
@@ -102,8 +103,18 @@ pub(super) struct LongReadObserver {
 impl LongReadObserver {
     /// Records that a long read has begun or has asked for its next part, if `request` belongs to a long read.
     pub(super) fn on_request(&self, request: &Request) {
-        let Some(Query::Snapshot(read)) = request.body.query() else { return };
-        let ReadSnapshotRequest::Read(snapshot, ReadSnapshotSelection::Count(_)) = **read else { return };
+        // A backup asks for an image of the map, and then for the parts of that image. A count reads from a read
+        // snapshot.
+        let snapshot = match (&request.body, request.body.query()) {
+            (RequestBody::Image { .. } | RequestBody::Part { .. }, _) => None,
+            (_, Some(Query::Snapshot(request))) => match **request {
+                ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Count(_)) => Some(id),
+                ReadSnapshotRequest::Read(..)
+                | ReadSnapshotRequest::Open { .. }
+                | ReadSnapshotRequest::Close(_) => return,
+            },
+            _ => return,
+        };
 
         let mut reads = lock(&self.reads.under_way);
         reads.retain(|read| !read.is_stalled());
@@ -119,6 +130,8 @@ impl LongReadObserver {
     /// Records that a long read has received a part, or has ended, if `response` belongs to a long read.
     pub(super) fn on_response(&self, response: &Response) {
         let has_more = match &response.body {
+            Ok(ResponseBody::Image { .. }) => true,
+            Ok(ResponseBody::Part { last, .. }) => !last,
             // A partial count names the last key that it has counted.
             Ok(ResponseBody::Snapshot { response, .. }) => {
                 matches!(response, ReadSnapshotResponse::Counted { last: Some(_), .. })
@@ -147,31 +160,19 @@ impl Drop for LongReadObserver {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::Index;
-
     use super::*;
-    use crate::kv::Scan;
-    use crate::wire::client::RequestBody;
 
-    /// Returns how many milliseconds a close waits, on a paused clock, for a guest that makes counts of this many `parts` without
+    /// Returns how many milliseconds a close waits, on a paused clock, for a guest that takes backups of this many `parts` without
     /// end. The host needs `work_ms` for each part, and the guest then `pause_ms` for its next request.
     async fn close_delay_ms(parts: u64, work_ms: u64, pause_ms: u64) -> u64 {
         let reads = Arc::<LongReads>::default();
         let observer = reads.observer();
         let guest = async {
-            for id in 1..=u64::MAX {
-                let snapshot = ReadSnapshotId { index: Index(1), token: 1 };
-                let count =
-                    ReadSnapshotRequest::Read(snapshot, ReadSnapshotSelection::Count(Scan::prefix("")));
-                observer.on_request(&Request { id, body: RequestBody::Read(Query::Snapshot(count.into())) });
+            for id in 1.. {
+                observer.on_request(&Request { id, body: RequestBody::Part { image: 1, offset: 0 } });
                 sleep(Duration::from_millis(work_ms)).await;
-
-                let last = (id % parts != 0).then(|| "key".into());
-                let response = ReadSnapshotResponse::Counted { pairs: 1, last };
-                observer.on_response(&Response {
-                    id,
-                    body: Ok(ResponseBody::Snapshot { index: Index(1), response }),
-                });
+                let part = ResponseBody::Part { bytes: "part".into(), last: id % parts == 0 };
+                observer.on_response(&Response { id, body: Ok(part) });
                 sleep(Duration::from_millis(pause_ms)).await;
             }
         };
