@@ -30,11 +30,18 @@ const KEEP_ALIVE_IDLE_TIME: Duration = Duration::from_secs(60);
 type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// The server side of TLS over TCP.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct TcpTls {
     config: Arc<ServerConfig>,
     /// Whether clients must present a certificate.
     checks_clients: bool,
+}
+
+// rustls would print the certificates, among which a user may have pasted a key.
+impl std::fmt::Debug for TcpTls {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TcpTls").field("checks_clients", &self.checks_clients).finish_non_exhaustive()
+    }
 }
 
 /// A TLS file is missing or invalid.
