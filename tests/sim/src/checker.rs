@@ -72,6 +72,9 @@ impl InvariantChecker {
             *most = bytes.max(*most);
         }
         node.shadow.submit(number, batch).map_err(|error| format!("{id} {error}"))?;
+        if let Some(last) = batch.truncate.filter(|_| node.process.as_ref().is_some_and(|it| it.is_alone())) {
+            self.entries.forget_retracted(last);
+        }
         self.entries.check_log_matching(id, &node.shadow.log, &batch.entries)
     }
 
@@ -228,6 +231,9 @@ impl InvariantChecker {
             true => status.committed.min(node.shadow.log.last()),
             false => status.committed,
         };
+        // A sole member takes back the entries that it cannot apply, as after a failed read of a table.
+        let committed =
+            if process.is_alone() { committed.min(applied.max(process.committed)) } else { committed };
         let mut index = process.committed.max(Index(node.shadow.log.base.index.0.min(status.committed.0)));
         while index < committed {
             index = index.next();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raftmap::storage::types::{Entry, Index, NodeId, Term};
+use raftmap::storage::types::{Entry, Index, NodeId, Position, Term};
 
 use crate::shadow::{EntryFingerprint, ModelLog, fingerprints};
 
@@ -16,6 +16,11 @@ impl WrittenEntries {
     /// it, so a crash may lose a term and its entries.
     pub fn forget_terms_above(&mut self, term: Term) {
         self.0.retain(|(_, of), _| *of <= term);
+    }
+
+    /// Forgets the entries of its own term that a sole member has taken back, which are those after `last`.
+    pub fn forget_retracted(&mut self, last: Position) {
+        self.0.retain(|(index, term), _| *index <= last.index || *term != last.term);
     }
 
     /// Checks the `entries` that a node writes against all earlier writes. `log` already contains them.

@@ -68,8 +68,8 @@ impl World {
         victims.splice(0..0, self.leader().filter(|_| self.rngs.tables.below(3) == 0));
         // A sole member takes back committed entries that meet damage, which the checker does not model.
         victims.retain(|at| {
-            let replica = self.nodes[*at].process.as_ref().map(|process| &process.replica);
-            replica.is_some_and(|replica| replica.map().has_tables() && !replica.view().is_sole_member)
+            let process = self.nodes[*at].process.as_ref();
+            process.is_some_and(|process| process.replica.map().has_tables() && !process.is_alone())
         });
         victims.truncate(self.rngs.tables.pick(&[1, 1, 1, 2]));
         victims.into_iter().for_each(|at| self.flip_table_bit(at));

@@ -87,7 +87,7 @@ fn the_budget_counts_what_the_log_takes_during_a_measurement() {
 /// The log took the last space of a full merge. Flushes went on during the pause after that failure, until no merge fit.
 #[test]
 fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
-    let mut setup = redrawn(308_443, 335_323);
+    let mut setup = redrawn(308_443, 362_203);
     setup.tables.as_mut().expect("the world has tables").failing = 50;
     assert_reaches(setup, "a flush waited for the retry of a failed merge");
 }
@@ -120,7 +120,7 @@ fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
 #[test]
 fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
     assert_reaches(
-        redrawn(20_001_065, 20_148_905),
+        redrawn(20_001_065, 20_162_345),
         "many ranges of the log were read before any member had moved",
     );
 }

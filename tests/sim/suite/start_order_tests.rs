@@ -60,7 +60,7 @@ fn a_member_that_has_missed_a_replacement_meets_the_new_machine_in_every_order_o
 /// joiner is connected to a replaced machine with its leader's id.
 #[test]
 fn seeds_in_which_another_disk_kept_out_a_member_still_pass() {
-    for (setup_seed, seed) in [(6_003_240, 6_016_680), (7_100_384, 7_100_384), (7_200_655, 7_214_095)] {
+    for (setup_seed, seed) in [(6_003_240, 6_016_680), (7_100_384, 7_127_264), (7_200_655, 7_267_855)] {
         let setup = Setup { seed, ..Setup::draw(setup_seed) };
         assert_reaches(setup, "a dial found a member whose place another process had");
     }
