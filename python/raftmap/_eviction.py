@@ -173,7 +173,11 @@ class Evictor:
         def run() -> None:
             lock = self._map.lock("evicting", timeout=max(0.0, seconds))
             try:
-                is_first = lock.acquire(blocking=False)
+                try:
+                    is_first = lock.acquire(blocking=False)
+                except raftmap.Full:
+                    # A full disk takes no lock, but still takes removals.
+                    return results.append(evict(False))
                 if is_first or (is_awaited and lock.acquire()):
                     try:
                         results.append(evict(not is_first))
