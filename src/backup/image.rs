@@ -154,7 +154,8 @@ impl ImageContent {
                 }
             }
             Self::Rebuilt(image) => {
-                let (bytes, rest) = image.next_part().await?;
+                let part = tokio::time::timeout(timeout, image.next_part()).await;
+                let (bytes, rest) = part.map_err(|_| Error::NoAnswer { deadline: timeout })??;
                 Ok((bytes, rest.map(Self::Rebuilt)))
             }
         }

@@ -264,7 +264,7 @@ impl Clerk {
     ///
     /// A guest of a [shared](crate::OpenOptions::shared) map reads the map's files, so its backup goes on whichever
     /// process hosts the map meanwhile. Only if it cannot read them does the host send the backup, which then begins
-    /// again with each new host.
+    /// again with each new host. A host that closes gives such a backup up to two seconds to finish.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();

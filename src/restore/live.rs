@@ -11,7 +11,9 @@ use raftmap_storage::snapshot::{SnapshotFileReader, file_name, parse_file_name};
 use raftmap_storage::types::{Entry, Position};
 use raftmap_storage::{disk_of, read_live_log};
 
-use super::snapshot::{SourceReadOptions, SourceSnapshot, map_bytes_in_memory_max, table_dir};
+use super::snapshot::{
+    SourceReadOptions, SourceSnapshot, fits_in_memory, map_bytes_in_memory_max, table_dir,
+};
 use super::source::apply_entry;
 use crate::kv::{Limits, SnapshotImage, StateMachine};
 use crate::progress::ProgressReporter;
@@ -63,8 +65,11 @@ fn open_start<F: Fs>(
     let map = if snapshot_needs_tables(&reader)? {
         load_map_with_tables(&reader, tables?)?.clone_allowing_blocking_reads()
     } else {
-        let options = SourceReadOptions::new(ProgressReporter::default());
+        let options = SourceReadOptions { is_loaded: fits_in_memory, progress: ProgressReporter::default() };
         let mut snapshot = SourceSnapshot::from_backup(reader, dir, &options)?;
+        if snapshot.needs_copy_to_table() {
+            return Err("the map does not fit into the memory of this process".into());
+        }
         snapshot.load_state_machine()?.ok_or("the snapshot is damaged")?
     };
     Ok((map, entries))

@@ -133,7 +133,12 @@ impl FoundEntries {
                 }
             }
         }
-        Ok(None)
+
+        // A frame behind a damaged one may have replaced an entry. A write during the read looks the same.
+        match record::last_intact_header_end(&seed, &bytes, offset + 1) {
+            Some(_) => Err(incomplete()),
+            None => Ok(None),
+        }
     }
 
     fn push(&mut self, entry: Entry) -> io::Result<()> {
@@ -207,6 +212,14 @@ mod tests {
             damaged.flip(&path_of(id), 5_000, 0);
             assert_eq!([lost, damaged].map(|fs| read(&fs, 10, 50, u64::MAX)), [None, None], "segment {id}");
         }
+    }
+
+    #[test]
+    fn damage_in_the_last_segment_is_not_taken_for_the_end_of_the_log() {
+        let (fs, _wal) = log();
+        let last = open_segments(&fs, Path::new(DIR)).unwrap().pop().unwrap();
+        fs.flip(&path_of(last.header.id.0), (SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN) as usize, 0);
+        assert_eq!(read(&fs, 10, 50, u64::MAX), None);
     }
 
     #[test]

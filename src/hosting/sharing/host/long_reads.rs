@@ -168,7 +168,7 @@ mod tests {
         let reads = Arc::<LongReads>::default();
         let observer = reads.observer();
         let guest = async {
-            for id in 1.. {
+            for id in 1..=u64::MAX {
                 observer.on_request(&Request { id, body: RequestBody::Part { image: 1, offset: 0 } });
                 sleep(Duration::from_millis(work_ms)).await;
                 let part = ResponseBody::Part { bytes: "part".into(), last: id % parts == 0 };
