@@ -10,7 +10,6 @@
 
 mod held;
 mod kept;
-mod kept_list;
 
 use std::sync::Arc;
 
@@ -20,8 +19,7 @@ use raftmap_storage::types::Index;
 
 use self::held::HeldSnapshot;
 use self::kept::KeptSnapshot;
-pub(crate) use self::kept_list::KeptList;
-use self::kept_list::KeptState;
+use super::connection::kept_list::KeptState;
 use super::connection::shelf::Loan;
 use super::error::{Error, Result};
 use super::pairs::Pairs;
@@ -45,8 +43,8 @@ const KEYS_OF_SMALL_COUNT_MAX: u32 = 256;
 /// disconnected. A stream of the snapshot's pairs then ends with that error, and never continues in another state.
 ///
 /// The snapshots of a [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in
-/// memory until it is dropped. In a [shared](crate::OpenOptions::shared) map, those of the process that hosts the map
-/// may expire as a member's do. Those of the other processes outlive their host on Linux, and end with it elsewhere.
+/// memory until it is dropped. The snapshots of a [shared](crate::OpenOptions::shared) map may expire as a member's do.
+/// They outlive the process that hosts the map if they are read from shared memory, as they usually are on Linux.
 ///
 /// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The
 /// quota does not count this memory, which is up to one copy of the map per snapshot. If the map is larger than memory,
@@ -117,7 +115,9 @@ impl Clerk {
 
     /// Returns a snapshot that keeps the state of `loan`.
     pub(super) fn snapshot_of_loan(&self, loan: &Loan) -> Snapshot {
-        self.snapshot_of_state(loan, KeptState::of(&loan.lent))
+        let view = self.shared.lent_map_reader.view.get().filter(|_| loan.lent.map.is_of_view());
+        let state = view.map_or_else(|| KeptState::of(&loan.lent), |view| view.keep(&loan.lent.map));
+        self.snapshot_of_state(loan, state)
     }
 
     /// Returns a snapshot of `state`, which is the state of `loan`.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap_process::runtime::boxed;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 
@@ -16,7 +17,8 @@ use super::connection::link::{Connector, LocalServer, ServerLink};
 use super::connection::shelf::Loan;
 use super::connection::shortcuts::{HostShortcuts, ShortcutGuard};
 use super::connection::view::ViewCell;
-use super::error::Result;
+use super::deadline::DeadlineCountdown;
+use super::error::{Error, Result};
 use super::machine::{ServerAddress, ServerId};
 use super::{Clerk, ConnectionEventForwarder};
 use crate::wire::client::{RequestBody, ResponseBody};
@@ -84,19 +86,25 @@ impl Clerk {
     /// `None` if the map is not shared, or its host gives no view.
     pub(super) async fn loan_from_view(&self) -> Result<Option<Arc<Loan>>> {
         let newest = || self.read_from_lent_map(self.reads, |loan| Some(loan.clone()));
-        let mut refusals = 0;
+        let (countdown, mut refusals) = (DeadlineCountdown::start(self.deadline), 0);
         while self.is_shared && refusals < VIEW_ATTEMPTS {
             let hosts = self.host_count();
             if let Some(host) = self.shared.shortcuts.host() {
-                let Some(answer) = host.ask_for_view(self.deadline.min(VIEW_PATIENCE)) else { break };
-                let _is_dropped = answer.await;
+                let Some(answer) = host.ask_for_view() else { break };
+                // The caller may be polled outside any runtime, so a task of the client's runtime has the timer.
+                let patience = countdown.remaining().min(VIEW_PATIENCE);
+                let wait = async move { tokio::time::timeout(patience, answer).await };
+                let _has_ended = self.shared.runtime.spawn(boxed(wait)).await;
             }
             if let Some(loan) = newest() {
                 return Ok(Some(loan));
             }
 
             // This waits for a host that is applying writes, or for the next host.
-            self.read_index().await?;
+            self.with_deadline(countdown.remaining()).read_index().await.map_err(|error| match error {
+                Error::NoAnswer { .. } => Error::NoAnswer { deadline: self.deadline },
+                other => other,
+            })?;
             if let Some(loan) = newest() {
                 return Ok(Some(loan));
             }

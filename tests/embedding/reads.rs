@@ -77,7 +77,8 @@ async fn a_sole_voter_serves_every_read_on_the_callers_thread() {
     );
     let reading = || map.transact(async |attempt| attempt.get("a").await);
     assert_eq!(expect_ready_on_first_poll("transact", reading).await.unwrap().unwrap().value, "1");
-    assert!(counted().await >= before + 12 * 200, "the metrics count these reads");
+    // A snapshot keeps its own state, so only its opening is counted.
+    assert!(counted().await >= before + 11 * 200, "the metrics count these reads");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::errors::StartError;
+use raftmap::results::Scan;
 use raftmap::storage::OpenError;
 use raftmap::storage::os::SharedDir;
 use raftmap::{Error, Keys, Node, OpenOptions};
@@ -61,7 +62,11 @@ fn a_guest_has_every_call_before_and_after_a_takeover() {
             host.crash();
         }
     }
-    assert!(matches!(handles.snapshot.get("web"), Err(Error::SnapshotExpired)));
+    // Only Linux has views, whose states outlive their host.
+    assert_eq!(
+        matches!(handles.snapshot.get("web"), Err(Error::SnapshotExpired)),
+        !cfg!(target_os = "linux")
+    );
     guest.close().unwrap();
     handles.assert_all_calls_fail(|error| matches!(error, Error::Stopped));
 }
@@ -167,7 +172,10 @@ fn a_killed_guests_session_and_read_snapshots_go() {
     let dir = tempfile::tempdir().unwrap();
     let [host, guest] = [(); 2].map(|()| open(dir.path()));
     guest.put("key", "value").unwrap();
-    let _snapshot = guest.snapshot().unwrap();
+    // Only the host has the TTLs, so it holds the snapshot of these pages.
+    guest.put("other", "value").unwrap();
+    let mut pages = guest.clerk().pages(Scan { limit: 1, ..Scan::prefix("") }, true);
+    tokio::runtime::Runtime::new().unwrap().block_on(pages.next(1)).unwrap();
     assert_eq!([sessions(&host), read_snapshots(&host)], [1, 1]);
     guest.crash();
     eventually_blocking("the release", || ([sessions(&host), read_snapshots(&host)] == [0, 0]).then_some(()));

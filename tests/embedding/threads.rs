@@ -55,12 +55,12 @@ fn a_blocking_caller_runs_the_replica_unless_it_has_a_deadline() {
         let map = Map::open(dir).unwrap();
         let node_sleeps =
             || sleep_counts_by_thread().into_iter().find(|(name, _)| name == "raftmap-node").unwrap().1;
-        // Opening a read snapshot needs no disk, whose speed would decide which thread syncs.
+        // This request needs no disk, whose speed would decide which thread syncs.
         let wake_ups = |map: &Map| {
-            let (before, mut snapshots) = (node_sleeps(), Vec::new());
+            let before = node_sleeps();
             for _ in 0..100 {
                 pause_blocking(Duration::from_millis(1));
-                snapshots.push(map.snapshot().unwrap());
+                map.read_index().unwrap();
             }
             node_sleeps() - before
         };

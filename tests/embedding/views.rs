@@ -1,7 +1,7 @@
 //! A guest's reads from the *view* that its host keeps in shared memory.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -25,12 +25,15 @@ struct Host {
 }
 
 impl Host {
-    /// In the child, calls `open` and never returns.
+    /// In the child, calls `open` and never returns. A line on its input closes the map.
     fn start(open: impl FnOnce(&Path) -> Map) -> Self {
         if let Some(dir) = child_dir() {
-            let _map = open(&dir);
+            let map = open(&dir);
             println!("hosting");
-            std::io::stdin().lines().next();
+            if std::io::stdin().lines().next().is_some() {
+                map.close().unwrap();
+                std::io::stdin().lines().next();
+            }
             std::process::exit(0);
         }
 
@@ -291,6 +294,16 @@ fn a_guests_snapshot_and_range_outlive_their_host_in_memory_and_above_tables() {
 }
 
 #[test]
+fn a_snapshot_beside_a_stopped_host_ends_at_its_deadline() {
+    let host = Host::start(open);
+    let guest = host.join(shared().guest());
+    host.stop();
+    let deadline = Duration::from_millis(50);
+    let failed = guest.with_deadline(deadline).snapshot().unwrap_err();
+    assert!(matches!(failed, Error::NoAnswer { deadline: told } if told == deadline), "{failed}");
+}
+
+#[test]
 fn a_reader_misses_no_write_of_a_program_that_opens_the_map_alone_after_the_host() {
     for is_killed in [true, false] {
         let mut host = Host::start(open);
@@ -300,17 +313,16 @@ fn a_reader_misses_no_write_of_a_program_that_opens_the_map_alone_after_the_host
         if is_killed {
             host.kill();
         } else {
-            drop(host.process.stdin.take());
-            host.process.wait().unwrap();
+            writeln!(host.process.stdin.as_mut().unwrap()).unwrap();
         }
-        let alone = Map::open(host.home.path()).unwrap();
+        let alone = eventually_blocking("the open", || Map::open(host.home.path()).ok());
         alone.put("color", "red").unwrap();
         assert!(reader.with_deadline(Duration::from_millis(50)).get("color").is_err());
     }
 }
 
 #[test]
-fn a_short_run_makes_no_view_and_an_idle_guest_lets_go_of_replaced_tables() {
+fn a_writer_makes_no_view_and_an_idle_guest_lets_go_of_replaced_tables() {
     let host = Host::start(|dir| Map::open_with(dir, shared().memory(8 << 20)).unwrap());
     let writer = host.join(shared().guest());
     let load =

@@ -2,7 +2,7 @@
 //!
 //! A client that can read a *lent map*, a clone of the map in its own process, opens a read snapshot by keeping that
 //! clone as a [`KeptState`]. If a node has lent the map, the state is entered in that node's [`KeptList`]. The node
-//! then counts its memory, and can take it away when it expires.
+//! then counts its memory, and can take it away when it expires. A guest of a shared map has a list of its own.
 
 use std::any::Any;
 use std::ops::RangeInclusive;
@@ -23,7 +23,7 @@ type Place = (u64, u64);
 
 /// A past state that a client keeps. Dropping it releases the state.
 #[derive(Debug)]
-pub(super) struct KeptState {
+pub(in crate::clerk) struct KeptState {
     slot: Arc<Slot>,
     listing: Option<(KeptList, Place)>,
 }
@@ -73,26 +73,26 @@ impl Slot {
 
 impl KeptState {
     /// Keeps the state of `lent`, in the list of the node that has lent it, if that is in this process.
-    pub(super) fn of(lent: &LentMap) -> Self {
+    pub(in crate::clerk) fn of(lent: &LentMap) -> Self {
         let list =
             lent.snapshots.kept_states().and_then(|list| (list as &dyn Any).downcast_ref::<KeptList>());
         list.map_or_else(|| Self::unlisted(&lent.map), |list| list.keep(&lent.map))
     }
 
     /// Keeps the state of `map` without telling any node, so that it never expires.
-    pub(super) fn unlisted(map: &StateMachine) -> Self {
+    pub(in crate::clerk) fn unlisted(map: &StateMachine) -> Self {
         Self { slot: Slot::new(PastState::whole(map)), listing: None }
     }
 
     /// Applies `read` to the state. Returns `None` if the state has expired.
-    pub(super) fn read<T>(&self, read: impl FnOnce(&Arc<PastState>) -> T) -> Option<T> {
+    pub(in crate::clerk) fn read<T>(&self, read: impl FnOnce(&Arc<PastState>) -> T) -> Option<T> {
         self.note_use();
         self.slot.state.load().as_ref().map(read)
     }
 
     /// Puts off the state's expiry.
     #[inline]
-    pub(super) fn note_use(&self) {
+    pub(in crate::clerk) fn note_use(&self) {
         self.slot.last_use.note();
     }
 }
@@ -119,7 +119,7 @@ struct List {
 
 impl KeptList {
     /// Keeps the state of `map`, and enters it in this list.
-    fn keep(&self, map: &StateMachine) -> KeptState {
+    pub(super) fn keep(&self, map: &StateMachine) -> KeptState {
         let slot = Slot::new(PastState::lean(map, map.log_time()));
         let place_in = |list: &List| (map.applied_index().0, list.next_number);
         let before = self.0.rcu(|list| List {

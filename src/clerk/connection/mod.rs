@@ -12,6 +12,7 @@
 //! | `inline`  | lets a blocking caller run a private map's replica on its own thread |
 //! | `shelf`   | lets callers read the in-process node's map on their own threads     |
 //! | `view`    | lets a guest's callers read its host's view on their own threads     |
+//! | `kept_list` | lists the states that read snapshots keep of either                |
 //! | `shortcuts` | lets a guest's callers wait on its host's socket                   |
 
 pub(super) mod connect;
@@ -19,6 +20,7 @@ pub(crate) mod direct;
 pub(super) mod driver;
 pub(super) mod flush;
 pub(crate) mod inline;
+pub(super) mod kept_list;
 pub(crate) mod link;
 pub(crate) mod names;
 pub(super) mod pool;

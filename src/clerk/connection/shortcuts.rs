@@ -3,7 +3,6 @@
 
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use tokio::sync::oneshot;
@@ -13,8 +12,8 @@ use super::inline::WaitRunner;
 
 /// A connection to a host, as seen by a caller.
 pub(crate) trait HostShortcuts: Send + Sync {
-    /// Asks for a view now. The receiver ends with the answer or after `patience`. Returns `None` if the host has no views.
-    fn ask_for_view(&self, patience: Duration) -> Option<oneshot::Receiver<()>>;
+    /// Asks for a view now. The receiver ends with the answer. Returns `None` if the host has no views for this guest.
+    fn ask_for_view(&self) -> Option<oneshot::Receiver<()>>;
 
     /// Calls `submit`, which may send a request. If it does, waits a moment for the response, within `run_wait`.
     fn submit_and_receive(&self, submit: &mut dyn FnMut(), run_wait: WaitRunner);

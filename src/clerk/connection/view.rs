@@ -12,8 +12,9 @@ use arc_swap::ArcSwapOption;
 use raftmap_storage::view::View;
 use tokio::sync::Notify;
 
+use super::kept_list::{KeptList, KeptState};
 use super::shelf::{Loan, ReadCounter};
-use crate::kv::{LogTime, ReadSnapshotStates, StateMachine};
+use crate::kv::{KeptStates, LogTime, ReadSnapshotStates, StateMachine};
 use crate::wire::lent::{LentClock, LentMap};
 
 /// A guest's view, if it has one, and its need for a better one.
@@ -25,6 +26,9 @@ pub(crate) struct ViewCell {
     /// The number of slow reads at which `is_wanted` is notified, or 0 if no host has views.
     slow_reads_max: AtomicU32,
     pub(crate) is_wanted: Notify,
+    /// The states of views that read snapshots keep.
+    pub(crate) kept: KeptList,
+    has_kept: Notify,
     /// The reads that views have served.
     pub(in crate::clerk) reads: ReadCounter,
 }
@@ -53,6 +57,20 @@ impl ViewCell {
     /// Drops the view. Read snapshots keep their states of it.
     pub(crate) fn clear(&self) {
         self.held.store(None);
+    }
+
+    /// Keeps the state of `map`, which reads a view, for a read snapshot.
+    pub(in crate::clerk) fn keep(&self, map: &StateMachine) -> KeptState {
+        let state = self.kept.keep(map);
+        self.has_kept.notify_one();
+        state
+    }
+
+    /// Waits until a state is kept, or was kept since the last call.
+    pub(crate) async fn wait_for_kept_state(&self) {
+        if self.kept.count() == 0 {
+            self.has_kept.notified().await;
+        }
     }
 
     /// Returns whether there is a view that may get further states.

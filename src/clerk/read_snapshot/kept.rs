@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use raftmap_process::runtime::{boxed, spawn_blocking};
 
-use super::kept_list::KeptState;
 use crate::clerk::Clerk;
+use crate::clerk::connection::kept_list::KeptState;
 use crate::clerk::error::{Error, Result, chain};
 use crate::clerk::reads::check_key_length;
 use crate::kv::{

@@ -13,7 +13,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use raftmap_process::peer_user;
 use raftmap_process::runtime::boxed;
@@ -266,8 +265,8 @@ impl LocalServer for HostLink {
 }
 
 impl HostShortcuts for HostLink {
-    fn ask_for_view(&self, patience: Duration) -> Option<oneshot::Receiver<()>> {
-        self.welcome.views.map(|_| self.view_needs.ask_now(patience))
+    fn ask_for_view(&self) -> Option<oneshot::Receiver<()>> {
+        self.welcome.views.and_then(|_| self.view_needs.ask_now())
     }
 
     fn submit_and_receive(&self, submit: &mut dyn FnMut(), run_wait: WaitRunner) {

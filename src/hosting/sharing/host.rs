@@ -92,7 +92,7 @@ pub(super) struct Host {
     /// The most connections, including those that have not sent a hello yet. Further connections wait in the socket's
     /// backlog.
     connections_max: usize,
-    /// The guests' counts that are under way.
+    /// The guests' backups and counts that are under way.
     long_reads: Arc<LongReads>,
     /// Each guest of an earlier release holds a clone.
     old_guests: Arc<()>,
@@ -160,7 +160,7 @@ impl Host {
         self.node.admission().map_or(Version::NEWEST, |admission| admission.cluster_version())
     }
 
-    /// Gives the guests' counts a moment to finish before this host closes. See [`long_reads`].
+    /// Gives the guests' backups and counts a moment to finish before this host closes. See [`long_reads`].
     pub(super) async fn wait_for_long_reads(&self) {
         self.long_reads.wait_for_end().await;
     }
@@ -228,7 +228,7 @@ impl Host {
         &self,
         hello: GuestHello,
         proof: Option<ParentOnly<OwnedFd>>,
-    ) -> Result<(Access, SemaphorePermit<'_>), String> {
+    ) -> Result<(Access, Option<SemaphorePermit<'_>>), String> {
         let proof = proof.ok_or("it has received no descriptor, and may be at its limit of open files")?;
         let access =
             self.dir.check_proof(proof.as_fd()).ok_or("the two processes see different files `NODE`")?;
@@ -250,11 +250,15 @@ impl Host {
                 .map_err(|error| format!("it cannot share the file `LOCK`: {error}"))?;
         }
 
+        // A wish for a view comes from a guest that has a place already.
+        if hello.view.is_some_and(|wish| wish.urgency != Urgency::Later) {
+            return Ok((access, None));
+        }
         let places = if access == Access::Write { &self.writer_places } else { &self.reader_places };
         let place = places
             .try_acquire()
             .map_err(|_| "it has as many guests as it may: close some, or raise its `ulimit -n`")?;
-        Ok((access, place))
+        Ok((access, Some(place)))
     }
 }
 
@@ -291,7 +295,7 @@ struct Guest {
     node: Arc<SharedNodeState>,
     stream: FrameStream,
     holdings: Mutex<Holdings>,
-    /// Tracks the guest's counts, for which a closing host waits.
+    /// Tracks the guest's backups and counts, for which a closing host waits.
     long_reads: LongReadObserver,
 }
 

@@ -22,6 +22,7 @@
 //! | `seat` | takes a new host's locks, opens its socket, and recovers the map |
 //! | `listener` | accepts connections, also on a disk that is too full for the socket |
 //! | `stand_in` | lets the `raftmap` command write to a map without a host, until a program wants the map |
+//! | `kept_views` | lets the read snapshots of a guest expire |
 //! | `obstacle` | explains why no host was found |
 //! | `host` | the host's side of the socket |
 //! | `holdings` | counts and limits what each guest holds at the host |
@@ -33,6 +34,7 @@
 mod guest;
 mod holdings;
 mod host;
+mod kept_views;
 mod listener;
 mod obstacle;
 mod process;

@@ -47,6 +47,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+use raftmap_process::runtime::boxed;
 use raftmap_process::without_forks;
 use raftmap_storage::OpenError;
 use raftmap_storage::os::{Access, Occupant, ParentOnly, Presence, SharedDir};
@@ -56,6 +57,7 @@ use tokio::time::Instant;
 
 use super::guest::{HostConnection, JoinError};
 use super::host::Host;
+use super::kept_views::expire_snapshots;
 use super::obstacle::{Obstacle, has_left_path};
 use super::seat::{Recovery, Seat};
 use super::stand_in::{self, Doorkeeper, RequestGate, StandInEnd, WaitingProgram};
@@ -181,7 +183,12 @@ impl SharingProcess {
     /// Takes part in the map until it is closed or the open fails. Returns `Some` only if this process ran the node,
     /// and the node stopped by itself.
     pub(super) async fn run(&mut self) -> Option<StopReason> {
-        self.follow_hosts().await.unwrap_or_else(|error| {
+        let expiry = expire_snapshots(self.clerk.view_cell(), self.path.as_ref().into());
+        let ended = tokio::select! {
+            ended = self.follow_hosts() => ended,
+            never = boxed(expiry) => match never {},
+        };
+        ended.unwrap_or_else(|error| {
             self.finish_open(Err(error));
             None
         })

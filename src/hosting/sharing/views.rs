@@ -29,7 +29,7 @@ const SLOW_READS_MIN: u32 = 16;
 const SLOW_READS_MAX: u32 = 16_384;
 /// A guest that is still there so long after its first read is no short run.
 const STAY: Duration = Duration::from_millis(500);
-/// How long a guest waits for a view that no caller waits for.
+/// How long a guest waits for the answer to a wish.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// The block cache of a guest. A larger one would gain little on the page cache.
 const CACHE_BYTES: u64 = 2 << 20;
@@ -39,23 +39,31 @@ const OPEN_FILES_TO_TABLES_RATIO: u64 = 16;
 /// What the callers and the socket of a guest tell its [`ViewFetcher`].
 #[derive(Default)]
 pub(super) struct ViewNeeds {
-    /// The callers that need a view now, each with how long it waits.
-    waiting: Mutex<Vec<(Duration, oneshot::Sender<()>)>>,
-    has_fetcher_ended: AtomicBool,
+    /// The callers that need a view now.
+    waiting: Mutex<Vec<oneshot::Sender<()>>>,
+    /// Whether this guest will get no view from this host.
+    is_hopeless: AtomicBool,
     /// Notified for a new caller, and when the host has retired a view.
     pub(super) changed: Notify,
 }
 
 impl ViewNeeds {
-    /// Asks for a view now. The sender is dropped once the host has answered or is gone, or after `patience`.
-    pub(super) fn ask_now(&self, patience: Duration) -> oneshot::Receiver<()> {
+    /// Asks for a view now. The sender is dropped once the host has answered or is gone. Returns `None` if asking is of no use.
+    pub(super) fn ask_now(&self) -> Option<oneshot::Receiver<()>> {
         let (sender, answered) = oneshot::channel();
         let mut waiting = lock(&self.waiting);
-        if !self.has_fetcher_ended.load(Ordering::Relaxed) {
-            waiting.push((patience, sender));
+        if self.is_hopeless.load(Ordering::Relaxed) {
+            return None;
         }
+        waiting.retain(|sender| !sender.is_closed());
+        waiting.push(sender);
         self.changed.notify_one();
-        answered
+        Some(answered)
+    }
+
+    fn give_up(&self) {
+        self.is_hopeless.store(true, Ordering::Relaxed);
+        lock(&self.waiting).clear();
     }
 }
 
@@ -96,17 +104,20 @@ impl ViewFetcher {
             }
 
             let waiting = std::mem::take(&mut *lock(&self.needs.waiting));
-            let patience = waiting.iter().map(|(patience, _)| *patience).min();
-            let Some(urgency) = patience.map(|_| Urgency::Now).or(urgency) else { continue };
+            let Some(urgency) = waiting.first().map(|_| Urgency::Now).or(urgency) else { continue };
 
             patience_in_reads = (2 * patience_in_reads).min(SLOW_READS_MAX);
             let slow_reads = self.cell.take_slow_reads(patience_in_reads);
             let fetch = self.fetch(ViewWish { urgency, slow_reads, generation });
-            match tokio::time::timeout(patience.unwrap_or(ANSWER_WAIT), fetch).await {
+            match tokio::time::timeout(ANSWER_WAIT, fetch).await {
                 Ok(Ok(Some(fetched))) => generation = fetched,
                 Ok(Ok(None)) | Err(_) => {}
                 Ok(Err(error)) => {
                     tracing::debug!(target: "raftmap::node::sharing::views", %error, "this guest gets no view");
+                    if error.kind() == io::ErrorKind::Unsupported {
+                        self.needs.give_up();
+                        self.cell.take_slow_reads(0);
+                    }
                 }
             }
         }
@@ -121,7 +132,8 @@ impl ViewFetcher {
 
         // Any living host of the directory has its newest state, but the client knows only the log of its own.
         let HostWelcome { era, cluster_id, views, .. } = greeting.welcome;
-        let (Some(offer), Some(file)) = (views, greeting.file) else { return Ok(None) };
+        let offer = views.ok_or(io::ErrorKind::Unsupported)?;
+        let Some(file) = greeting.file else { return Ok(None) };
         if (era, cluster_id) != (self.welcome.era, self.welcome.cluster_id) {
             return Ok(None);
         }
@@ -151,8 +163,7 @@ impl Drop for ViewFetcher {
     fn drop(&mut self) {
         self.cell.take_slow_reads(0);
         self.cell.clear();
-        self.needs.has_fetcher_ended.store(true, Ordering::Relaxed);
-        lock(&self.needs.waiting).clear();
+        self.needs.give_up();
     }
 }
 

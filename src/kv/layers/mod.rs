@@ -324,7 +324,7 @@ impl StateMachine {
 
     /// Returns the tables, oldest first.
     pub fn tables(&self) -> &[Table] {
-        self.pairs.layers.as_ref().map_or(&[], |layers| &layers.older.tables)
+        self.pairs.layers.as_ref().map_or(&[], StorageLayers::tables)
     }
 
     /// Returns the tree that is waiting to be written to a table, if any.

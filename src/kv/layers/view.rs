@@ -17,6 +17,11 @@ use crate::kv::store::tree::PairTree;
 const REMOVED_KEYS_MAX: u32 = 1_024;
 
 impl StorageLayers {
+    /// Returns the tables, oldest first.
+    pub(in crate::kv) fn tables(&self) -> &[Table] {
+        &self.older.tables
+    }
+
     /// Returns what the view has of `key`, if the map has a view.
     #[inline]
     pub(super) fn find_in_view(&self, key: &[u8]) -> ReadResult<Option<ViewRecord<'_>>> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_storage::table::KeySpace;
+use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
 use super::read_snapshot::{ReadSnapshotResponse, ReadSnapshotSelection};
@@ -16,6 +17,7 @@ use super::scan::{SCAN_PAGE_PAIRS_MAX, Scan};
 use super::visit::VisitedState;
 use crate::kv::command::LogTime;
 use crate::kv::layers::ReadResult;
+use crate::kv::layers::StorageLayers;
 use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::PairTree;
@@ -70,6 +72,11 @@ impl PastState {
     /// A table cannot be read, or not without waiting for the disk.
     pub(crate) fn read(&self, read: &ReadSnapshotSelection) -> ReadResult<ReadSnapshotResponse> {
         self.pairs.serve_read_snapshot_query(read, self.time)
+    }
+
+    /// Returns the tables that this state keeps open.
+    pub(crate) fn tables(&self) -> &[Table] {
+        self.pairs.layers.as_ref().map_or(&[], StorageLayers::tables)
     }
 
     /// Returns the pairs for a scan that borrows them.

@@ -30,7 +30,6 @@ use raftmap_storage::view::{Base, Published, ViewRecord, ViewWriter};
 use tokio::sync::{oneshot, watch};
 
 use self::plan::{Demand, MapFacts, Scope, capacity_for, limit_for, plan};
-use super::node_state::lock;
 use crate::clerk::connection::shelf::LentMapCell;
 use crate::kv::{KeyEffect, StateMachine};
 use crate::wire::lent::LentMap;
@@ -288,6 +287,7 @@ impl Views {
         let mut state = lock(&self.state);
         let backlog = state.backlog.take();
         match built.and_then(|(next, line)| Ok((catch_up(next, backlog, map.applied_index().0)?, line))) {
+            Ok((next, _)) if !self.is_still_of_use(&next) => {}
             Ok((next, line)) => {
                 *lifeline = Some(line);
                 state.generations += 1;
@@ -297,6 +297,16 @@ impl Views {
             Err(error) => {
                 state.has_ended |= error.kind() == io::ErrorKind::Unsupported;
                 tracing::debug!(target: "raftmap::node::io::views", %error, ?scope, "guests get no view");
+            }
+        }
+    }
+
+    /// Returns whether a new view has outlasted its build, during which its guests may have left or its tables been replaced.
+    fn is_still_of_use(&self, view: &Generation) -> bool {
+        match view.scope {
+            Scope::Whole => self.retirements.receiver_count() > 0,
+            Scope::Recent => {
+                self.shelf.blocking_clone_of_map().is_none_or(|map| has_tables_of(&map, &view.base))
             }
         }
     }
@@ -335,6 +345,10 @@ impl Drop for ViewGuest<'_> {
             self.views.retire(&mut state);
         }
     }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the state that a view may show beside `lent`, if any.
