@@ -86,6 +86,13 @@ class Cluster(Processes):
         raise SystemExit(f"the members of {self.binary} have no leader")
 
 
+class LoneNode(Cluster):
+    """A cluster of one member, which does as much as an unreplicated Redis."""
+
+    IDS: Any = (1,)
+    SERVERS = f"127.0.0.1:{PORT + 1}"
+
+
 def etcd_member(id, data, clients, peers):
     """The command of one member, given the URLs of all by id."""
     cluster = ",".join(f"n{id}={url}" for id, url in peers.items())

@@ -20,7 +20,7 @@ LOADS = ("read", "write", "rare", "load", "open", "sizes", "idle")
 ROWS = [
     ("get one key, ns", "read", "get_ns", "lmdb"),
     ("gets of two threads, times those of one", "read", "two_threads", None),
-    ("scan the whole map, ns a pair", "read", "scan_ns", "lmdb"),
+    ("scan the whole map with its values, ns a pair", "read", "scan_ns", "lmdb"),
     ("read a range of ten pairs, ns", "read", "ten_ns", "fjall"),
     ("put one key durably, µs", "write", "p50_us", "fjall"),
     ("put one key after 100 ms of idling, µs", "rare", "p50_us", "fjall"),

@@ -27,6 +27,7 @@ from python_loads import LOADS, Load
 from python_worker import KEY_BYTES, REDIS_SOCKET, VALUE_BYTES
 
 WRITERS = 8
+SMALL_CACHE_BYTES = 64 << 20
 # The workers of a load take turns, each with this many steps.
 WORKERS, STEPS_PER_TURN = 8, 250
 # Of each steady writer.
@@ -68,6 +69,7 @@ class Run:
     def __init__(self, directory: Path, released: Path | None) -> None:
         self.directory = directory
         self.released = released
+        self.cache_bytes = python_worker.CACHE_BYTES
         self.processes: list[subprocess.Popen[str]] = []
 
     def start(self, *command: str) -> "subprocess.Popen[str]":
@@ -81,6 +83,7 @@ class Run:
         worker = Worker(self.start(sys.executable, python_worker.__file__))
         if engine == "released":
             worker.do("import_from", str(self.released))
+        worker.do("set_cache_bytes", self.cache_bytes)
         worker.do("open", "raftmap" if engine == "released" else engine)
         return worker
 
@@ -127,7 +130,24 @@ def gets(run: Run, engine: str, options: argparse.Namespace) -> Figures:
     """The process that has filled the store reads."""
     reader = run.open(engine)
     reader.do("fill", options.pairs)
-    reader.do("prepare_gets", options.pairs)
+    return steady_gets(run, reader, options.pairs, options)
+
+
+def guest_gets(run: Run, engine: str, options: argparse.Namespace) -> Figures:
+    (reader,) = run.open_filled(engine, options.pairs, 1)
+    return steady_gets(run, reader, options.pairs, options)
+
+
+def large_guest_gets(run: Run, engine: str, options: argparse.Namespace) -> Figures:
+    """The keys and values take four times the memory that each engine may use."""
+    pairs = 4 * SMALL_CACHE_BYTES // (KEY_BYTES + VALUE_BYTES)
+    run.cache_bytes = SMALL_CACHE_BYTES
+    (reader,) = run.open_filled(engine, pairs, 1)
+    return steady_gets(run, reader, pairs, options)
+
+
+def steady_gets(run: Run, reader: Worker, pairs: int, options: argparse.Namespace) -> Figures:
+    reader.do("prepare_gets", pairs)
     reader.do("get_for", options.seconds / 2)
 
     before = run.cpu_micros()
@@ -177,7 +197,7 @@ def gets_beside_writers(run: Run, engine: str, options: argparse.Namespace) -> F
 
 
 def first_gets(run: Run, engine: str, options: argparse.Namespace) -> Figures:
-    """A guest reads each key once, so every get goes to the host."""
+    """A new guest reads each key once, and so pays for the view too."""
     (reader,) = run.open_filled(engine, options.pairs, 1)
     reader.do("prepare_steps", [(False, key) for key in random.sample(range(options.pairs), options.pairs)])
     return {"µs of CPU": run.cpu_micros_of(reader, "take_steps") / options.pairs}
@@ -254,6 +274,16 @@ CALLS = {
 ROWS = (
     Row("host-get", "read a key in the host process", "µs of CPU", gets, "raftmap", "py-lmdb"),
     Row("host-get", "read a key in the host process", "µs of CPU", gets, "raftmap", "sqlite3"),
+    Row("guest-get", "read any key in another process", "µs of CPU", guest_gets, "raftmap", "py-lmdb"),
+    Row("guest-get", "read any key in another process", "µs of CPU", guest_gets, "raftmap", "sqlite3"),
+    Row(
+        "large",
+        "the same on a map of four times its memory",
+        "µs of CPU",
+        large_guest_gets,
+        "raftmap",
+        "sqlite3",
+    ),
     *(
         Row(
             name,
@@ -275,7 +305,7 @@ ROWS = (
     ),
     Row(
         "miss",
-        "read an uncached key in another process",
+        "read each key once in a new process",
         "µs of CPU",
         first_gets,
         "raftmap",
@@ -283,7 +313,7 @@ ROWS = (
     ),
     Row(
         "miss",
-        "read an uncached key in another process",
+        "read each key once in a new process",
         "µs of CPU",
         first_gets,
         "raftmap",

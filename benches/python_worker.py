@@ -44,6 +44,7 @@ class Store(ABC):
     """An engine that syncs every write. It imports its library itself, so that a process holds no other."""
 
     has_bytes_keys = False
+    cache_bytes = CACHE_BYTES
     handle: Any
 
     @abstractmethod
@@ -76,7 +77,7 @@ class Store(ABC):
 
 class Raftmap(Store):
     def __init__(self) -> None:
-        self.handle = import_module("raftmap").open("map", values="bytes")
+        self.handle = import_module("raftmap").open("map", values="bytes", memory=self.cache_bytes)
 
     def load(self, pairs: Iterable[Pair]) -> None:
         self.handle.update(pairs)
@@ -85,7 +86,7 @@ class Raftmap(Store):
         return int(self.handle._client.handle.view_reads())
 
     def calls(self) -> dict[str, Callable[[], object]]:
-        numbers = import_module("raftmap").open("map")
+        numbers = import_module("raftmap").open("map", memory=self.cache_bytes)
         value = random.randbytes(VALUE_BYTES)
 
         def lock() -> None:
@@ -136,7 +137,7 @@ class Sqlite(Store):
         self.cursor.executescript(f"""
             PRAGMA journal_mode = WAL;
             PRAGMA synchronous = FULL;
-            PRAGMA cache_size = -{CACHE_BYTES >> 10};
+            PRAGMA cache_size = -{self.cache_bytes >> 10};
             CREATE TABLE IF NOT EXISTS pairs (key TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID;
         """)
 
@@ -236,6 +237,9 @@ class Worker:
 
     def import_from(self, folder: str) -> None:
         sys.path.insert(0, folder)
+
+    def set_cache_bytes(self, count: int) -> None:
+        Store.cache_bytes = count
 
     def open(self, engine: str) -> None:
         self.store = STORES[engine]()

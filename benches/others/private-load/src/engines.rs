@@ -7,7 +7,7 @@ use raftmap::Keys;
 use raftmap::blocking::Map;
 use redb::{ReadableDatabase, ReadableTable};
 
-use crate::{Engine, Key, Result};
+use crate::{Engine, Key, Result, key, read_all};
 
 impl Engine for Map {
     fn open(dir: &Path) -> Result<Self> {
@@ -30,11 +30,16 @@ impl Engine for Map {
         let mut bytes = 0;
         let mut left = limit;
         self.pairs(Keys::range(&from[..]..)).try_visit(|pair| {
-            bytes += pair.value.len();
+            bytes += read_all(pair.value);
             left -= 1;
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         Ok(bytes)
+    }
+
+    fn count_ten(&self, from: &Key) -> Result<usize> {
+        let end = key(str::from_utf8(&from[4..])?.parse::<u64>()? + 10);
+        Ok(self.count(Keys::range(&from[..]..&end[..]))? as usize)
     }
 }
 
@@ -76,7 +81,7 @@ impl Engine for Fjall {
     }
 
     fn scan(&self, from: &Key, limit: usize) -> Result<usize> {
-        self.map.range(&from[..]..).take(limit).map(|pair| Ok(pair.value()?.len())).sum()
+        self.map.range(&from[..]..).take(limit).map(|pair| Ok(read_all(&pair.value()?))).sum()
     }
 }
 
@@ -106,6 +111,6 @@ impl Engine for redb::Database {
 
     fn scan(&self, from: &Key, limit: usize) -> Result<usize> {
         let table = self.begin_read()?.open_table(TABLE)?;
-        ReadableTable::range(&table, &from[..]..)?.take(limit).map(|pair| Ok(pair?.1.value().len())).sum()
+        ReadableTable::range(&table, &from[..]..)?.take(limit).map(|pair| Ok(read_all(pair?.1.value()))).sum()
     }
 }

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr::{null, null_mut};
 
-use crate::{Engine, Key, Result};
+use crate::{Engine, Key, Result, read_all};
 
 #[repr(C)]
 struct Val {
@@ -103,7 +103,7 @@ impl Engine for Lmdb {
                     MDB_NOTFOUND => break,
                     code => check(code)?,
                 }
-                bytes += value.size;
+                bytes += read_all(unsafe { std::slice::from_raw_parts(value.data, value.size) });
             }
             unsafe { mdb_cursor_close(cursor) };
             Ok(bytes)

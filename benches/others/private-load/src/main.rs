@@ -1,9 +1,10 @@
-//! A private map beside embedded engines: `private-load raftmap|fjall|redb|lmdb DIR read|write|rare|load|open|sizes|idle`.
+//! A private map beside embedded engines: `private-load raftmap|guest|fjall|redb|lmdb DIR read|write|rare|load|open|sizes|idle`.
 //!
 //! Keys have 16 bytes, values 256, and every write is synced. Each read of an engine has a transaction of its own, and copies
-//! no value. The result is one JSON line. CPU time is that of the whole process.
+//! no value, but a scan reads each byte. The result is one JSON line. CPU time is that of the whole process.
 
 mod engines;
+mod guest;
 mod lmdb;
 
 use std::hint::black_box;
@@ -35,18 +36,33 @@ trait Engine: Sized + Sync {
     fn load(&self, keys: impl Iterator<Item = Key>, value: &[u8]) -> Result<()>;
     /// The length of the value.
     fn get(&self, key: &Key) -> Result<usize>;
-    /// The total length of the values of up to `limit` pairs, from this key on.
+    /// Passes the values of up to `limit` pairs to [`read_all`], from this key on, and adds up the results.
     fn scan(&self, from: &Key, limit: usize) -> Result<usize>;
+
+    /// Counts a range of ten keys. An engine without a call for that reads them.
+    fn count_ten(&self, from: &Key) -> Result<usize> {
+        Ok(self.scan(from, 10)? / VALUE.len())
+    }
+}
+
+/// Reads each byte of `value`, and returns its length.
+fn read_all(value: &[u8]) -> usize {
+    black_box(value.iter().fold(0, |sum, byte| sum ^ byte));
+    value.len()
 }
 
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [engine, dir, load] = args.as_slice() else {
-        return Err("private-load raftmap|fjall|redb|lmdb DIR read|write|rare|load|open|sizes|idle".into());
+        return Err(
+            "private-load raftmap|guest|fjall|redb|lmdb DIR read|write|rare|load|open|sizes|idle".into()
+        );
     };
     std::fs::create_dir_all(dir)?;
     let figures = match engine.as_str() {
         "raftmap" => run::<raftmap::blocking::Map>(dir.as_ref(), load)?,
+        "guest" => run::<guest::Guest>(dir.as_ref(), load)?,
+        "host" => return guest::host(dir.as_ref()),
         "fjall" => run::<engines::Fjall>(dir.as_ref(), load)?,
         "redb" => run::<redb::Database>(dir.as_ref(), load)?,
         "lmdb" => run::<lmdb::Lmdb>(dir.as_ref(), load)?,
@@ -92,11 +108,13 @@ fn read(engine: &impl Engine) -> Result<Figures> {
     })?;
     let whole = mean_ns(5, |_| expect(engine.scan(&key(0), usize::MAX)?, PAIRS as usize))?;
     let ten = mean_ns(6, |from| expect(engine.scan(from, 10)?, 10))?;
+    let count = mean_ns(7, |from| expect(engine.count_ten(from)? * VALUE.len(), 10))?;
     Ok(vec![
         ("get_ns", one),
         ("two_threads", one / two[0] + one / two[1]),
         ("scan_ns", whole / PAIRS as f64),
         ("ten_ns", ten),
+        ("count_ns", count),
     ])
 }
 

@@ -1,8 +1,7 @@
 //! The loads of `benches/sharing.py`: `shared-load ROW SYSTEM DIR` prints one figure. It starts itself as the other processes.
 
-use std::io::{BufRead, BufReader, Lines, Read, Write};
+use std::io::{BufRead, BufReader, Lines, Write};
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +14,6 @@ use raftmap::storage::random::SplitMix64;
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const PAIRS: u64 = 100_000;
-const KEY_BYTES: usize = 16;
 const VALUE_BYTES: usize = 256;
 const WRITERS: usize = 8;
 const BUSY_WRITERS: u64 = 3;
@@ -26,20 +24,14 @@ fn main() -> Result<()> {
     let [row, system, dir] = args.as_slice() else { return Err("shared-load ROW SYSTEM DIR".into()) };
     let dir = Path::new(dir);
     let figure = match (row.as_str(), system.as_str()) {
-        ("own-get", _) => gets(&filled(dir, system)?, 1_000)?,
+        ("own-get", _) => gets(&filled(dir, system)?)?,
         ("own-put", _) => puts(&filled(dir, system)?)?,
         ("slow-get", "idle") => slow_get(&filled(dir, "shared")?, 0)?,
         ("slow-get", "sync") => syncs(dir)?,
         ("slow-get", _) => slow_get(&filled(dir, system)?, BUSY_WRITERS)?,
-        ("guest-get", "socket") => round_trips(dir)?,
-        ("guest-get", _) => {
-            let _host = Helper::start("host", system, dir)?;
-            gets(&open(dir, system)?, 1)?
-        }
         ("writers", _) => writers(dir, system)?,
         ("takeover", _) => takeover(dir, system)?,
         ("host", _) => return host(dir),
-        ("echo", _) => return echo(dir),
         ("writer", _) => return writer(dir, system),
         _ => return Err(format!("unknown row {row}").into()),
     };
@@ -114,9 +106,9 @@ fn median_time(group: u32, mut call: impl FnMut() -> Result<()>) -> Result<f64> 
     Ok(times[times.len() / 2].as_secs_f64() * 1e6 / f64::from(group))
 }
 
-fn gets(map: &Map, group: u32) -> Result<f64> {
+fn gets(map: &Map) -> Result<f64> {
     let mut random = SplitMix64(2);
-    median_time(group, || Ok(map.get(key(random.draw()))?.map(drop).ok_or("a key is missing")?))
+    median_time(1_000, || Ok(map.get(key(random.draw()))?.map(drop).ok_or("a key is missing")?))
 }
 
 fn puts(map: &Map) -> Result<f64> {
@@ -176,25 +168,6 @@ fn host(dir: &Path) -> Result<()> {
     let _map = filled(dir, "shared")?;
     say_and_wait("ready");
     Ok(())
-}
-
-fn echo(dir: &Path) -> Result<()> {
-    let listener = UnixListener::bind(dir.join("echo"))?;
-    println!("ready");
-    let (mut stream, _) = listener.accept()?;
-    while stream.read_exact(&mut [0; KEY_BYTES]).is_ok() {
-        stream.write_all(&[0; VALUE_BYTES])?;
-    }
-    Ok(())
-}
-
-fn round_trips(dir: &Path) -> Result<f64> {
-    let _echo = Helper::start("echo", "socket", dir)?;
-    let mut stream = UnixStream::connect(dir.join("echo"))?;
-    median_time(1, || {
-        stream.write_all(&[0; KEY_BYTES])?;
-        Ok(stream.read_exact(&mut [0; VALUE_BYTES])?)
-    })
 }
 
 fn sqlite(dir: &Path) -> Result<rusqlite::Connection> {
