@@ -233,6 +233,25 @@ pub mod errors {
     pub use crate::source::SourceError;
 }
 
+/// Work queues: each job goes to one worker, and comes back if that worker does not finish it.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+/// # let map = raftmap::Node::open(dir.path()).await?;
+/// let queue = map.queue("mail");
+/// queue.push("ada@example.com").await?;
+///
+/// let job = queue.take().await?; // waits for the next job
+/// assert_eq!(job.value(), "ada@example.com");
+/// job.done().await?;
+/// # Ok(()) }
+/// ```
+pub mod queue {
+    pub use crate::clerk::queue::{Counts, FailedJob, Format, Job, JobValue, Queue, Raw};
+    #[cfg(feature = "json")]
+    pub use crate::typed::queue::Json;
+}
+
 /// What particular calls return, and the arguments of the low-level calls [`Clerk::scan`] and [`Clerk::write`].
 pub mod results {
     #[doc(no_inline)]
@@ -260,6 +279,7 @@ pub mod settings {
 #[doc = include_str!("../docs/calls.md")]
 #[doc = include_str!("../docs/transactions.md")]
 #[doc = include_str!("../docs/locks.md")]
+#[doc = include_str!("../docs/queues.md")]
 #[doc = include_str!("../docs/watches.md")]
 #[doc = include_str!("../docs/tutorial.md")]
 #[doc = include_str!("../docs/reads.md")]

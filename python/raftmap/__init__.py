@@ -37,9 +37,11 @@ from ._client import Client, listen_addresses, with_signals_blocked
 from ._errors import (
     BadValue,
     ChangesMissed,
+    Empty,
     Error,
     Full,
     HistoryLost,
+    JobLost,
     LockLost,
     NotDone,
     ReadOnly,
@@ -51,6 +53,7 @@ from ._lock import AsyncLocking, Lock, Locking
 from ._map import Map
 from ._member import MemberStatus, Readiness, Status
 from ._places import Directory, Member, Servers
+from ._queue import AsyncFailedJob, AsyncJob, AsyncQueue, Counts, FailedJob, Job, Queue
 from ._scope import Backup, Quota
 from ._transaction import AsyncTransaction, Transaction
 from ._values import Codec, Seconds, V, ValuesName
@@ -59,10 +62,11 @@ from ._watch import AsyncWatch, Change, Watch
 
 # `open` is left out, so that `from raftmap import *` does not hide the builtin.
 __all__ = [
-    "AsyncLocking", "AsyncMap", "AsyncTransaction", "AsyncWatch", "Backup", "BadValue", "Change",
-    "ChangesMissed", "Codec", "Error", "Full", "HistoryLost", "Lock", "LockLost", "Locking", "Map", "MemberStatus",
-    "NotDone", "Quota", "ReadOnly", "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome",
-    "Watch", "connect", "init", "new_secret", "start",
+    "AsyncFailedJob", "AsyncJob", "AsyncLocking", "AsyncMap", "AsyncQueue", "AsyncTransaction", "AsyncWatch",
+    "Backup", "BadValue", "Change", "ChangesMissed", "Codec", "Counts", "Empty", "Error", "FailedJob", "Full",
+    "HistoryLost", "Job", "JobLost", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone", "Queue",
+    "Quota", "ReadOnly", "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch",
+    "connect", "init", "new_secret", "start",
 ]  # fmt: skip
 __version__: str = _native.VERSION
 
@@ -76,9 +80,11 @@ _MEMORY = 256 << 20
 for _error in (
     BadValue,
     ChangesMissed,
+    Empty,
     Error,
     Full,
     HistoryLost,
+    JobLost,
     LockLost,
     NotDone,
     ReadOnly,

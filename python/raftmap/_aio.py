@@ -9,6 +9,7 @@ from ._call_keys import KeyFunction
 from ._lock import AsyncLocking, Holding
 from ._member import Readiness, Status, to_reason, to_status
 from ._memoize import F, forget, forget_all, memoize
+from ._queue import AsyncQueue
 from ._scope import MISSING, Backup, Quota, Scope, list_of_keys, remaining_ttl, sum_of
 from ._transaction import AsyncTransaction, Transaction, transact_async
 from ._values import Seconds, V
@@ -25,7 +26,8 @@ T = TypeVar("T")
 class AsyncMap(Scope[V]):
     """The calls of `Map`, which documents them, for any event loop. `Map.aio` returns one.
 
-    `contains` and `count` stand for `in` and `len`. A cancelled write is applied once or not at all.
+    `contains` and `count` stand for `in` and `len`. A cancelled write is applied once or not at all. A
+    cancelled `pop` or `popitem` leaves its pair in the map, or puts it back.
     """
 
     def within(self, prefix: str) -> "AsyncMap[V]":
@@ -56,25 +58,31 @@ class AsyncMap(Scope[V]):
     async def quota(self) -> Quota:
         return Quota(*await finish(self._reader().quota()))
 
-    async def count(self, prefix: str = "") -> int:
-        return await finish(self._reader().count(prefix))
+    async def count(self, prefix: str = "", *, start: str | None = None, end: str | None = None) -> int:
+        return await finish(self._reader().count(prefix, start, end))
 
-    async def keys(self, prefix: str = "") -> AsyncIterator[str]:
-        listing, has_more = self._reader().listing(prefix, has_values=False), True
+    async def keys(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> AsyncIterator[str]:
+        listing, has_more = self._reader().listing(prefix, False, start, end, reverse), True
         while has_more:
             page, has_more = await finish(self._next_page(listing))
             for key, _ in page:
                 yield key
 
-    async def items(self, prefix: str = "") -> AsyncIterator[tuple[str, V]]:
-        listing, has_more = self._reader().listing(prefix, has_values=True), True
+    async def items(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> AsyncIterator[tuple[str, V]]:
+        listing, has_more = self._reader().listing(prefix, True, start, end, reverse), True
         while has_more:
             page, has_more = await finish(self._next_page(listing))
             for pair in self._decode_pairs(page):
                 yield pair
 
-    async def values(self, prefix: str = "") -> AsyncIterator[V]:
-        async for _, value in self.items(prefix):
+    async def values(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> AsyncIterator[V]:
+        async for _, value in self.items(prefix, start=start, end=end, reverse=reverse):
             yield value
 
     async def set(self, key: str, value: V, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
@@ -104,7 +112,7 @@ class AsyncMap(Scope[V]):
 
     async def setdefault(self, key: str, default: Any = None, *, ttl: Seconds | None = None) -> V:
         value: V = await transact_async(
-            self, lambda transaction: transaction.setdefault(key, default, ttl=ttl), None
+            self, lambda transaction: transaction.setdefault(key, default, ttl=ttl)
         )
         return value
 
@@ -113,10 +121,11 @@ class AsyncMap(Scope[V]):
     @overload
     async def pop(self, key: str, default: T) -> V | T: ...
     async def pop(self, key: str, default: object = MISSING) -> object:
-        return await transact_async(self, lambda transaction: transaction.pop(key, default), None)
+        return await transact_async(self, lambda transaction: transaction.pop(key, default), is_pop=True)
 
     async def popitem(self) -> tuple[str, V]:
-        return await self.transact(Transaction.popitem)
+        pair: tuple[str, V] = await transact_async(self, Transaction.popitem, is_pop=True)
+        return pair
 
     @overload
     async def transact(
@@ -130,6 +139,9 @@ class AsyncMap(Scope[V]):
 
     def lock(self, name: str, *, ttl: Seconds = 10, timeout: Seconds | None = None) -> AsyncLocking:
         return AsyncLocking(self, name, ttl, timeout)
+
+    def queue(self, name: str, *, ttl: Seconds = 10, attempts: int = 5) -> AsyncQueue[V]:
+        return AsyncQueue(self, name, ttl, attempts)
 
     def watch(self, prefix: str = "") -> AsyncWatch[V]:
         return AsyncWatch(self, prefix)

@@ -1,6 +1,7 @@
 """The exceptions. Their class says what the caller may assume, and their message what to do."""
 
 import os
+import queue
 import sys
 import threading
 import warnings
@@ -34,6 +35,16 @@ class Full(NotDone):
 
 class Timeout(NotDone, TimeoutError):
     """No answer came in time, or a lock was not free in time."""
+
+
+class Empty(Timeout, queue.Empty):
+    """A queue had no job that was due within the timeout of `take`."""
+
+    retryable = True
+
+
+class JobLost(NotDone):
+    """A job has ended, or has gone back to its queue, so this worker can no longer finish it."""
 
 
 class ReadOnly(NotDone):

@@ -11,6 +11,7 @@ from ._member import Readiness, Status, to_reason, to_status
 from ._memoize import F, forget, forget_all, memoize
 from ._miss import blocking, complete
 from ._native import Getter
+from ._queue import Queue
 from ._scope import MISSING, Backup, Quota, Scope, list_of_keys, remaining_ttl, sum_of
 from ._transaction import Transaction, transact
 from ._values import Seconds, V
@@ -70,20 +71,31 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def __iter__(self) -> Iterator[str]:
         return iter(self.keys())
 
-    def keys(self, prefix: str = "") -> KeysView[str]:
-        """Returns the keys that begin with `prefix`.
+    def __reversed__(self) -> Iterator[str]:
+        return iter(self.keys(reverse=True))
+
+    def keys(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> KeysView[str]:
+        """Returns the keys that begin with `prefix`, from `start` on and before `end`.
+
+        `start` and `end` are whole keys, with the prefix. `reverse` lists the same keys from the greatest down.
 
         An iteration sees the map as it is at the first item, so the loop may change the map. It raises
         `NotDone` if that state is lost and the keys have changed, for example after a pause of five minutes.
         """
-        return _Keys(self, prefix)
+        return _Keys(self, prefix, start, end, reverse)
 
-    def items(self, prefix: str = "") -> ItemsView[str, V]:
-        """Returns the pairs whose keys begin with `prefix`. An iteration sees one moment, as for `keys`."""
-        return _Items(self, prefix)
+    def items(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> ItemsView[str, V]:
+        """Returns the pairs of the keys that `keys` returns. An iteration sees one moment too."""
+        return _Items(self, prefix, start, end, reverse)
 
-    def values(self, prefix: str = "") -> ValuesView[V]:
-        return _Values(self, prefix)
+    def values(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, reverse: bool = False
+    ) -> ValuesView[V]:
+        return _Values(self, prefix, start, end, reverse)
 
     def set(self, key: str, value: V, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
         """Stores `value` on disk. The key expires after `ttl`, with `keep_ttl` when it would have, and else never."""
@@ -143,11 +155,11 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     @overload
     def pop(self, key: str, default: T) -> V | T: ...
     def pop(self, key: str, default: object = MISSING) -> object:
-        return self.transact(lambda transaction: transaction.pop(key, default))
+        return transact(self, lambda transaction: transaction.pop(key, default), is_pop=True)
 
     def popitem(self) -> tuple[str, V]:
         """Removes and returns the pair with the lowest key."""
-        return self.transact(Transaction.popitem)
+        return transact(self, Transaction.popitem, is_pop=True)
 
     def transact(self, body: Callable[[Transaction[V]], T], *, holding: Holding = None) -> T:
         """Calls `body` with a transaction, commits its writes atomically, and returns its result.
@@ -172,6 +184,13 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         `help(raftmap.Locking)` describes timeouts during an outage, and Ctrl-C.
         """
         return Locking(self, name, ttl, timeout)
+
+    def queue(self, name: str, *, ttl: Seconds = 10, attempts: int = 5) -> Queue[V]:
+        """Returns the work queue `name`, whose jobs are values as this map's are. They are not in the mapping.
+
+        A job comes back `ttl` after its worker is killed or paused. After `attempts` failures it is set aside.
+        """
+        return Queue(self, name, ttl, attempts)
 
     def watch(self, prefix: str = "") -> Watch[V]:
         """Returns the changes of the keys that begin with `prefix`, from now on."""
@@ -270,7 +289,7 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         block(self._writer().allow_member(id))
 
     def close(self) -> None:
-        """Releases this handle's locks and ends its watches. The process's last handle closes the map."""
+        """Releases this handle's locks and jobs, and ends its watches. The process's last handle closes the map."""
         self._client.close()
 
     def __enter__(self) -> "Map[V]":
@@ -281,17 +300,32 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
 
 
 class _View(Generic[V]):
-    """The part of a map under a prefix, with whole keys."""
+    """The part of a map under a prefix and between two keys, with whole keys."""
 
-    def __init__(self, mapping: Map[V], prefix: str) -> None:
+    def __init__(
+        self, mapping: Map[V], prefix: str, start: str | None, end: str | None, reverse: bool
+    ) -> None:
         self._mapping = mapping
-        self._prefix = prefix
+        self._prefix, self._start, self._end, self._reverse = prefix, start, end, reverse
+
+    def __reversed__(self) -> Iterator[Any]:
+        backwards: Any = type(self)(self._mapping, self._prefix, self._start, self._end, not self._reverse)
+        yield from backwards
+
+    def _covers(self, key: object) -> bool:
+        return (
+            isinstance(key, str)
+            and key.startswith(self._prefix)
+            and (self._start is None or self._start <= key)
+            and (self._end is None or key < self._end)
+        )
 
     def __len__(self) -> int:
-        return block(self._mapping._reader().count(self._prefix))
+        return block(self._mapping._reader().count(self._prefix, self._start, self._end))
 
     def _pages(self, has_values: bool) -> Iterator[list[tuple[str, bytes]]]:
-        listing, has_more = self._mapping._reader().listing(self._prefix, has_values), True
+        reader, has_more = self._mapping._reader(), True
+        listing = reader.listing(self._prefix, has_values, self._start, self._end, self._reverse)
         while has_more:
             page, has_more = block(self._mapping._next_page(listing))
             yield page
@@ -303,7 +337,7 @@ class _View(Generic[V]):
 
 class _Keys(_View[Any], KeysView[str]):
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and key.startswith(self._prefix) and key in self._mapping
+        return self._covers(key) and key in self._mapping
 
     def __iter__(self) -> Iterator[str]:
         return (key for page in self._pages(has_values=False) for key, _ in page)
@@ -311,7 +345,7 @@ class _Keys(_View[Any], KeysView[str]):
 
 class _Items(_View[V], ItemsView[str, V]):
     def __contains__(self, pair: Any) -> bool:
-        return isinstance(pair[0], str) and pair[0].startswith(self._prefix) and super().__contains__(pair)
+        return self._covers(pair[0]) and super().__contains__(pair)
 
     def __iter__(self) -> Iterator[tuple[str, V]]:
         return self._pairs()

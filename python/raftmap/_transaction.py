@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar, overload
 
 from . import _native
-from ._errors import LockLost
+from ._errors import JobLost, LockLost
 from ._lock import Holding, Lock, Locking
+from ._queue import BaseJob, BaseQueue
 from ._scope import MISSING, Scope, check_one_ttl, list_of_keys, running_attempts
 from ._values import Seconds, V
 from ._wait import block, finish
@@ -25,6 +26,7 @@ class _Writes(Generic[V]):
     def __init__(self, scope: Scope[V], attempt: _native.Attempt) -> None:
         self._scope = scope
         self._attempt = attempt
+        self._popped: str | None = None
 
     def set(self, key: str, value: V, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
         """Stores `value`. The key expires after `ttl`, with `keep_ttl` when it would have, and else never."""
@@ -43,6 +45,21 @@ class _Writes(Generic[V]):
         """Removes `key` if it exists, without reading it."""
         self._scope._refuse_if_read_only()
         self._attempt.delete(key)
+
+    def push(self, queue: BaseQueue[T], value: T, *, delay: Seconds = 0) -> None:
+        """Adds a job to `queue`, if the transaction commits."""
+        self._scope._refuse_if_read_only()
+        if not isinstance(queue, BaseQueue):
+            raise TypeError(f"push takes the result of `m.queue(name)` first, not a {type(queue).__name__}")
+        self._attempt.push(queue._reader(), queue._encode(value), delay)
+
+    def done(self, job: BaseJob[Any]) -> None:
+        """Removes `job` with the commit. If it is no longer this worker's, `transact` raises `JobLost`."""
+        self._scope._refuse_if_read_only()
+        if not isinstance(job, BaseJob):
+            raise TypeError(f"done takes the result of `queue.take()`, not a {type(job).__name__}")
+        job._reported = (JobLost,)
+        self._attempt.done(job._taken)
 
 
 class Transaction(_Writes[V]):
@@ -87,11 +104,13 @@ class Transaction(_Writes[V]):
         if value is MISSING:
             return self._or_raise(key, default)
         self.delete(key)
+        self._popped = key
         return self._or_raise(key, value)
 
     def popitem(self) -> tuple[str, V]:
         for key, value in self.items(limit=1):
             self.delete(key)
+            self._popped = key
             return key, value
         raise KeyError("the map is empty")
 
@@ -151,6 +170,8 @@ class _Run:
     def outcome(self) -> Any:
         if self.error is not None:
             raise self.error
+        if self._attempt:
+            self._attempt.keep()
         return self.result
 
     def end(self) -> None:
@@ -178,36 +199,43 @@ def _run_on_thread(body: Callable[[Transaction[V]], T], transaction: Transaction
         raise RuntimeError("the body of the transaction raised StopIteration") from error
 
 
-def transact(scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Holding) -> T:
+def transact(
+    scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Holding = None, *, is_pop: bool = False
+) -> T:
+    """With `is_pop`, the body only pops a pair, and a caller that leaves early does not lose that."""
     run = _Run(scope, holding)
     try:
         while attempt := block(run.next_attempt):
             run.begin(attempt)
+            transaction = Transaction(scope, attempt)
             try:
-                run.result = _run_plain_body(body, Transaction(scope, attempt))
+                run.result = _run_plain_body(body, transaction)
             except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
                 run.error = error
-            run.next_attempt = attempt.finish(run.error is not None)
+            run.next_attempt = attempt.finish(run.error is not None, transaction._popped if is_pop else None)
         result: T = run.outcome()
         return result
     finally:
         run.end()
 
 
-async def transact_async(scope: Scope[V], body: Callable[[Any], Any], holding: Holding) -> Any:
+async def transact_async(
+    scope: Scope[V], body: Callable[[Any], Any], holding: Holding = None, *, is_pop: bool = False
+) -> Any:
     run = _Run(scope, holding)
     try:
         while attempt := await finish(run.next_attempt):
             run.begin(attempt)
+            transaction = Transaction(scope, attempt)
             try:
                 if inspect.iscoroutinefunction(body):
                     run.result = await body(AsyncTransaction(scope, attempt))
                 else:
                     # The reads of a plain body block, so it runs on a thread.
-                    run.result = await asyncio.to_thread(_run_on_thread, body, Transaction(scope, attempt))
+                    run.result = await asyncio.to_thread(_run_on_thread, body, transaction)
             except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
                 run.error = error
-            run.next_attempt = attempt.finish(run.error is not None)
+            run.next_attempt = attempt.finish(run.error is not None, transaction._popped if is_pop else None)
         return run.outcome()
     finally:
         run.end()

@@ -48,6 +48,7 @@ where
         let class = match error {
             _ if error.is_in_doubt() => "UnknownOutcome",
             Error::TooLarge(_) => "TooLarge",
+            Error::JobLost => "JobLost",
             Error::ReadOnly => "ReadOnly",
             Error::HistoryLost { .. } => "HistoryLost",
             Error::QuotaExceeded { .. } | Error::NoSpace => "Full",
@@ -79,6 +80,10 @@ impl Failure {
             Some(deadline) if time < deadline / 2 => Self::new("NotDone", self.message),
             _ => self,
         }
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.class == "UnknownOutcome"
     }
 
     pub(crate) fn lacks_leader(&self) -> bool {

@@ -4,7 +4,6 @@
 //! every prefix, and a transaction must be able to name them together with the handle's own keys.
 
 use std::borrow::Cow;
-use std::ops::Bound::{Excluded, Included};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,14 +15,16 @@ use raftmap::cluster::Monitor;
 use raftmap::results::{Bytes, WithTtl};
 use raftmap::settings::Reads;
 use raftmap::{Clerk, Condition, Error, InternalSpace, Keys, Pair, Transacted, Transaction, Versioned};
+use raftmap_process::fork::ForkGuarded;
 use raftmap_process::held::HeldTasks;
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 
 use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl, Value};
 use crate::call::{Call, Length, block_on, poll_first};
 use crate::failure::Failure;
 use crate::listing::Listing;
 use crate::lock::{Leases, Lock};
+use crate::queue::{Queue, TakenJobs};
 use crate::runtime::{Runtime, with_sockets};
 use crate::survey::Survey;
 use crate::{member, transaction, watch};
@@ -54,8 +55,11 @@ pub(crate) struct Shared {
     monitor: Option<Monitor>,
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) leases: Leases,
+    pub(crate) jobs: TakenJobs,
     /// Has no permits, so a wait for one lasts until [`Handle::close`] closes the semaphore.
     pub(crate) open: Semaphore,
+    /// Each pop holds a read lock until it has its result, or has been undone.
+    pub(crate) pops: Arc<RwLock<()>>,
 }
 
 impl Shared {
@@ -72,7 +76,17 @@ impl Handle {
     pub(crate) fn new(clerk: Clerk, reads: Reads, monitor: Option<Monitor>, runtime: Arc<Runtime>) -> Self {
         let hidden_clerk = clerk.internal(InternalSpace::Python);
         let leases = Leases::default();
-        let shared = Shared { clerk, hidden_clerk, reads, monitor, runtime, leases, open: Semaphore::new(0) };
+        let shared = Shared {
+            clerk,
+            hidden_clerk,
+            reads,
+            monitor,
+            runtime,
+            leases,
+            open: Semaphore::new(0),
+            jobs: TakenJobs::default(),
+            pops: Arc::default(),
+        };
         Self { shared: Arc::new(shared), prefix: Bytes::new(), is_hidden: false }
     }
 
@@ -107,18 +121,23 @@ impl Handle {
         pairs.into_iter().map(|pair| (self.shown(&pair.key), pair.value)).collect()
     }
 
-    /// Returns the range of the keys that begin with `prefix`, without the keys of locks. With `after`, the range begins
-    /// behind that key.
-    pub(crate) fn range(&self, prefix: Key, after: Option<Key>) -> Keys {
+    /// Returns the range of the keys that begin with `prefix`, without the keys of locks.
+    pub(crate) fn range(&self, prefix: Key) -> Keys {
+        self.range_between(prefix, None, None)
+    }
+
+    /// As [`Self::range`], but only from `start` on and before `end`.
+    fn range_between(&self, prefix: Key, start: Option<Key>, end: Option<Key>) -> Keys {
         let first = self.stored(prefix);
 
         // The range ends at the next possible prefix. No key of the mapping begins with the byte of the locks.
-        let end = match first.iter().rposition(|byte| *byte != u8::MAX) {
+        let next_prefix = match first.iter().rposition(|byte| *byte != u8::MAX) {
             Some(last) => [&first[..last], &[first[last] + 1]].concat(),
             None => vec![LOCK_KEY_BYTE],
         };
-        let start = after.map_or(Included(first), |after| Excluded(self.stored(after)));
-        Keys::range((start, Excluded(end)))
+        let start = start.map(|start| self.stored(start)).into_iter().fold(first, Ord::max);
+        let end = end.map(|end| self.stored(end)).into_iter().fold(next_prefix, Ord::min);
+        Keys::range(start.clone()..end.max(start))
     }
 }
 
@@ -226,29 +245,39 @@ impl Handle {
         })
     }
 
-    fn count(&self, prefix: Key) -> Call {
+    #[pyo3(signature = (prefix, start = None, end = None))]
+    fn count(&self, prefix: Key, start: Option<Key>, end: Option<Key>) -> Call {
         self.call(Length::Short, async |handle| {
-            let is_whole_map = !handle.is_hidden && handle.prefix.is_empty() && prefix.0.is_empty();
+            let is_whole = prefix.0.is_empty() && start.is_none() && end.is_none();
+            let is_whole_map = is_whole && !handle.is_hidden && handle.prefix.is_empty();
             if is_whole_map
                 && handle.shared.reads == Reads::Newest
                 && let Some(count) = count_by_subtraction(handle.clerk()).await?
             {
                 return Ok(count);
             }
-            Ok(handle.clerk().count(handle.range(prefix, None)).await?)
+            Ok(handle.clerk().count(handle.range_between(prefix, start, end)).await?)
         })
     }
 
     /// The call returns whether the mapping has no key.
     fn is_empty(&self) -> Call {
         self.call(Length::Short, async |handle| {
-            let first = handle.clerk().range(handle.range(Key::default(), None)).keys_only().limit(1);
+            let first = handle.clerk().range(handle.range(Key::default())).keys_only().limit(1);
             Ok(first.into_vec().await?.is_empty())
         })
     }
 
-    fn listing(&self, prefix: Key, has_values: bool) -> Listing {
-        Listing::new(self.clone(), prefix, has_values)
+    #[pyo3(signature = (prefix, has_values, start = None, end = None, is_reversed = false))]
+    fn listing(
+        &self,
+        prefix: Key,
+        has_values: bool,
+        start: Option<Key>,
+        end: Option<Key>,
+        is_reversed: bool,
+    ) -> Listing {
+        Listing::new(self.clone(), self.range_between(prefix, start, end), has_values, is_reversed)
     }
 
     fn set(&self, key: Key, value: Value, ttl: Option<Ttl>) -> Call {
@@ -334,9 +363,7 @@ impl Handle {
     }
 
     fn clear(&self, prefix: Key) -> Call {
-        self.call(Length::Short, async |handle| {
-            Ok(handle.clerk().delete_all(handle.range(prefix, None)).await?)
-        })
+        self.call(Length::Short, async |handle| Ok(handle.clerk().delete_all(handle.range(prefix)).await?))
     }
 
     /// Stores one batch of a bulk load. If a row is outside the map's limits, no row of the batch is stored.
@@ -386,17 +413,28 @@ impl Handle {
         self.call(Length::Long, |handle| Lock::acquire(handle.shared, name, ttl.0, timeout))
     }
 
+    fn queue(&self, name: Key, ttl: Ttl, attempts: u32) -> Queue {
+        let queue = self.shared.clerk.queue(self.stored(name)).with_ttl(ttl.0).with_attempts(attempts);
+        Queue { handle: self.clone(), queue: ForkGuarded::new(queue) }
+    }
+
     fn watch(&self, prefix: Key) -> Call {
         self.call(Length::Short, |handle| watch::begin(handle, prefix))
     }
 
-    /// Ends this handle's watches, and releases its locks. The call ends after `patience` at the latest. A lock that was
-    /// not released by then expires after its TTL.
+    /// Ends this handle's watches, releases its locks and jobs, and waits for its cancelled pops. The call ends after
+    /// `patience` at the latest. A lock that was not released by then expires after its TTL.
     fn close(&self, patience: Seconds) -> Call {
         self.call(Length::Long, async move |handle| {
             handle.shared.open.close();
-            let _expire_otherwise =
-                tokio::time::timeout(patience.0, handle.shared.leases.release_all()).await;
+            let ended = async {
+                tokio::join!(
+                    handle.shared.leases.release_all(),
+                    handle.shared.jobs.retry_all(),
+                    handle.shared.pops.write()
+                )
+            };
+            let _expire_otherwise = tokio::time::timeout(patience.0, ended).await;
             Ok(())
         })
     }

@@ -21,6 +21,8 @@ mod listing;
 mod lock;
 mod logs;
 mod member;
+mod put_back;
+mod queue;
 mod runtime;
 mod survey;
 mod transaction;
@@ -51,6 +53,8 @@ mod _native {
     use crate::logs::LogReader;
     #[pymodule_export]
     use crate::member::Observer;
+    #[pymodule_export]
+    use crate::queue::{FailedJob, Job, Queue};
     #[pymodule_export]
     use crate::run_command;
     #[pymodule_export]

@@ -11,7 +11,6 @@ use raftmap::results::Pairs;
 use raftmap::{Clerk, Error, Keys, Pair};
 use raftmap_process::fork::ForkGuarded;
 
-use crate::arguments::Key;
 use crate::call::{Call, Length};
 use crate::handle::Handle;
 
@@ -24,7 +23,7 @@ const BATCH_BYTES: usize = 1 << 20;
 /// expiring.
 const SLOW_BATCH: Duration = Duration::from_secs(1);
 
-/// One iteration over the keys or the pairs under a prefix.
+/// One iteration over the keys or the pairs of a range.
 #[pyclass(frozen, module = "raftmap._native")]
 pub(crate) struct Listing {
     handle: Handle,
@@ -34,6 +33,7 @@ pub(crate) struct Listing {
 struct Progress {
     keys: Keys,
     has_values: bool,
+    is_reversed: bool,
     /// The stream, from the first batch on.
     pairs: Option<Pairs>,
     /// When the previous batch was taken, and the number of pairs that it could have.
@@ -41,8 +41,8 @@ struct Progress {
 }
 
 impl Listing {
-    pub(crate) fn new(handle: Handle, prefix: Key, has_values: bool) -> Self {
-        let progress = Progress { keys: handle.range(prefix, None), has_values, pairs: None, previous: None };
+    pub(crate) fn new(handle: Handle, keys: Keys, has_values: bool, is_reversed: bool) -> Self {
+        let progress = Progress { keys, has_values, is_reversed, pairs: None, previous: None };
         Self { handle, progress: ForkGuarded::new(Arc::new(progress.into())) }
     }
 }
@@ -66,7 +66,8 @@ impl Progress {
             Some(_) | None => BATCH_PAIRS_MIN,
         };
         let pairs = self.pairs.get_or_insert_with(|| {
-            let pairs = clerk.range(self.keys.clone());
+            let keys = self.keys.clone();
+            let pairs = if self.is_reversed { clerk.range_back(keys) } else { clerk.range(keys) };
             if self.has_values { pairs } else { pairs.keys_only() }
         });
 

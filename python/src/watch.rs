@@ -15,7 +15,7 @@ use crate::handle::{Handle, value_of};
 
 /// Watches the keys under `prefix` from now on.
 pub(crate) async fn begin(handle: Handle, prefix: Key) -> Result<Watch, Failure> {
-    let watch = handle.clerk().watch(handle.range(prefix, None), None).await?;
+    let watch = handle.clerk().watch(handle.range(prefix), None).await?;
     let feed = Feed { watch, received: VecDeque::new() };
     Ok(Watch { handle, feed: Arc::new(Mutex::new(feed)), open: Arc::new(Semaphore::new(0)) })
 }

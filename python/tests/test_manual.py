@@ -45,3 +45,8 @@ def test_the_examples_of_the_manual_run(run_examples, tmp_path, capsys):
 
 def test_the_example_of_the_readme_runs(run_examples):
     assert run_examples("README.md")["m"]["user/ada"] == {"role": "admin"}
+
+
+def test_the_example_of_a_queue_runs(run_examples, capsys):
+    assert run_examples("docs/queues.md")["orders"].counts() == (0, 0, 0)
+    assert capsys.readouterr().out == "{'item': 'tea'} 1\n"

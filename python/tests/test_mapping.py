@@ -541,3 +541,36 @@ def test_incr_without_create_needs_the_key_and_keeps_its_ttl(m, either):
     assert not m
     m.set("n", 1, ttl=LONG)
     assert either.incr("n", 2, create=False) == 3 and m.ttl("n")
+
+
+@pytest.mark.parametrize("prefix", ["", "b"])
+def test_iterators_take_a_range_of_keys_and_run_backwards(open_handle, face, prefix):
+    outer = open_handle()
+    outer.update({"in": 0, "io": 0})
+    m = outer.within("in/")
+    keys = ["", "a", "b", *(f"b{number:03}" for number in range(300)), "bé", "c", "\U0010ffff"]
+    m.update({key: key for key in keys})
+
+    for start, end in (
+        (None, None),
+        ("b010", "b290"),
+        ("a", None),
+        (None, "b"),
+        ("c", "a"),
+        ("", ""),
+        ("d", None),
+    ):
+        covered = [key for key in keys if key.startswith(prefix) and (start or "") <= key]
+        covered = [key for key in covered if end is None or key < end]
+        for reverse in False, True:
+            expected, bounds = (
+                covered[:: -1 if reverse else 1],
+                {"start": start, "end": end, "reverse": reverse},
+            )
+            assert list(face(m).keys(prefix, **bounds)) == list(face(m).values(prefix, **bounds)) == expected
+            assert list(face(m).items(prefix, **bounds)) == [(key, key) for key in expected]
+
+            view = m.keys(prefix, **bounds)
+            assert (len(view), list(reversed(view))) == (len(expected), expected[::-1])
+            assert [key for key in keys if key in view] == covered
+    assert list(reversed(m)) == keys[::-1]

@@ -138,8 +138,8 @@ impl Lock {
         timed fn lost();
     }
 
-    /// Stores another value under the key of a claim, and keeps the claim. The [token](Self::token) rises to the key's
-    /// new version.
+    /// Changes the value that an elected leader publishes, or that of a claim, and keeps the lock. Conditions from
+    /// [`held`](Self::held) must be taken again.
     ///
     /// # Errors
     /// As [`crate::Lock::set_value`].
@@ -167,6 +167,15 @@ impl Drop for Lock {
 }
 
 impl Registration {
+    /// Stores another value under the key, which stays registered.
+    ///
+    /// # Errors
+    /// As [`results::Registration::set_value`].
+    pub fn set_value(&self, value: impl AsRef<[u8]>) -> Result<()> {
+        let Some(inner) = &self.inner else { return Ok(()) };
+        self.runtime.wait_with_timers(inner.set_value(value.as_ref()))
+    }
+
     /// Removes the key, and returns once it is gone. A key that another write has changed is left alone.
     ///
     /// # Errors

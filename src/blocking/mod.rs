@@ -90,6 +90,8 @@ mod open;
 
 mod map;
 
+mod queue;
+
 mod executor;
 mod lease;
 mod local;
@@ -104,6 +106,7 @@ pub use self::lease::{Election, Lease, Lock, Registration};
 pub use self::local::local_cluster;
 pub use self::map::Map;
 pub use self::node::{ClusterChanges, Node};
+pub use self::queue::{FailedJob, Job, Queue};
 pub use self::reads::{Mirror, Pairs, Snapshot, Watch};
 pub use self::transact::Attempt;
 #[cfg(feature = "json")]

@@ -127,6 +127,14 @@ impl Watch {
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Event>> {
         self.runtime.wait_with_timeout(timeout, self.inner.next()).transpose()
     }
+
+    /// Returns the next event up to the log `index`, or `None` once all changes up to that index have been returned.
+    ///
+    /// # Errors
+    /// As [`crate::Watch::next_until`].
+    pub fn next_until(&mut self, index: u64) -> Result<Option<Event>> {
+        self.runtime.wait_with_timers(self.inner.next_until(index))
+    }
 }
 
 impl Iterator for Watch {

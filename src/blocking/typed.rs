@@ -376,6 +376,15 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedWatch<K, V> {
         let event = self.runtime.wait_with_timeout(timeout, self.inner.watch.next()).transpose()?;
         Ok(event.map(|event| self.inner.decode_event(event)))
     }
+
+    /// Returns the next event up to the log `index`, or `None` once all changes up to that index have been returned.
+    ///
+    /// # Errors
+    /// As [`typed::TypedWatch::next_until`].
+    pub fn next_until(&mut self, index: u64) -> Result<Option<TypedEvent<K, V>>, Error> {
+        let event = self.runtime.wait_with_timers(self.inner.watch.next_until(index))?;
+        Ok(event.map(|event| self.inner.decode_event(event)))
+    }
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedWatch<K, V> {

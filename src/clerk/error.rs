@@ -266,6 +266,12 @@ pub enum Error {
         /// The key's version now.
         current: u64,
     },
+    /// A [job](crate::queue::Job) is no longer this worker's, because it has ended, or its hold has expired and the job has
+    /// gone back to its queue. Nothing has changed.
+    #[error(
+        "this worker does not hold the job in this map, so nothing was written: the job has ended, or is another worker's by now"
+    )]
+    JobLost,
     /// The map was opened [read-only](crate::OpenOptions::read_only). Nothing has changed.
     #[error(
         "the map is read-only: open it without `OpenOptions::read_only` to change it, in a process that may write its files"
@@ -302,7 +308,9 @@ pub enum Error {
         why: Arc<str>,
     },
     /// A typed map was used in a transaction, an attempt or a snapshot of another map. Nothing has changed.
-    #[error("the typed map belongs to another map: use a transaction or a snapshot of its own map")]
+    #[error(
+        "the typed map or the queue belongs to another map: use a transaction or a snapshot of its own map"
+    )]
     OtherMap,
     /// [`Node::wait_ready`](crate::Node::wait_ready) has found no leader, because the node reaches too few voters. The
     /// message names the others.
@@ -435,6 +443,7 @@ impl Error {
             | Self::Released
             | Self::Forked
             | Self::ClaimLost { .. }
+            | Self::JobLost
             | Self::SnapshotExpired
             | Self::Unmet { .. }
             | Self::NotSent

@@ -49,6 +49,8 @@ pub mod watch;
 
 pub mod lease;
 
+pub(crate) mod queue;
+
 mod bulk;
 
 mod prefix;

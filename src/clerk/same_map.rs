@@ -28,7 +28,6 @@ impl<F: Fn(Clerk) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> + Send + S
 {
 }
 
-#[cfg(feature = "json")]
 impl PartsOwner {
     pub(super) fn checking(check: impl PartsCheck) -> Self {
         Self(Arc::new(Box::new(check) as Box<dyn PartsCheck>))
@@ -65,8 +64,7 @@ impl Clerk {
         self.shared.directory.get_or_init(|| (device, inode));
     }
 
-    /// Returns this client as the owner of a typed map's parts.
-    #[cfg(feature = "json")]
+    /// Returns this client as the owner of a typed map's or a queue's parts.
     pub(crate) fn as_owner(&self) -> PartsOwner {
         PartsOwner(Arc::<ClientCore>::clone(&self.shared))
     }

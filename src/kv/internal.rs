@@ -20,6 +20,7 @@ use super::layers::ReadResult;
 use super::prefix::first_key_after_prefix;
 use super::query::scan::{Keys, Page, Scan};
 use super::store::pairs::PairStore;
+use super::transaction::TransactionWriteStep;
 
 /// The start of every internal key. It is not text in UTF-8, and sorts after nearly all other keys.
 pub const INTERNAL_PREFIX: &[u8] = b"\xff\xffraftmap\xc1";
@@ -38,6 +39,8 @@ pub enum InternalSpace {
     RedisPrefixes = b'r',
     /// What the Python package keeps for Django, `limits` and `memoize`.
     Python = b'p',
+    /// The jobs of work queues.
+    Queues = b'q',
     /// Never stored. The condition of a held lock has such a key until the client commits it.
     HeldLocks = b'h',
 }
@@ -63,6 +66,13 @@ pub fn is_internal(key: &[u8]) -> bool {
 /// Returns the key on which a client needs rights to use `key`: the name of an internal key, and any other key itself.
 pub(crate) fn key_for_rights(key: &[u8]) -> &[u8] {
     if is_internal(key) { key.get(INTERNAL_HEAD_BYTES..).unwrap_or_default() } else { key }
+}
+
+impl TransactionWriteStep {
+    /// Returns whether this step changes a work queue.
+    pub(crate) fn is_of_queue(&self) -> bool {
+        InternalSpace::Queues.name_in(self.key()).is_some()
+    }
 }
 
 impl Keys {

@@ -60,6 +60,12 @@ fn queue_of(key: &[u8]) -> Option<&[u8]> {
     queue_starting_at(&key[..digits_at + FIRST_DIGITS.len()])
 }
 
+/// Returns the version that a pushed `key` has in its digits.
+fn pushed_version(key: &[u8]) -> Option<u64> {
+    let digits = key.last_chunk::<PUSHED_KEY_SUFFIX_DIGITS>()?.get(..16)?;
+    u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
+}
+
 impl Keys {
     /// Returns the prefix of the queue, if this range is a whole queue.
     fn whole_queue(&self) -> Option<&[u8]> {
@@ -142,6 +148,8 @@ impl PairStore {
         let mut internal = read(self, &internal_scan)?;
         for pair in &mut internal.pairs {
             pair.key = pair.key.slice(head.len()..);
+            // A holder that has changed its value keeps the version of its push, which is its fencing token.
+            pair.version = pushed_version(&pair.key).unwrap_or(pair.version);
             pair.value = pair.value.slice_ref(split_contender_value(&pair.value).1);
         }
         Ok(internal.merge(read(self, scan)?, direction, scan.limit))

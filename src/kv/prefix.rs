@@ -138,7 +138,6 @@ impl Transaction {
     }
 
     /// Appends the conditions and steps of `parts` with their keys under `prefix`. No later prefix applies to these keys.
-    #[cfg(feature = "json")]
     pub(crate) fn with_absolute_parts(mut self, prefix: &[u8], mut parts: Self) -> Self {
         parts.prepend_prefix(prefix);
 
@@ -149,22 +148,28 @@ impl Transaction {
 
         self.conditions.append(&mut parts.conditions);
         self.steps.append(&mut parts.steps);
-        self
+        parts.take_owners().into_iter().fold(self, Self::owned_by)
     }
 
     /// Appends the conditions and steps of `parts` with their keys in `space`, under `prefix`.
-    #[cfg(feature = "json")]
     #[doc(hidden)]
     #[must_use]
-    pub fn with_internal_parts(mut self, space: InternalSpace, prefix: &[u8], parts: Self) -> Self {
+    pub fn with_internal_parts(self, space: InternalSpace, prefix: &[u8], mut parts: Self) -> Self {
+        parts.prepend_prefix(&space.key(prefix));
+        self.with_whole_parts(parts)
+    }
+
+    /// Appends the conditions and steps of `parts`, whose keys are whole, and may be internal.
+    pub(crate) fn with_whole_parts(mut self, parts: Self) -> Self {
         let positions = (self.steps.len()..).take(parts.steps.len());
         self.absolute.get_or_insert_default().internal_steps.extend(positions);
-        self.with_absolute_parts(&space.key(prefix), parts)
+        self.with_absolute_parts(b"", parts)
     }
 
     /// Returns whether a step that the user has made writes to the internal key space.
     pub(crate) fn writes_reserved_key(&self) -> bool {
-        let is_allowed = |at| self.absolute.as_ref().is_some_and(|parts| parts.internal_steps.contains(&at));
+        let is_allowed =
+            |at| self.absolute.as_ref().is_some_and(|parts| parts.internal_steps.binary_search(&at).is_ok());
         self.steps.iter().enumerate().any(|(at, step)| is_internal(step.key()) && !is_allowed(at))
     }
 }

@@ -540,6 +540,13 @@ impl Transaction {
 
     /// Returns the keys that the push steps create if the transaction is committed at `version`, in step order.
     pub fn pushed_keys(&self, version: u64) -> Vec<Bytes> {
+        let mut keys = self.inserted_keys(version);
+        keys.retain(|key| !super::is_internal(key));
+        keys
+    }
+
+    /// As [`Self::pushed_keys`], but also with the keys of jobs and locks.
+    pub(crate) fn inserted_keys(&self, version: u64) -> Vec<Bytes> {
         let mut keys = Vec::new();
         for (position, step) in self.steps.iter().enumerate() {
             if let TransactionWriteStep::Insert { prefix, .. } = step {

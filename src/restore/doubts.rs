@@ -18,8 +18,8 @@ use raftmap_storage::table::{DiskWaitPolicy, Table, TableCursor, TablePart, next
 use raftmap_storage::types::{Index, Position};
 
 use crate::kv::{
-    ApplyOutcome, Command, Condition, Direction, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Proposal, ReadResult,
-    Request, Scan, StateMachine, Transacted, TransactionWriteStep, is_internal,
+    ApplyOutcome, Command, Condition, Direction, InternalSpace, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Proposal,
+    ReadResult, Request, Scan, StateMachine, Transacted, TransactionWriteStep, is_internal,
 };
 
 /// Keys that damage has made uncertain. See [`Found::losses`](super::Found::losses).
@@ -300,7 +300,8 @@ impl Doubts {
             self.written.iter().filter(|(_, is_certain)| !**is_certain).map(|(key, _)| Ok(key.clone()));
 
         let all = ranges.map(Ok).chain(salvaged.chain(written).map(|key| key.map(Loss::Key)));
-        Box::new(all.filter(|loss| !matches!(loss, Ok(Loss::Key(key)) if is_internal(key))))
+        let is_hidden = |key: &Bytes| is_internal(key) && InternalSpace::Queues.name_in(key).is_none();
+        Box::new(all.filter(move |loss| !matches!(loss, Ok(Loss::Key(key)) if is_hidden(key))))
     }
 }
 
@@ -316,7 +317,7 @@ impl<'a> Footprint<'a> {
             },
             Request::Transact { transact, .. } => {
                 let (conditions, steps) = transact.transaction.parts();
-                footprint.written = transact.transaction.pushed_keys(index.0);
+                footprint.written = transact.transaction.inserted_keys(index.0);
                 conditions.iter().for_each(|condition| footprint.add_condition(condition));
                 steps.iter().for_each(|step| footprint.add_step(step));
             }

@@ -12,6 +12,7 @@ mod finite;
 mod key;
 mod load;
 mod naming;
+pub(crate) mod queue;
 mod record;
 mod snapshot;
 mod transaction;

@@ -99,6 +99,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedWatch<K, V> {
         self.watch.next().await.map(|event| self.decode_event(event))
     }
 
+    /// Returns the next event up to the log `index`, or `None` once all changes up to that index have been returned. See
+    /// [`Watch::next_until`].
+    pub async fn next_until(&mut self, index: u64) -> Result<Option<TypedEvent<K, V>>, Error> {
+        Ok(self.watch.next_until(index).await?.map(|event| self.decode_event(event)))
+    }
+
     /// Decodes an event of the untyped watch.
     pub(crate) fn decode_event(&self, event: Event) -> TypedEvent<K, V> {
         match event {

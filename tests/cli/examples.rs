@@ -1,9 +1,9 @@
 //! The programs of `examples/`, and the commands that follow, beside a node alone.
 
-use std::collections::BTreeMap;
-
 use serde_json::json;
-use support::{Program, RunningProcess, SingleNode, TIMEOUT, free_address, raftmap_command};
+use support::{
+    Program, RunningProcess, SingleNode, TIMEOUT, eventually_blocking, free_address, raftmap_command,
+};
 
 /// A program of `examples/` that uses this node.
 fn start_example(map: &SingleNode, name: &str) -> RunningProcess {
@@ -60,20 +60,20 @@ fn the_job_of_a_killed_worker_is_reassigned_to_another_worker() {
     drop(first);
     let _others = [start_example(&map, "queue"), start_example(&map, "queue")];
 
-    // Each of the three processes has submitted four jobs: one that is delayed, and one that always fails.
-    let ended = map.call(&["watch", "queue/outcomes/", "--after", "0", "--limit", "12"]).expect_code(0);
-    let outcomes: BTreeMap<_, _> = ended
-        .stdout_text()
-        .lines()
-        .map(|line| line.splitn(3, '\t').last().unwrap().split_once('\t').unwrap())
-        .collect();
-    assert_eq!(outcomes.len(), 12, "a job was finished twice");
-    for outcome in outcomes.values() {
-        // On an overloaded machine, any job may outlast all its leases.
-        let expected = ["WASH", "DRY", "FOLD", "there is no iron", "the lease ran out"];
-        assert!(expected.iter().any(|text| outcome.contains(text)), "{outcome}");
+    // Each of the three processes has pushed four jobs: one that is delayed, and one that always fails.
+    let map = map.connect();
+    let ended = eventually_blocking("all jobs have ended", || {
+        let counts = map.queue("chores").counts().unwrap();
+        (counts.failed + map.len().unwrap() == 12).then_some(counts)
+    });
+    assert_eq!((ended.waiting, ended.running), (0, 0), "a job is left");
+
+    // On an overloaded machine, any job may outlast all its holds.
+    assert!((3..12).contains(&ended.failed));
+    for pair in map.range(raftmap::Keys::all()) {
+        let pair = pair.unwrap();
+        assert!(pair.key.ends_with(&pair.value.to_ascii_lowercase()) && pair.value != "IRON", "{pair:?}");
     }
-    assert_eq!(map.call(&["scan", "queue/jobs/"]).stdout_text(), "", "a job is left");
 }
 
 #[test]

@@ -37,6 +37,7 @@ mod lock;
 mod many_ttls;
 mod messages;
 mod options;
+mod queues;
 mod quick_opens;
 mod ranges;
 mod read_only;

@@ -98,6 +98,12 @@ fn calls_under_app(clerk: &Clerk) -> Vec<(&str, RequiredRight, CallFuture<'_>)> 
         Write: clerk.commit(Transaction::new().push("app/queue/", "v"));
         Write: clerk.commit(Transaction::new().clear(range()));
         Write: clerk.delete_all(Keys::prefix("app/first"));
+        Read: async { clerk.queue("app/jobs").counts().await };
+        Read: async { clerk.queue("app/jobs").failed(9).await };
+        Write: async { clerk.queue("app/jobs").push("v").await };
+        Write: async { clerk.queue("app/jobs").push_after("v", TTL).await };
+        Write: async { clerk.queue("app/jobs").take().await?.retry().await };
+        Write: async { clerk.queue("app/jobs").take().await?.done().await };
         Write: async { clerk.lease(TTL).await?.lock("app/lock").await?.release().await };
         Write: async { clerk.lease(TTL).await?.permit("app/lock", 2).await?.release().await };
         Write: async { clerk.lease(TTL).await?.campaign("app/lock", "me").await?.release().await };
@@ -161,6 +167,7 @@ async fn every_call_is_allowed_or_refused_according_to_the_certificate() {
     let cluster = start_cluster_with_identities().await;
     for (identity, _, under_app, beyond) in IDENTITIES {
         cluster.clerk().put("app/first", "v").await.unwrap();
+        cluster.clerk().queue("app/jobs").push("v").await.unwrap();
         let options = ConnectOptions { identity: Some(cluster.dir.path().join(identity)) };
         let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(10 * DEADLINE);
         for (may, calls) in

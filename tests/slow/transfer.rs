@@ -214,5 +214,5 @@ fn inserted_keys_sort_after_imported_keys_and_versions_do_not_decrease() {
     let far = file("far", &[job(1 << 32)]);
     assert!(node.call(&["import", &far, "--partial"]).expect_code(4).stderr.contains("--max-advance"));
     let taken = node.call(&["import", &far, "--partial", "--max-advance", "0"]).expect_code(0);
-    assert!(taken.stderr.contains("`insert` may sort before imported keys"), "{taken:?}");
+    assert!(taken.stderr.contains("`push` may sort before imported keys"), "{taken:?}");
 }

@@ -65,6 +65,7 @@ use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
     CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, UnsentRequestReason,
 };
+use crate::clerk::queue::Dispatchers;
 use crate::clerk::{UNRESOLVED_WRITES_MAX, clock};
 use crate::kv::Limits;
 use crate::wire::WireError;
@@ -105,6 +106,8 @@ pub(in crate::clerk) struct ClientCore {
     pub(in crate::clerk) lent_map_reader: LentMapReader,
     /// The shortcuts to a guest's host.
     pub(in crate::clerk) shortcuts: ShortcutCell,
+    /// What serves the waiting workers of each queue.
+    pub(in crate::clerk) dispatchers: Dispatchers,
     /// The device and the inode of a private map's directory, which tell it from its copies.
     pub(in crate::clerk) directory: OnceLock<(u64, u64)>,
     /// The number of records of typed maps that this client has stored or removed, plus 1.
@@ -178,6 +181,7 @@ impl ClientCore {
             forked_state: OnceLock::new(),
             lent_map_reader: LentMapReader::default(),
             shortcuts: ShortcutCell::default(),
+            dispatchers: Dispatchers::default(),
             directory: OnceLock::new(),
             #[cfg(feature = "json")]
             typed_record_changes: Arc::new(1.into()),

@@ -82,6 +82,7 @@ async fn error_messages_match_their_golden_file() {
         Error::Unmet { condition: 0, current: 7 },
         Error::Forked,
         Error::ClaimLost { current: 7 },
+        Error::JobLost,
         Error::OtherMap,
         Error::HistoryLost { why: why() },
     ];
@@ -172,6 +173,7 @@ fn error_messages_of_a_private_map_mention_no_cluster_and_no_cli_command() {
         Error::Unmet { condition: 0, current: 7 },
         Error::Forked,
         Error::ClaimLost { current: 7 },
+        Error::JobLost,
         Error::OtherMap,
     ];
     let busy = CLIENT_AND_SERVER_BUSY_MESSAGES

@@ -24,6 +24,7 @@ use raftmap_process::runtime::{Boxed, boxed};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
+use super::conditions::MapIdentity;
 use super::keeper::{LeaseKeeper, start_here};
 use super::queue::{LeasedKey, lease_valid_until};
 use crate::clerk::Clerk;
@@ -32,7 +33,7 @@ use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
-use crate::kv::Transacted;
+use crate::kv::{Condition, Transacted};
 
 /// The longest interval between two checks of the clock, which may have jumped during a system suspend.
 const LEASE_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,6 +77,8 @@ pub(in crate::clerk) struct LeasedKeyGuard {
     /// The key, and the version with which it was stored.
     pub(in crate::clerk) entry: LeasedKey,
     shared_validity: Arc<SharedLeaseValidity>,
+    /// The map that has the key.
+    map: MapIdentity,
     /// The task that watches for the key's removal. [`LeasedKeyGuard::wait_until_lost`] starts it, unless the lease
     /// watches the key already.
     watch: ForkGuarded<OnceLock<AbortOnDrop>>,
@@ -191,6 +194,21 @@ async fn wait_until_removed(clerk: &Clerk, entry: &LeasedKey) -> Result<()> {
 }
 
 impl LeasedKeyGuard {
+    /// Awaits the write that replaces this key. If the caller leaves sooner, the new key is removed, so this one counts as lost.
+    pub(super) async fn lost_if_dropped<T>(&self, write: impl Future<Output = T>) -> T {
+        struct MarksLost<'a>(Option<&'a SharedLeaseValidity>);
+        impl Drop for MarksLost<'_> {
+            fn drop(&mut self) {
+                self.0.inspect(|validity| validity.mark_lost());
+            }
+        }
+
+        let mut marks = MarksLost((!self.clerk.is_forked()).then_some(&self.shared_validity));
+        let written = write.await;
+        marks.0.take();
+        written
+    }
+
     /// Creates the guard of a key that `keeper` already renews.
     pub(super) fn new(
         keeper: Arc<LeaseKeeper>,
@@ -198,7 +216,14 @@ impl LeasedKeyGuard {
         entry: LeasedKey,
         shared_validity: Arc<SharedLeaseValidity>,
     ) -> Self {
-        Self { keeper, clerk, entry, shared_validity, watch: ForkGuarded::new(OnceLock::new()) }
+        Self {
+            keeper,
+            map: clerk.map_identity(),
+            clerk,
+            entry,
+            shared_validity,
+            watch: ForkGuarded::new(OnceLock::new()),
+        }
     }
 
     /// Records that the key now holds a lock, so that the lease watches it.
@@ -230,7 +255,7 @@ impl LeasedKeyGuard {
 
     /// Stops renewing the key. Returns false if the renewals had stopped already, as they have for all keys of a closed
     /// client.
-    pub(super) fn stop_renewing(&self) -> bool {
+    pub(in crate::clerk) fn stop_renewing(&self) -> bool {
         if self.clerk.check_usable().is_err() {
             return false;
         }
@@ -238,6 +263,18 @@ impl LeasedKeyGuard {
         // The keeper renews the keys in its table, so removing the entry is all that it takes.
         let id = (self.clerk.cluster_changes(), self.entry.clone());
         self.keeper.lock_renewed_keys().remove(&id).is_some()
+    }
+
+    /// Records that another write of this client has removed the key, or has found it gone.
+    pub(in crate::clerk) fn forget(&self) {
+        if self.stop_renewing() {
+            self.shared_validity.mark_removed();
+        }
+    }
+
+    /// Returns the condition that the key is still held, which is met only in its own map.
+    pub(in crate::clerk) fn held_condition(&self) -> Condition {
+        self.entry.condition_in((!self.is_in_old_cluster()).then_some(self.map))
     }
 
     /// Waits until the key may be gone, because its validity has run out or another client has removed it.

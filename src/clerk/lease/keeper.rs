@@ -132,14 +132,18 @@ impl Clerk {
             let _asked_again_by_a_lock = self.has_internal_space().await;
             Ok(self.cached_limits().await)
         })?;
+        Ok(self.start_lease(ttl, limits?))
+    }
 
+    /// Creates a lease in a map with these `limits`, and starts its task on the current runtime.
+    pub(in crate::clerk) fn start_lease(&self, ttl: Duration, limits: Limits) -> Lease {
         let clerk = self.with_whole_keys().with_reads(Reads::Newest);
         let runtime = Handle::current();
         let keeper = Arc::new(LeaseKeeper {
             clerk,
             prefix: self.prefix.clone(),
             ttl,
-            limits: limits?,
+            limits,
             runtime,
             kept: Mutex::default(),
             in_flight: Arc::default(),
@@ -159,11 +163,11 @@ impl Clerk {
             }
         };
         keeper.renewal.get_or_init(|| AbortOnDrop(tokio::spawn(boxed(task))));
-        Ok(Lease { keeper })
+        Lease { keeper }
     }
 
     /// As [`limits`](Self::limits), but a client asks each cluster only once. A cluster's limits never change.
-    pub(super) async fn cached_limits(&self) -> Result<Limits> {
+    pub(in crate::clerk) async fn cached_limits(&self) -> Result<Limits> {
         let changes = self.cluster_changes();
         let cached = self.shared.apply_input(|state, _| state.limits);
         if let Some((cached_for, limits)) = cached
@@ -340,34 +344,36 @@ impl LeaseKeeper {
         entry_at_version: impl Fn(u64) -> LeasedKey + Send + 'static,
     ) -> Result<Option<LeasedKeyGuard>> {
         self.clerk.check_usable()?;
+        let in_flight = self.in_flight.clone().read_owned().await;
+        self.start_store(insert, entry_at_version, in_flight).await
+    }
 
-        // The version is not known yet, so check with the largest one.
-        self.clerk.check_renewal_fits(&entry_at_version(u64::MAX), self.ttl, &self.limits)?;
-        if self.lock_renewed_keys().len() >= KEYS_PER_LEASE_MAX {
-            return Err(Error::TooLarge(format!(
-                "a lease keeps {KEYS_PER_LEASE_MAX} locks at most, make another one"
-            )));
-        }
+    /// As [`Self::store_and_renew`], but sends the transaction before it returns. `in_flight` is dropped once the key has its
+    /// owner, or was removed again.
+    pub(in crate::clerk) fn start_store<E: Fn(u64) -> LeasedKey + Send + 'static, G: Send + 'static>(
+        self: &Arc<Self>,
+        insert: Transaction,
+        entry_at_version: E,
+        in_flight: G,
+    ) -> impl Future<Output = Result<Option<LeasedKeyGuard>>> + use<E, G> {
+        let (sender, receiver) = oneshot::channel();
+        let keeper = self.clone();
 
         // Commit in a separate task, which removes the key again if the caller's future has been dropped. Otherwise the
         // key would stay in the queue until it expires.
-        let keeper = self.clone();
-        let in_flight = self.in_flight.clone().read_owned().await;
-        let (sender, receiver) = oneshot::channel();
-        start_here(
-            &self.runtime,
-            boxed(async move {
-                let stored = keeper.commit_and_track(insert, entry_at_version).await;
-                // If the caller is gone, `send` hands `stored` back in an `Err`. `Ok(Some(_))` within it means that a key
-                // was stored, which now has no owner.
-                if let Err(Ok(Some(unwanted))) = sender.send(stored) {
-                    let _expires_otherwise = unwanted.remove().await;
-                }
-                drop(in_flight);
-            }),
-        );
+        let store = async move {
+            let stored = keeper.commit_and_track(insert, entry_at_version).await;
+            // If the caller is gone, `send` hands `stored` back in an `Err`. `Ok(Some(_))` within it means that a key
+            // was stored, which now has no owner.
+            if let Err(Ok(Some(unwanted))) = sender.send(stored) {
+                let _expires_otherwise = unwanted.remove().await;
+            }
+            drop(in_flight);
+        };
+        start_here(&self.runtime, boxed(tokio::task::unconstrained(store)));
 
-        receiver.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
+        let clerk = self.clerk.clone();
+        async move { receiver.await.unwrap_or_else(|_| Err(clerk.shutdown_error())) }
     }
 
     /// Commits `insert`, and adds the key that it stores to the renewed keys. Returns `None` if a condition was not
@@ -375,8 +381,16 @@ impl LeaseKeeper {
     async fn commit_and_track(
         self: &Arc<Self>,
         insert: Transaction,
-        entry_at_version: impl FnOnce(u64) -> LeasedKey,
+        entry_at_version: impl Fn(u64) -> LeasedKey,
     ) -> Result<Option<LeasedKeyGuard>> {
+        // The version is not known yet, so check with the largest one.
+        self.clerk.check_renewal_fits(&entry_at_version(u64::MAX), self.ttl, &self.limits)?;
+        if self.lock_renewed_keys().len() >= KEYS_PER_LEASE_MAX {
+            return Err(Error::TooLarge(format!(
+                "a lease keeps {KEYS_PER_LEASE_MAX} locks or jobs at most: make another lease, or finish some jobs"
+            )));
+        }
+
         // The validity counts from before the first attempt, which may be the attempt that is applied.
         let sent = clock::time_since_boot();
 

@@ -25,7 +25,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::conditions::MapIdentity;
 use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
 use super::queue::{LeasedKey, LockContenderState, LockWaitQueue, QueueWait};
@@ -37,7 +36,8 @@ use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
 use crate::clerk::{Clerk, Reads, too_large_error, unexpected_response};
 use crate::kv::{
     Condition, ConditionalSelect, Direction, InternalSpace, LimitError, Page, Pair, SCAN_PAGE_PAIRS_MAX,
-    Scan, SelectResult, SelectTarget, Transaction, Versioned, WithTtl, split_contender_value,
+    Scan, SelectResult, SelectTarget, Transaction, Versioned, WithTtl, contender_value, is_internal,
+    split_contender_value,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -79,10 +79,19 @@ const PAGE_GROWTH_FACTOR: u32 = 8;
 pub struct Lock {
     /// The key that the lease renews. Dropping the guard removes the key, which releases the lock.
     held: LeasedKeyGuard,
-    /// Whether the key is a claim, which the caller has named, instead of a place in a wait queue.
-    is_claim: bool,
-    /// The map in which the lock is held.
-    map: MapIdentity,
+    kind: LockKind,
+    token: u64,
+}
+
+/// What a lock's key is.
+#[derive(Clone, Copy, Debug)]
+enum LockKind {
+    /// A key that the caller has named.
+    Claim,
+    /// A place in a wait queue, with a value that others read.
+    Campaign,
+    /// Any other place in a wait queue.
+    Plain,
 }
 
 impl Lease {
@@ -139,7 +148,7 @@ impl Lease {
         if let Some(held) =
             self.keeper.join_queue(&queue, b"", 1, Some(queue.free_permit_condition(1))).await?
         {
-            return Ok(Some(Lock::new(held, false)));
+            return Ok(Some(Lock::new(held, LockKind::Plain)));
         }
 
         if self.keeper.clerk.first_contender(&queue).await?.is_some() {
@@ -151,7 +160,7 @@ impl Lease {
         let Some(held) = self.keeper.join_queue(&queue, b"", 1, None).await? else { return Ok(None) };
         let (_, state) = held.read_queue_state(&queue, 1).await?;
         match state {
-            Standing::Holds => Ok(Some(Lock::new(held, false))),
+            Standing::Holds => Ok(Some(Lock::new(held, LockKind::Plain))),
             Standing::Waits(_) | Standing::Gone => held.release().await.map(|()| None),
         }
     }
@@ -174,12 +183,15 @@ impl Lease {
     }
 
     /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the
-    /// winner's `value`, an address for example, with [`Clerk::holder`], and follow it with [`Clerk::observe`].
+    /// winner's `value`, an address for example, with [`Clerk::holder`], and follow it with [`Clerk::observe`]. The winner
+    /// changes it with [`Lock::set_value`].
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock> {
-        self.acquire_or_wait(name.as_ref(), value.as_ref(), None, &WaitProgress::default()).await
+        let lock =
+            self.acquire_or_wait(name.as_ref(), value.as_ref(), None, &WaitProgress::default()).await?;
+        Ok(Lock { kind: LockKind::Campaign, ..lock })
     }
 
     /// Stores `value` under `key` if the key is absent, and ties the key to this lease. Returns `None` if the key
@@ -219,7 +231,7 @@ impl Lease {
 
         let leased_key = move |version| LeasedKey { key: key.clone(), version };
         let held = self.keeper.store_and_renew(store, leased_key).await?;
-        Ok(held.map(|held| Lock::new(held, true)))
+        Ok(held.map(|held| Lock::new(held, LockKind::Claim)))
     }
 
     /// Returns the queue of the lock `name`, under this lease's prefix.
@@ -246,7 +258,7 @@ impl Lease {
             .await
         {
             Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
-                return Ok(Lock::new(held, false));
+                return Ok(Lock::new(held, LockKind::Plain));
             }
             // Without the condition, a long value may still fit into a transaction.
             Ok(_) | Err(Error::TooLarge(_)) => {}
@@ -266,7 +278,7 @@ impl Lease {
 
             let is_holder = held.wait_until_holder(&queue, permits, progress).await?;
             if is_holder {
-                return Ok(Lock::new(held, false));
+                return Ok(Lock::new(held, LockKind::Plain));
             }
 
             // An outage outlasted the lease: join the queue again, at its end.
@@ -444,16 +456,16 @@ impl LeasedKeyGuard {
 
 impl Lock {
     /// Creates the lock that the key of `held` has just acquired.
-    fn new(held: LeasedKeyGuard, is_claim: bool) -> Self {
+    fn new(held: LeasedKeyGuard, kind: LockKind) -> Self {
         held.request_watch();
-        Self { map: held.clerk.map_identity(), held, is_claim }
+        Self { token: held.entry.version, held, kind }
     }
 
     /// Returns the fencing token, for resources outside the map. The token is higher than the token of every earlier
     /// holder of this lock.
     #[doc(alias("fencing_token"))]
     pub fn token(&self) -> u64 {
-        self.held.entry.version
+        self.token
     }
 
     /// Returns a transaction condition that is met only if the lock is still held when the transaction is applied.
@@ -461,7 +473,7 @@ impl Lock {
     /// Every client of the lock's map can commit the condition, under any [prefix](Clerk::within). In another map, and in
     /// this map after a restore, it is never met.
     pub fn held(&self) -> Condition {
-        self.held.entry.condition_in((!self.held.is_in_old_cluster()).then_some(self.map))
+        self.held.held_condition()
     }
 
     /// Waits until the lock can no longer be relied on. The call returns before another client can acquire the lock,
@@ -491,9 +503,9 @@ impl Lock {
         self.held.is_valid()
     }
 
-    /// Stores another value under the key of a [claim](Lease::claim), and keeps the claim. The [token](Self::token)
-    /// rises to the key's new version, so conditions from [`held`](Self::held) must be taken again. Dropping the future
-    /// may lose the claim.
+    /// Changes the value that an [elected leader](Lease::campaign) publishes, or that of a [claim](Lease::claim), and keeps
+    /// the lock. Conditions from [`held`](Self::held) must be taken again. A leader keeps its [token](Self::token), and that of
+    /// a claim rises to the key's new version. Dropping the unfinished future loses the lock.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -506,24 +518,39 @@ impl Lock {
     /// ```
     ///
     /// # Errors
-    /// As [`Clerk::commit`]. [`Error::Unmet`]: the claim is lost. [`Error::Protocol`]: this lock is not a claim.
+    /// As [`Clerk::commit`]. [`Error::Unmet`]: the lock is lost. [`Error::Protocol`]: this is a plain lock or a permit.
+    /// [`Error::Unsupported`]: the election was won while a member or a host ran release 0.8.0.
     pub async fn set_value(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
-        if !self.is_claim {
-            return Err(Error::Protocol("only the value of a claim can be set, not that of a lock".into()));
-        }
-
         let keeper = self.held.keeper.clone();
         let key = self.held.entry.key.clone();
+        let value = match self.kind {
+            LockKind::Claim => value.as_ref().into(),
+            LockKind::Plain => {
+                return Err(Error::Protocol(
+                    "only a claim or an elected leader has a value to set, not a lock".into(),
+                ));
+            }
+            LockKind::Campaign if is_internal(&key) => contender_value(1, value.as_ref()),
+            LockKind::Campaign => {
+                let why =
+                    "this election was won below cluster version 7: finish the upgrade, and campaign again";
+                return Err(Error::Unsupported(why.into()));
+            }
+        };
+
         let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
-        let Some(held) =
-            keeper.store_and_renew(store, move |version| LeasedKey { key: key.clone(), version }).await?
-        else {
+        let stored = keeper.store_and_renew(store, move |version| LeasedKey { key: key.clone(), version });
+        let Some(held) = self.held.lost_if_dropped(stored).await? else {
             let found = keeper.clerk.get(&self.held.entry.key).await?;
             return Err(Error::Unmet { condition: 0, current: found.map_or(0, |found| found.version) });
         };
 
         // The lease renews the key under its new version. The old guard has nothing left to renew or remove.
-        std::mem::replace(self, Self::new(held, true)).held.stop_renewing();
+        held.request_watch();
+        std::mem::replace(&mut self.held, held).stop_renewing();
+        if let LockKind::Claim = self.kind {
+            self.token = self.held.entry.version;
+        }
         Ok(())
     }
 

@@ -23,8 +23,8 @@ pub(super) mod lock;
 
 mod conditions;
 pub(super) mod election;
-mod held;
+pub(super) mod held;
 pub mod queue;
 pub(super) mod register;
 mod removals;
-mod timeout;
+pub(super) mod timeout;

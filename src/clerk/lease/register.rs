@@ -13,8 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_process::fork::ForkGuarded;
 use raftmap_process::runtime::boxed;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::keeper::{RENEWALS_PER_TTL, RETRIES_PER_TTL, check_lease_ttl};
 use super::queue::LeasedKey;
@@ -31,8 +32,11 @@ pub struct Registration {
     keeper: ForkGuarded<Option<KeeperTask>>,
 }
 
-/// The renewing task, with a sender that never sends. The task removes the key when the sender is dropped.
-type KeeperTask = (oneshot::Sender<()>, JoinHandle<Result<()>>);
+/// The renewing task, with the sender of new values. The task removes the key when the sender is dropped.
+type KeeperTask = (mpsc::Sender<NewValue>, JoinHandle<Result<()>>);
+
+/// A value to store, and who is told the outcome.
+type NewValue = (Bytes, oneshot::Sender<Result<()>>);
 
 /// The state of the task that renews a registered key.
 struct RegistrationRenewer {
@@ -50,7 +54,8 @@ impl Clerk {
     /// off, and is stored again when the process reconnects. A value that another client stores under the key is left
     /// alone.
     ///
-    /// Registering overwrites a value that the key has already.
+    /// Registering overwrites a value that the key has already. To change the value later, call
+    /// [`Registration::set_value`]. A `put` would take the key over, and it would never expire.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -82,10 +87,10 @@ impl Clerk {
         let limits = self.cached_limits().await?;
         self.check_renewal_fits(&LeasedKey { key: key.clone(), version: u64::MAX }, ttl, &limits)?;
 
-        // The first channel carries the result of the first put to this call. The second tells the task when the
-        // registration is dropped.
+        // The first channel carries the result of the first put to this call. The second brings the task new
+        // values, and tells it when the registration is dropped.
         let (stored, storing) = oneshot::channel();
-        let (keep_alive, dropped) = oneshot::channel();
+        let (keep_alive, values) = mpsc::channel(1);
         // The task also does the first put, so that it can remove the key if the caller's future is dropped. Otherwise
         // the key would stay until it expires.
         let task = tokio::spawn(boxed(async move {
@@ -98,7 +103,7 @@ impl Clerk {
             };
             let _cancelled = stored.send(Ok(()));
             RegistrationRenewer { clerk, entry: LeasedKey { key, version }, value, ttl }
-                .renew_until_dropped(dropped)
+                .renew_until_dropped(values)
                 .await
         }));
 
@@ -129,6 +134,22 @@ impl Clerk {
 }
 
 impl Registration {
+    /// Stores another value under the key, which stays registered. Like registering, this overwrites any value.
+    ///
+    /// # Errors
+    /// As [`Clerk::commit`]. The registration goes on after an error, with the old value if the key must be stored again.
+    pub async fn set_value(&self, value: impl AsRef<[u8]>) -> Result<()> {
+        self.clerk.check_usable()?;
+        let (stored, storing) = oneshot::channel();
+        if let Some((values, _)) = &*self.keeper {
+            let _has_ended = values.send((copy_to_bytes(value), stored)).await;
+        }
+        let ended = "the registration has ended after an error: register the key again";
+        storing
+            .await
+            .unwrap_or_else(|_| Err(self.clerk.check_usable().err().unwrap_or(Error::Protocol(ended.into()))))
+    }
+
     /// Removes the key, and returns once it is gone. A key that another write has changed is left alone.
     ///
     /// # Errors
@@ -144,12 +165,22 @@ impl Registration {
 }
 
 impl RegistrationRenewer {
-    /// Renews the key until the sender of `dropped` is dropped, and then removes the key. At a permanent error, the
+    /// Renews the key, and stores new `values`, until their sender is dropped, and then removes the key. At a permanent error, the
     /// task ends and leaves the key to expire.
-    async fn renew_until_dropped(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
-        let mut pause = self.ttl / RENEWALS_PER_TTL;
-        while tokio::time::timeout(pause, &mut dropped).await.is_err() {
-            pause = match self.renew_or_store_again().await {
+    async fn renew_until_dropped(mut self, mut values: mpsc::Receiver<NewValue>) -> Result<()> {
+        let mut due = Instant::now() + self.ttl / RENEWALS_PER_TTL;
+        loop {
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(due) => {}
+                received = values.recv() => {
+                    let Some((value, outcome)) = received else { break };
+                    let _cancelled = outcome.send(self.store(value).await);
+                    continue;
+                }
+            }
+
+            let pause = match self.renew_or_store_again().await {
                 Ok(()) => self.ttl / RENEWALS_PER_TTL,
                 Err(error) if self.clerk.check_usable().is_err() => return Err(error),
                 Err(error) if self.clerk.must_give_up_after(&error) => {
@@ -169,9 +200,16 @@ impl RegistrationRenewer {
                     self.ttl / RETRIES_PER_TTL
                 }
             };
+            due = Instant::now() + pause;
         }
 
         self.clerk.commit(self.entry.removal_transaction()).await.map(drop)
+    }
+
+    async fn store(&mut self, value: Bytes) -> Result<()> {
+        self.entry.version = self.clerk.store_registration(&self.entry.key, &value, self.ttl).await?;
+        self.value = value;
+        Ok(())
     }
 
     /// Renews the key's TTL, or stores the key again if it has expired. A key that another client has written is left

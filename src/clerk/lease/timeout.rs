@@ -22,7 +22,7 @@ pub(super) const SHORT_WAIT_GRACE: Duration = Duration::from_secs(1);
 
 /// What a waiting call has found so far, which decides when and how its timeout ends it.
 #[derive(Debug, Default)]
-pub(super) struct WaitProgress {
+pub(in crate::clerk) struct WaitProgress {
     /// Notified when the call has found that it has to wait for another client.
     must_wait: Notify,
     /// The error of the latest request, while the servers do not answer.
@@ -31,7 +31,7 @@ pub(super) struct WaitProgress {
 
 impl WaitProgress {
     /// Records that the servers have answered, and that the call has to wait for another client.
-    pub(super) fn on_must_wait(&self) {
+    pub(in crate::clerk) fn on_must_wait(&self) {
         *self.lock_outage() = None;
         self.must_wait.notify_one();
     }
@@ -91,7 +91,7 @@ impl Clerk {
     /// check has got no response.
     ///
     /// `call` reports to `progress`. The first check itself ends at the [limit](Self::limit_of_wait) of the wait.
-    pub(super) async fn timeout_after_first_check<T>(
+    pub(in crate::clerk) async fn timeout_after_first_check<T>(
         &self,
         timeout: Duration,
         progress: &WaitProgress,

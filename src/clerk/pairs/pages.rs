@@ -34,6 +34,14 @@ impl Clerk {
 }
 
 impl Pages {
+    /// Lets the pages of `keys` follow, from the same moment. These pages must have TTLs, and one of them may be empty.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn followed_by(mut self, keys: Keys) -> Self {
+        self.reader.further_keys = Some(keys);
+        self
+    }
+
     /// Returns the next page, with at most `wanted` pairs. It lacks the TTLs if the cluster's version is below 7. Do
     /// not call this after an error, or after a page that says that no more follow.
     ///

@@ -67,6 +67,8 @@ pub(in crate::clerk) struct PageReader {
     pub(super) opened_at: Duration,
     /// Whether the reader opens its own snapshots.
     owns_snapshot: bool,
+    /// A range that follows this one, at the same moment. Only pages with TTLs have one.
+    pub(super) further_keys: Option<Keys>,
     /// Whether the last page or an error was returned.
     has_ended: bool,
 }
@@ -91,6 +93,7 @@ impl PageReader {
             opened_at: Duration::ZERO,
             owns_snapshot: snapshot.is_none(),
             snapshot,
+            further_keys: None,
             has_ended: false,
         }
     }
@@ -151,11 +154,18 @@ impl PageReader {
     /// the read.
     pub(super) async fn next_page(&mut self, wanted: usize, content: PageContent) -> Result<FetchedPage> {
         self.scan.limit = self.scan.limit.min(u32::try_from(wanted).unwrap_or(u32::MAX));
-        let fetched = self.fetch(wanted, content).await.inspect_err(|_| self.end())?;
+        let mut fetched = self.fetch(wanted, content).await.inspect_err(|_| self.end())?;
 
-        let Page { pairs, more } = &fetched.page;
+        let Page { pairs, more } = &mut fetched.page;
         match pairs.last() {
             Some(last) if *more => self.advance(pairs.len(), Some(last.key.clone())),
+            // No other snapshot could show that both ranges are unchanged.
+            _ if let Some(keys) = self.further_keys.take() => {
+                self.scan = Scan { keys, after: None, limit: self.scan.limit };
+                self.first_index = self.snapshot.as_ref().map(Snapshot::index);
+                self.owns_snapshot = false;
+                *more = true;
+            }
             Some(_) | None => self.end(),
         }
         self.scan.limit = SCAN_PAGE_PAIRS_MAX.min(PAGE_GROWTH_FACTOR * self.scan.limit);

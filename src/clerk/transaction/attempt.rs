@@ -54,7 +54,7 @@
 mod ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -66,8 +66,8 @@ use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, Turn, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    CONDITIONS_MAX, Condition, ConditionalSelect, KEYS_PER_READ_MAX, Keys, PartsOwner, PrefixableKeys,
-    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
+    CONDITIONS_MAX, Condition, ConditionalSelect, InternalSpace, KEYS_PER_READ_MAX, Keys, PartsOwner,
+    PrefixableKeys, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
 };
 use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
@@ -166,6 +166,8 @@ struct TransactionAttemptState {
     needed_check: bool,
     /// The caller's own conditions, from [`Attempt::when`].
     required: Vec<Condition>,
+    /// Whether the attempt pushes or finishes a job, and so may write the keys of queues.
+    uses_queues: bool,
     /// The buffered writes.
     written: WriteSet,
     /// Whether a read has found that an earlier read is out of date. The attempt then cannot commit.
@@ -227,7 +229,11 @@ impl TransactionAttemptState {
             transaction = transaction.when(condition);
         }
         for step in self.written.steps() {
-            transaction = transaction.with_step(step);
+            transaction = if self.uses_queues && step.is_of_queue() {
+                transaction.with_whole_parts(Transaction::new().with_step(step))
+            } else {
+                transaction.with_step(step)
+            };
         }
         Some(self.owners.iter().cloned().fold(transaction, Transaction::owned_by))
     }
@@ -280,10 +286,19 @@ impl TransactionAttemptState {
         has_all
     }
 
-    /// Converts the position of a condition in the commit to its position among the caller's conditions. Returns `None`
-    /// if the condition belongs to a read.
-    fn caller_condition_index(&self, condition: usize) -> Option<usize> {
-        condition.checked_sub(self.read.len() + self.range_conditions.len())
+    /// Returns the error for the unmet `condition` of the commit, or `None` if that condition belongs to a read.
+    fn error_for_unmet(&self, condition: usize, current: u64) -> Option<Error> {
+        let position = condition.checked_sub(self.read.len() + self.range_conditions.len())?;
+        let is_of_job = |condition: &Condition| {
+            condition.held_lock().is_some_and(|(_, key, _)| InternalSpace::Queues.name_in(key).is_some())
+        };
+        if self.required.get(position).is_some_and(is_of_job) {
+            return Some(Error::JobLost);
+        }
+
+        // The caller counts only its own conditions.
+        let condition = self.required.iter().take(position).filter(|condition| !is_of_job(condition)).count();
+        Some(Error::Unmet { condition, current })
     }
 
     /// Returns whether the value of `key` follows from this attempt's earlier reads and writes.
@@ -425,6 +440,22 @@ impl Attempt {
             written.push(step.clone());
         }
         written.last_pushed_key(prefix)
+    }
+
+    /// Adds the conditions and steps of a queue, whose keys are whole. Returns what gets the version of the commit.
+    pub(in crate::clerk) fn add_queue_parts(&self, mut parts: Transaction) -> Arc<OnceLock<u64>> {
+        let mut state = self.lock_state();
+        state.uses_queues = true;
+        for owner in parts.take_owners() {
+            if !state.owners.iter().any(|known| Arc::ptr_eq(&known.0, &owner.0)) {
+                state.owners.push(owner);
+            }
+        }
+
+        let (conditions, steps) = parts.parts();
+        state.required.extend_from_slice(conditions);
+        steps.iter().for_each(|step| state.written.push(step.clone()));
+        state.written.commit_version()
     }
 
     /// Returns a handle to this attempt whose keys are under the prefix of `clerk`.
@@ -736,8 +767,8 @@ impl TransactionCall {
             Transacted::Unmet { condition, current } => {
                 // An unmet condition of the caller ends the call. Any other condition belongs to a read, and means a
                 // conflict.
-                if let Some(condition) = attempt.lock_state().caller_condition_index(condition) {
-                    return Err(Error::Unmet { condition, current });
+                if let Some(error) = attempt.lock_state().error_for_unmet(condition, current) {
+                    return Err(error);
                 }
                 self.budget.slowest = self.budget.slowest.max(sent.elapsed());
                 Ok(false)

@@ -69,7 +69,7 @@ impl WriteSet {
             // An `Insert` is the step of `Attempt::push`. Its key is not known before the commit.
             TransactionWriteStep::Insert { .. } => self.on_ranges.push(step),
             TransactionWriteStep::Clear { keys } => {
-                self.on_keys.retain(|key, _| !keys.contains(key));
+                self.on_keys.retain(|key, _| !keys.reaches(key));
                 self.on_ranges.push(step);
             }
         }
@@ -78,6 +78,11 @@ impl WriteSet {
     /// Returns the handle to the key of the push that was just added. `prefix` is the prefix as the caller gave it.
     pub(in crate::clerk) fn last_pushed_key(&self, prefix: Bytes) -> PushedKey {
         PushedKey { prefix, step: self.on_ranges.len().saturating_sub(1), version: self.version.clone() }
+    }
+
+    /// Returns what gets the version of the commit, once the attempt has committed.
+    pub(in crate::clerk) fn commit_version(&self) -> Arc<OnceLock<u64>> {
+        self.version.clone()
     }
 
     /// Records the version of the commit, which completes the keys of all pushes.
@@ -123,7 +128,7 @@ impl WriteSet {
     fn is_cleared(&self, key: &Bytes) -> bool {
         self.on_ranges
             .iter()
-            .any(|step| matches!(step, TransactionWriteStep::Clear { keys } if keys.contains(key)))
+            .any(|step| matches!(step, TransactionWriteStep::Clear { keys } if keys.reaches(key)))
     }
 
     /// Returns the value of `key` after these writes, given the `stored` value. A written value has version 0.

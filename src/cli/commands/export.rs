@@ -34,16 +34,17 @@
 //! | `Ok(Err(value))`     | the closure has stopped early by returning that error |
 //! | `Err(error)`         | the source is unreadable                              |
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use raftmap::backup::{self as library, BackupError, VerifiedBackup};
 use raftmap::lines::pairs;
 use raftmap::restore::{self, ExportedItem, Found, RestoreError};
-use raftmap::results::{Page, Scan, WithTtl};
+use raftmap::results::{Bytes, Page, Scan, WithTtl};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
-use raftmap::{Clerk, Pair, is_internal};
+use raftmap::{Clerk, InternalSpace, Keys, Pair, is_internal};
 use serde_json::Value;
 
 use super::backup;
@@ -65,6 +66,8 @@ as complete: it holds everything written up to log index I, so before the comman
 
 An export is of one point in time, with its TTLs. That of a stopped node's data directory goes up to its last entry, which may \
 be behind the cluster's or not yet committed.
+
+The jobs of work queues follow the other pairs, under binary keys. With --prefix, only the queues whose names begin with it do.
 
 A cluster is read from a read snapshot. If that expires and the pairs have changed, the export fails: run it again, or export a \
 backup.
@@ -255,17 +258,23 @@ impl ExportSource {
             Self::Backup(file) => {
                 let now_ms =
                     read_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+                let queues = queues_under(prefix);
                 let read = file.for_each(now_ms, |pair, ttl| {
-                    if !pair.key.starts_with(prefix) || is_internal(pair.key) != is_internal(prefix) {
+                    let is_listed =
+                        pair.key.starts_with(prefix) && is_internal(pair.key) == is_internal(prefix);
+                    if !is_listed && !pair.key.starts_with(&queues) {
                         return take(ExportItem::Skipped);
                     }
                     take(ExportItem::of_pair(pair.key, pair.value, pair.version, ttl, read_at))
                 });
                 read.map_err(backup::to_failure)??
             }
-            Self::Recovered(found) => found
-                .for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)))
-                .map_err(super::restore::to_failure)??,
+            Self::Recovered(found) => {
+                for prefix in [prefix, &queues_under(prefix)] {
+                    let read = found.for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)));
+                    read.map_err(super::restore::to_failure)??;
+                }
+            }
         }
         Ok(())
     }
@@ -278,6 +287,9 @@ async fn export_by_scan(
     mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
 ) -> Result<(), CliFailure> {
     let mut pages = clerk.pages(Scan::prefix(prefix), true);
+    if clerk.has_internal_space().await? {
+        pages = pages.followed_by(Keys::prefix(queues_under(prefix)));
+    }
     let mut page_lines = PageLines::new(clerk);
     let mut after = None;
     loop {
@@ -291,11 +303,16 @@ async fn export_by_scan(
             take(ExportItem::Line { json, bytes: std::mem::take(&mut bytes) })?;
         }
 
-        match page.pairs.last() {
-            Some(last) if page.more => after = Some(last.key.clone()),
-            Some(_) | None => return Ok(()),
+        if !page.more {
+            return Ok(());
         }
+        after = page.pairs.last().map(|last| last.key.clone()).filter(|key| !is_internal(key)).or(after);
     }
+}
+
+/// Returns the start of the keys of the work queues whose names begin with `prefix`.
+fn queues_under(prefix: &[u8]) -> Bytes {
+    InternalSpace::Queues.key(prefix)
 }
 
 /// Turns the pages of a running map into JSON lines.
@@ -367,7 +384,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let mut progress = ThrottledProgressPrinter::new(StatusLine::unless_stdout_is_terminal());
     let mut count = 0;
     let mut bytes = 0;
-    let mut losses = 0;
+    let mut losses = BTreeSet::new();
 
     let take = |item| {
         match item {
@@ -380,8 +397,11 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
             }
             ExportItem::Skipped => {}
             ExportItem::Lost(keys) => {
-                losses += 1;
-                output::print_note(&format!("raftmap: damage may have left out {keys}"));
+                // A range may concern both the pairs and the jobs.
+                let note = format!("raftmap: damage may have left out {keys}");
+                if losses.insert(note.clone()) {
+                    output::print_note(&note);
+                }
             }
         }
         progress.report_if_due(|| format!("{count} pairs, {}", size::format_bytes(bytes)));
@@ -394,7 +414,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
         list.abandon();
         return Err(failure);
     }
-    if losses > 0 {
+    if !losses.is_empty() {
         list.abandon();
         return Err(CliFailure::new(
             CliExitCode::No,

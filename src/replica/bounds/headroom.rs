@@ -163,10 +163,10 @@ impl Headroom {
 /// How much of the headroom a write may fill. The discriminant is the number of quarters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeadroomShare {
-    /// For a claim, which is also how Redis clients lock; for a TTL on an existing key; and for a write whose
-    /// conditions will probably fail.
+    /// For a claim, which is also how Redis clients lock; for a TTL on an existing key; for a delayed retry of a job;
+    /// and for a write whose conditions will probably fail.
     Half = 2,
-    /// For a campaign in an election, and for an item with a TTL that is pushed to a queue.
+    /// For a campaign in an election, for an item that is pushed with a TTL, and for taking a job.
     ThreeQuarters = 3,
     /// For a lock, and for a permit of a semaphore.
     All = 4,
@@ -207,6 +207,17 @@ impl HeadroomShare {
                     |condition| matches!(condition, Condition::At { key: guarded, .. } if guarded == key),
                 );
                 if is_guarded { Some(Self::Half) } else { None }
+            }
+            // A worker must be able to take the jobs that have filled the map. Only a push has an insert.
+            [_, _, ..]
+                if steps.iter().all(|step| {
+                    step.is_of_queue() && !matches!(step, TransactionWriteStep::Insert { .. })
+                }) =>
+            {
+                // What a delayed retry stores stays for long, and must leave room for the takes.
+                let stays =
+                    steps.iter().any(|step| matches!(step, TransactionWriteStep::Put { ttl_ms: None, .. }));
+                Some(if stays { Self::Half } else { Self::ThreeQuarters })
             }
             _ => None,
         }

@@ -1,145 +1,184 @@
-//! The job queue of `examples/queue.rs`. These tests never wait for its clock: they set it forward.
-
-#[expect(dead_code, reason = "`tests/cli` runs the example's `main`")]
-#[expect(unreachable_pub, reason = "the example is a crate of its own")]
-#[path = "../../../examples/queue.rs"]
-mod example;
+//! Work queues, as clients of a cluster use them. These tests never wait for a TTL: they delete the key that has it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap::Clerk;
-use support::Nodes;
+use raftmap::queue::{Job, Queue};
+use raftmap::{Clerk, Error, Transaction};
+use support::{
+    Nodes, assert_stays_pending, end_delays, eventually, expire_holds, queue_keys, within_deadline,
+};
 
-use self::example::{Outcome, Queue};
 use super::HOUR;
 
-const NOW: Duration = Duration::ZERO;
-const DAY: Duration = Duration::from_secs(86_400);
-
-/// Lets `time` pass for all workers of the queue in `map`.
-async fn advance_clock(map: &Clerk, time: Duration) {
-    let clock = map.get_with_ttl(["clock"]).await.unwrap().remove(0).unwrap();
-    map.touch("clock", clock.left.unwrap() - time).await.unwrap();
-}
+const MOMENT: Duration = Duration::from_millis(100);
 
 async fn start_queue() -> (Nodes, Clerk, Queue) {
     let nodes = Nodes::start(1).await;
-    let map = nodes.clerk().within("queue/");
-    let queue = Queue::open(map.clone()).await.unwrap();
+    let map = nodes.clerk().within("app/");
+    let queue = map.queue("jobs").with_ttl(HOUR).with_attempts(3);
     (nodes, map, queue)
 }
 
-async fn outcome_of(queue: &Queue, id: &String) -> Option<Outcome> {
-    queue.outcomes.get(id).await.unwrap()
+/// Returns the job that is due, without waiting for one.
+async fn due(queue: &Queue) -> Option<Job> {
+    queue.take_timeout(Duration::ZERO).await.unwrap()
 }
 
-async fn next_task(queue: &Queue) -> Option<String> {
-    queue.take().await.unwrap().map(|(_, job)| job.task)
+async fn counts(queue: &Queue) -> [u64; 3] {
+    let counts = queue.counts().await.unwrap();
+    [counts.waiting, counts.running, counts.failed]
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delayed_job_waits_for_the_clock_of_the_cluster_and_holds_up_no_other() {
     let (_nodes, map, queue) = start_queue().await;
-    for (task, delay) in [("never", Duration::MAX), ("later", HOUR), ("first", NOW), ("second", NOW)] {
-        queue.submit(task, delay, DAY).await.unwrap();
+    for (task, delay) in
+        [("last", Duration::MAX), ("later", HOUR), ("first", Duration::ZERO), ("second", Duration::ZERO)]
+    {
+        queue.push_after(task, delay).await.unwrap();
     }
-    assert_eq!(next_task(&queue).await.unwrap(), "first");
-    assert_eq!(next_task(&queue).await.unwrap(), "second");
-    assert_eq!(next_task(&queue).await, None);
+    let held = [due(&queue).await.unwrap(), due(&queue).await.unwrap()];
+    assert_eq!(held.each_ref().map(Job::value), ["first", "second"]);
+    assert_eq!(counts(&queue).await, [2, 2, 0]);
 
-    // No machine's clock moves by this hour, and a worker that starts after it agrees with the others.
-    advance_clock(&map, HOUR).await;
-    let newcomer = Queue::open(map).await.unwrap();
-    assert_eq!(next_task(&newcomer).await.unwrap(), "later");
-    assert_eq!(next_task(&newcomer).await, None);
+    // No machine's clock moves, and the waiting worker is woken.
+    let mut waiting = Box::pin(queue.take());
+    assert_stays_pending(MOMENT, &mut waiting).await;
+    assert_eq!(end_delays(&map).await, 2);
+    let later = within_deadline(waiting).await.unwrap();
+    assert_eq!(later.value(), "later");
+
+    later.retry_after(HOUR).await.unwrap();
+    let last = due(&queue).await.unwrap();
+    assert!(last.value() == "last" && due(&queue).await.is_none());
+    assert_eq!(end_delays(&map).await, 1);
+    assert_eq!(due(&queue).await.unwrap().attempts(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_is_taken_again_after_its_own_lease_and_the_stale_worker_changes_nothing() {
-    for late_outcome in [Ok("stale".to_owned()), Err("stale".to_owned())] {
-        let (_nodes, map, queue) = start_queue().await;
-        queue.submit("long", NOW, DAY).await.unwrap();
-        let id = queue.submit("short", NOW, HOUR).await.unwrap();
-        assert_eq!(next_task(&queue).await.unwrap(), "long");
-        let (stale_slot, stale_job) = queue.take().await.unwrap().unwrap();
-        assert_eq!(next_task(&queue).await, None);
-
-        advance_clock(&map, HOUR).await;
-        let (slot, job) = queue.take().await.unwrap().unwrap();
-        assert_eq!((&slot.1, next_task(&queue).await), (&id, None));
-
-        assert!(!queue.finish(stale_slot, stale_job, late_outcome).await.unwrap());
-        assert_eq!(outcome_of(&queue, &id).await, None);
-        assert!(queue.finish(slot, job, Ok("fresh".into())).await.unwrap());
-        assert_eq!(outcome_of(&queue, &id).await, Some(Ok("fresh".into())));
-        assert_eq!(map.len().await.unwrap(), 3, "the clock, the long job and one outcome remain");
+    let (nodes, map, queue) = start_queue().await;
+    let queue = queue.with_attempts(9);
+    queue.push("job").await.unwrap();
+    let mut stale = Vec::new();
+    for _ in 0..4 {
+        stale.push(due(&queue).await.unwrap());
+        assert!(due(&queue).await.is_none());
+        assert_eq!(expire_holds(&map).await, 1);
     }
+    let job = due(&nodes.clerk().within("app/").queue("jobs").with_ttl(HOUR)).await.unwrap();
+    assert_eq!(job.attempts(), 5);
+
+    let [first, second, third, fourth] = stale.try_into().unwrap();
+    let in_attempt = map.transact(|attempt| {
+        attempt.put("result", "stale");
+        attempt.done(&first);
+        async { Ok::<_, Error>(()) }
+    });
+    let outcomes = [
+        in_attempt.await,
+        second.done_with(Transaction::new().put("result", "stale")).await.map(drop),
+        third.retry_after(HOUR).await,
+        fourth.done().await,
+    ];
+    assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(Error::JobLost))), "{outcomes:?}");
+    assert_eq!((map.len().await.unwrap(), counts(&queue).await), (0, [0, 1, 0]));
+
+    let add = || job.done_with(Transaction::new().add("result", 1));
+    add().await.unwrap();
+    assert!(matches!(add().await, Err(Error::JobLost)));
+    assert_eq!(map.get("result").await.unwrap().unwrap().value, "1");
+    assert!(queue_keys(&map).await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_that_always_fails_or_kills_its_worker_is_given_up_after_three_attempts() {
-    for (worker_survives, reason) in [(true, "broken"), (false, "the lease ran out")] {
-        let (_nodes, map, queue) = start_queue().await;
-        // A reported failure is retried long before the lease would end.
-        let id = queue.submit("poison", NOW, if worker_survives { DAY } else { HOUR }).await.unwrap();
-        for _ in 0..3 {
-            let (slot, job) = queue.take().await.unwrap().unwrap();
-            if worker_survives {
-                assert!(queue.finish(slot, job, Err("broken".into())).await.unwrap());
+    let (_nodes, map, queue) = start_queue().await;
+    for end in ["retries", "drops", "dies"] {
+        queue.push(end).await.unwrap();
+        let mut dead = Vec::new();
+        for attempt in 1..=3 {
+            let job = within_deadline(queue.take()).await.unwrap();
+            assert_eq!((&job.value()[..], job.attempts()), (end.as_bytes(), attempt));
+            match end {
+                "retries" => job.retry().await.unwrap(),
+                "drops" => drop(job),
+                _ => dead.push((job, expire_holds(&map).await)),
             }
-            assert_eq!(outcome_of(&queue, &id).await, None);
-            advance_clock(&map, HOUR).await;
         }
 
-        assert_eq!(next_task(&queue).await, None);
-        assert_eq!(outcome_of(&queue, &id).await, Some(Err(reason.into())));
-        assert_eq!(map.len().await.unwrap(), 2, "only the clock and the outcome remain");
+        eventually("the job is set aside", async || {
+            due(&queue).await.is_none() && counts(&queue).await == [0, 0, 1]
+        })
+        .await;
+        let [failed] = queue.failed(9).await.unwrap().try_into().unwrap();
+        assert_eq!((failed.value().unwrap(), failed.attempts()), (end.into(), 3));
+        assert!(failed.push_again().await.unwrap());
+        assert!(!failed.push_again().await.unwrap() && !failed.discard().await.unwrap());
+
+        let again = due(&queue.with_attempts(1)).await.unwrap();
+        assert_eq!(again.attempts(), 1);
+        again.retry().await.unwrap();
+        assert!(queue.failed(9).await.unwrap()[0].discard().await.unwrap());
+        assert!(queue_keys(&map).await.is_empty());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_reads_only_the_head_of_the_queue() {
     let (_nodes, map, queue) = start_queue().await;
-    let id = queue.submit("head", NOW, DAY).await.unwrap();
+    // These are more jobs than a page or a transaction can hold.
+    for batch in 0..10 {
+        let push =
+            |pushes: Transaction, number: u32| pushes.push_job(&queue, (batch * 500 + number).to_string());
+        map.apply((0..500).try_fold(Transaction::new(), push).unwrap()).await.unwrap();
+    }
 
-    // Right behind the head are more due entries than a transaction can read, and reading any of them as a job fails.
-    let jobs = map.typed::<(u64, String), serde_json::Value>("jobs");
-    let ((due, _), _) = jobs.range(.., 1).await.unwrap().remove(0);
-    let backlog = (0..5_000).map(|number| ((due, format!("z{number}")), "no job".into()));
-    jobs.load(backlog).await.unwrap();
+    let mut held = Vec::new();
+    for number in 0..40 {
+        held.push(due(&queue).await.unwrap());
+        assert_eq!(held[number].value(), &number.to_string());
+    }
+    assert_eq!(counts(&queue).await, [4_960, 40, 0]);
+    assert_eq!(queue_keys(&map).await.len(), 5_000 + 2 * 40, "a job beyond the head has a hold or a count");
 
-    let (slot, job) = queue.take().await.unwrap().unwrap();
-    assert!(queue.finish(slot, job, Ok("done".into())).await.unwrap());
-    assert_eq!(outcome_of(&queue, &id).await, Some(Ok("done".into())));
-    assert!(queue.take().await.is_err(), "a read of the backlog would have gone unnoticed");
+    held.swap_remove(7).retry().await.unwrap();
+    assert_eq!(due(&queue).await.unwrap().value(), "7", "a job comes back in its old place");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_workers_on_different_members_never_share_a_job() {
-    let nodes = Nodes::start(3).await;
-    let queue = Queue::open(nodes.clerk()).await.unwrap();
-    let mut submitted = BTreeSet::new();
-    for _ in 0..12 {
-        submitted.insert(queue.submit("task", NOW, DAY).await.unwrap());
-    }
-
-    // A change of leader may set the clock back by seconds.
-    advance_clock(&nodes.clerk(), HOUR).await;
+    let mut nodes = Nodes::start(3).await;
+    let (sender, mut taken) = tokio::sync::mpsc::unbounded_channel();
     let mut workers = tokio::task::JoinSet::new();
-    for member in 1..=3 {
-        let queue = Queue::open(Clerk::clone(&nodes[member])).await.unwrap();
-        workers.spawn(async move {
-            let mut taken = Vec::new();
-            while let Some((slot, job)) = queue.take().await.unwrap() {
-                taken.push(slot.1.clone());
-                assert!(queue.finish(slot, job, Ok(String::new())).await.unwrap());
-            }
-            taken
-        });
+    for clerk in [nodes.clerk(), nodes.clerk(), nodes.clerk()] {
+        for _ in 0..4 {
+            let (queue, sender) = (clerk.queue("jobs").with_ttl(HOUR), sender.clone());
+            workers.spawn(async move {
+                loop {
+                    let job = queue.take().await.unwrap();
+                    job.done_with(Transaction::new().add("done", 1)).await.unwrap();
+                    sender.send(job.value().clone()).unwrap();
+                }
+            });
+        }
     }
 
-    let mut taken = workers.join_all().await.concat();
-    taken.sort();
-    assert_eq!(taken, Vec::from_iter(submitted));
+    let map = nodes.clerk();
+    let mut values = BTreeSet::new();
+    for round in 0..2 {
+        for number in 0..60 {
+            map.queue("jobs").push(format!("{round}/{number}")).await.unwrap();
+        }
+        for _ in 0..60 {
+            assert!(values.insert(within_deadline(taken.recv()).await.unwrap()));
+        }
+        // The idle workers must follow the new leader.
+        if round == 0 {
+            nodes.crash(nodes.leader().await);
+        }
+    }
+    assert_eq!(map.get("done").await.unwrap().unwrap().value, "120");
+    assert_eq!(counts(&map.queue("jobs")).await, [0, 0, 0]);
 }

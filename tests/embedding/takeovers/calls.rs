@@ -66,6 +66,7 @@ macro_rules! read_across {
 // A module sees only the macros that are defined above it.
 mod locks;
 mod node;
+mod queues;
 mod read_snapshots;
 mod reads;
 mod streams;
@@ -84,6 +85,7 @@ pub(super) fn rows() -> Vec<Row> {
         transactions::rows,
         watches::rows,
         locks::rows,
+        queues::rows,
         typed_maps::rows,
         whole_map::rows,
         node::rows,

@@ -16,13 +16,14 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
     (
         "it makes another handle, and sends nothing",
         &[
-            "Clerk within typed resolving with_deadline with_reads with_one_cluster",
+            "Clerk within typed queue resolving with_deadline with_reads with_one_cluster",
             "Map clerk node block_on",
             "Node clerk monitor",
             "TypedMap during at within key keys decode_key",
             "TypedAttempt within",
             "TypedSnapshot within",
             "TypedMirror bytes",
+            "Queue typed with_ttl with_attempts",
         ],
     ),
     (
@@ -38,12 +39,15 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
             "TypedMirror get range view age",
             "Lock token held is_held valid_for lost",
             "Election holder",
+            "Job value attempts is_held",
+            "FailedJob value bytes attempts",
         ],
     ),
     (
         "it adds a step or a condition to the commit of `transact`, which has a row",
         &[
             "Attempt when put put_for replace append add add_for touch keep delete clear push push_for",
+            "Attempt push_job push_job_after done",
             "TypedAttempt when put put_for replace add add_for touch keep delete clear push push_for",
         ],
     ),
@@ -172,7 +176,8 @@ fn methods_in(text: &str) -> Vec<Method> {
             | ["pub", "async" | "const", "fn", name, ..]
             | ["wait" | "timed" | "open" | "wrap" | "direct", "fn", name, ..] => {
                 if let Some(owner) = owner.clone().filter(|_| !is_hidden) {
-                    methods.push(Method { owner, name: name.into(), is_async: words[1] == "async" });
+                    let is_async = words[1] == "async" || line.contains("impl Future");
+                    methods.push(Method { owner, name: name.into(), is_async });
                 }
                 is_hidden = false;
             }

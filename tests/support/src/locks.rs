@@ -34,7 +34,8 @@ impl SingleNode {
         map.block_on(expire_locks(map.clerk()))
     }
 
-    fn connect(&self) -> Map {
+    /// Returns a client of this node.
+    pub fn connect(&self) -> Map {
         // The node makes its development identity while it starts.
         let identity = Program::development_dir().join("node-1");
         eventually_blocking("the node's identity", || identity.exists());

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use raftmap::errors::PutManyError;
 use raftmap::lines::pairs::ImportedPair;
 use raftmap::results::Compared;
-use raftmap::{Clerk, Condition, Transacted, Transaction};
+use raftmap::{Clerk, Condition, InternalSpace, Transacted, Transaction, is_internal};
 use tokio::task::JoinSet;
 
 use super::{ImportBatch, ImportCounts};
@@ -28,7 +28,8 @@ pub(super) enum IfPresent {
 impl IfPresent {
     /// Returns whether `pair` is refused if its key has another value.
     pub(super) fn guards(self, pair: &ImportedPair) -> bool {
-        self == Self::RefuseOldCopy && pair.version > 0
+        // Two jobs may have one key in different maps, and neither may be dropped.
+        (self == Self::RefuseOldCopy && pair.version > 0) || is_internal(&pair.key)
     }
 
     fn overwrites_with(self, pair: &ImportedPair) -> bool {
@@ -64,9 +65,9 @@ pub(super) async fn put_batch(
     if_present: IfPresent,
     done: &mut ImportCounts,
 ) -> Result<(), BatchFailure> {
-    let (mut plain, others): (Vec<ImportedPair>, Vec<ImportedPair>) = batch
-        .into_values()
-        .partition(|pair| pair.ttl.or(pair.until).is_none() && if_present.overwrites_with(pair));
+    let is_plain =
+        |pair: &ImportedPair| pair.ttl.or(pair.until).is_none() && if_present.overwrites_with(pair);
+    let (mut plain, others): (Vec<ImportedPair>, Vec<ImportedPair>) = batch.into_values().partition(is_plain);
     plain.sort_unstable_by_key(|pair| pair.line);
 
     // Start the single writes first, so that they run beside `put_many`. Each task returns its pair's line and outcome.
@@ -147,13 +148,21 @@ async fn check_no_other_value(clerk: &Clerk, pair: &ImportedPair) -> Result<(), 
     }
 }
 
-/// Writes a pair that has a TTL, or whose key must be absent.
+/// Writes a pair that has a TTL, whose key must be absent, or that belongs to a work queue.
 async fn put_imported_pair(
     clerk: &Clerk,
     pair: &ImportedPair,
     if_present: IfPresent,
 ) -> Result<PairOutcome, PairError> {
     let ImportedPair { key, value, .. } = pair;
+    let job_key = InternalSpace::Queues.name_in(key);
+    if job_key.is_some() && !clerk.has_internal_space().await.map_err(PairError::Call)? {
+        let why = "the file has jobs, which need cluster version 7: finish the upgrade from 0.8.0";
+        return Err(PairError::Call(raftmap::Error::Unsupported(why.into())));
+    }
+    let (writer, key) =
+        job_key.map_or((clerk.clone(), &key[..]), |key| (clerk.internal(InternalSpace::Queues), key));
+
     let is_stored = match pair.ttl_at(SystemTime::now()) {
         Some(Duration::ZERO) => return Ok(PairOutcome::Expired),
         Some(ttl) => {
@@ -161,11 +170,12 @@ async fn put_imported_pair(
             if !if_present.overwrites_with(pair) {
                 put = put.when(Condition::absent(key));
             }
-            clerk.commit(put).await.map(|ended| matches!(ended, Transacted::Done { .. }))
+            writer.commit(put).await.map(|ended| matches!(ended, Transacted::Done { .. }))
         }
+        None if if_present.overwrites_with(pair) => writer.put(key, value).await.map(|_| true),
         // Version 0 stands for an absent key.
         None => {
-            clerk.compare_and_put(key, 0, value).await.map(|ended| matches!(ended, Compared::Swapped { .. }))
+            writer.compare_and_put(key, 0, value).await.map(|ended| matches!(ended, Compared::Swapped { .. }))
         }
     };
     if is_stored.map_err(PairError::Call)? {

@@ -233,6 +233,10 @@ async fn put_pairs(
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
         };
         advanced.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
+        if versions.is_log_behind() && batch.keys().any(|key| raftmap::is_internal(key)) {
+            let why = "the file has jobs, which later pushes would replace while the log is behind: raise --max-advance";
+            return Err(with_resume_hint(CliFailure::not_done(why), &done, Some(next_line.get())));
+        }
 
         index = batch.values().map(|pair| pair.version).fold(index, u64::max);
         let last_line = batch.values().map(|pair| pair.line).max().unwrap_or(0);
@@ -280,6 +284,13 @@ async fn batch_failure(
     let BatchFailure { line, error } = failed;
     let error = match error {
         PairError::Call(error) => error,
+        PairError::OtherValue(key) if raftmap::is_internal(&key) => {
+            let failure = CliFailure::not_done(format!(
+                "line {line}: a queue of the map has another job in the place of this one: let its workers empty that \
+                 queue first"
+            ));
+            return with_resume_hint(failure, done, Some(line));
+        }
         PairError::OtherValue(key) => {
             let failure = CliFailure::not_done(format!(
                 "line {line}: `{}` has another value in the map, which may be newer: --if-absent keeps such values, and \
@@ -306,7 +317,7 @@ async fn batch_failure(
 /// even reached the index in one of the imported inserted keys.
 fn warn_of_log_behind(entries: u64, inserts_behind: bool) {
     let risk = match inserts_behind {
-        true => "`insert` may sort before imported keys and replace them, and fencing tokens may repeat",
+        true => "`push` may sort before imported keys and replace them, and fencing tokens may repeat",
         false => "versions and fencing tokens may repeat",
     };
     output::print_note(&format!(
@@ -448,6 +459,13 @@ impl Batcher {
         if self.if_absent && self.batch.contains_key(&pair.key) {
             return Ok(());
         }
+        // The pairs of a batch are written in any order, and a worker must not find a delayed job without its timer.
+        let is_timer =
+            |pair: &ImportedPair| raftmap::is_internal(&pair.key) && pair.ttl.or(pair.until).is_some();
+        if !is_timer(&pair) && self.batch.last_key_value().is_some_and(|(_, last)| is_timer(last)) {
+            self.send()?;
+        }
+
         self.bytes += pair.key.len() + pair.value.len();
         self.batch.insert(pair.key.clone(), pair);
 

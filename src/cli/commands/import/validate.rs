@@ -28,9 +28,9 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
-use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
 use raftmap::settings::Limits;
+use raftmap::{Clerk, InternalSpace};
 
 use super::batches::{IfPresent, check_batch};
 use super::duplicates::DuplicateKeyDetector;
@@ -183,7 +183,8 @@ impl ImportArgs {
             }
 
             duplicates.check(format, &pair)?;
-            let may_write = rights.as_ref().is_none_or(|rights| rights.writable().any(|prefix| key.starts_with(prefix)));
+            let name = InternalSpace::Queues.name_in(key).unwrap_or(key);
+            let may_write = rights.as_ref().is_none_or(|rights| rights.writable().any(|prefix| name.starts_with(prefix)));
             if !may_write {
                 exit = CliExitCode::NotDone;
                 let key = String::from_utf8_lossy(key);

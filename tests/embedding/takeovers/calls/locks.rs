@@ -97,6 +97,11 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
             let _registration = it.across(|| it.own.register("key", "1", HOUR)).unwrap();
             it.assert_holds("key", "1");
         }),
+        both!("Registration::set_value", |it| {
+            let registration = it.wait(it.own.register("key", "1", HOUR)).unwrap();
+            it.across(|| registration.set_value("2")).unwrap();
+            it.assert_holds("key", "2");
+        }),
         both!("Registration::end", |it| {
             let registration = it.wait(it.own.register("key", "1", HOUR)).unwrap();
             it.across(|| registration.end()).unwrap();

@@ -43,6 +43,21 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
             it.put_meanwhile("key");
             assert_reports_key(it, it.across(|| watch.next()).unwrap().unwrap());
         }),
+        blocking!("Watch::next_until", |it| {
+            let version = it.own.put("key", "1").unwrap();
+            let mut watch = it.own.watch(Keys::all(), Some(version - 1)).unwrap();
+            it.own.put("later", "1").unwrap();
+            assert_reports_key(it, it.across(|| watch.next_until(version)).unwrap().unwrap());
+            assert!(watch.next_until(version).unwrap().is_none());
+        }),
+        both!("TypedWatch::next_until", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            let version = it.wait(typed.put(&7, &1)).unwrap();
+            let mut watch = it.wait(typed.watch(.., Some(version - 1))).unwrap();
+            it.wait(typed.put(&8, &1)).unwrap();
+            assert_reports_seven(it.across(|| watch.next_until(version)).unwrap().unwrap());
+            assert!(it.wait(watch.next_until(version)).unwrap().is_none());
+        }),
         blocking!("Watch::next_timeout", |it| {
             let mut watch = it.own.watch(Keys::all(), None).unwrap();
             it.put_meanwhile("key");

@@ -1,0 +1,215 @@
+"""Work queues in both faces, and the pops that a caller leaves."""
+
+import asyncio
+import os
+import pickle
+import signal
+from contextlib import suppress
+
+import pytest
+from conftest import LONG, PATIENCE, in_thread, wait_until
+from programs import Program, ctrl_c_in, join_child, raises, say
+
+import raftmap
+
+
+@pytest.fixture
+def name(request):
+    """The name of an empty queue. Clearing a map does not reach its queues."""
+    return request.node.name
+
+
+def test_a_block_finishes_its_job_or_retries_it_until_it_is_set_aside(m, either, name):
+    queue = either.queue(name, ttl=LONG, attempts=2)
+    for value in "bad", {"good": 1}:
+        queue.push(value)
+    queue.push("later", delay=LONG)
+    assert len(m) == 0
+
+    for attempt in 1, 2:
+        with pytest.raises(LookupError), queue.take() as job:
+            assert (job.value, job.attempts, job.held) == ("bad", attempt, True)
+            raise LookupError
+    with queue.take(timeout=0) as job:
+        assert job.value == {"good": 1}
+        assert queue.counts() == raftmap.Counts(waiting=1, running=1, failed=1)
+    assert not job.held
+    with pytest.raises(raftmap.Empty, match="timeout=0"):
+        queue.take(timeout=0).__enter__()
+
+    [failed] = m.queue(name).failed()
+    assert (failed.value, failed.attempts) == ("bad", 2)
+    assert failed.push_again() and not failed.discard()
+    assert queue.counts() == (2, 0, 0)
+
+
+def test_a_transaction_finishes_a_job_once_and_pushes_the_next(m, name):
+    first, second = m.queue(name, ttl=LONG), m.within("other/").queue(name)
+    first.push(20)
+
+    def finish(t):
+        t["sum"] = t.get("sum", 0) + job.value
+        t.push(second, job.value + 1)
+        t.done(job)
+
+    with first.take() as job:
+        with pytest.raises(ZeroDivisionError):
+            m.transact(lambda t: (finish(t), 1 / 0))
+        m.transact(finish)
+        with pytest.raises(raftmap.JobLost):
+            m.transact(finish)
+
+    assert dict(m) == {"sum": 20}
+    assert (first.counts(), second.counts()) == ((0, 0, 0), (1, 0, 0))
+
+
+def test_a_block_that_ends_its_job_itself_is_not_overruled(m, name):
+    queue = m.queue(name, ttl=LONG)
+    queue.push(1)
+    with queue.take() as job:
+        job.retry()
+    with pytest.raises(LookupError), queue.take(timeout=0) as job:
+        job.done()
+        raise LookupError
+    assert queue.counts() == (0, 0, 0)
+
+
+def test_the_end_of_a_block_raises_that_its_job_is_lost_unless_a_transaction_has(tmp_path):
+    def worker(path):
+        m = raftmap.open(path)
+        with m.queue("jobs", ttl=1).take() as job, raises(raftmap.JobLost):
+            with raises(raftmap.JobLost), m.queue("jobs", ttl=1).take():
+                say("holds")
+                os.kill(os.getpid(), signal.SIGSTOP)
+            m.transact(lambda t: t.done(job))
+
+    with raftmap.open(tmp_path) as m, Program(worker, tmp_path) as running:
+        queue = m.queue("jobs")
+        m.transact(lambda t: [t.push(queue, number) for number in range(2)])
+        running.hear()
+        jobs = [queue.take(PATIENCE) for _ in range(2)]
+        os.kill(running.pid, signal.SIGCONT)
+        running.finish()
+        assert all(job.held for job in jobs)
+
+
+def test_a_job_that_cannot_be_decoded_is_set_aside(open_handle, name):
+    open_handle(values="bytes").queue(name).push(b"no JSON")
+    queue = open_handle().queue(name, attempts=1)
+    queue.push(1)
+    with pytest.raises(raftmap.BadValue):
+        queue.take()
+
+    taken = []
+
+    def is_set_aside():
+        with suppress(raftmap.Empty), queue.take(timeout=0) as job:
+            taken.append(job.value)
+        return queue.counts() == (0, 0, 1)
+
+    wait_until(is_set_aside)
+    assert taken == [1] and "no JSON" in repr(queue.failed())
+
+
+def test_mistakes_are_refused_and_change_nothing(m, open_handle, name):
+    queue = m.queue(name)
+    mistakes = [
+        (TypeError, lambda: m.queue(7)),
+        (TypeError, lambda: queue.push(object())),
+        (TypeError, lambda: m.transact(lambda t: t.push(name, 1))),
+        (TypeError, lambda: m.transact(lambda t: t.done(queue))),
+        (ValueError, lambda: m.queue(name, attempts=0)),
+        (ValueError, lambda: queue.push(1, delay=-1)),
+        (ValueError, lambda: queue.take(timeout=-1)),
+        (ValueError, lambda: m.queue(name, ttl=0.01).take()),
+        (raftmap.ReadOnly, lambda: open_handle(read_only=True).queue(name).push(1)),
+        (raftmap.ReadOnly, lambda: open_handle(read_only=True).queue(name).take()),
+    ]
+    for error, mistake in mistakes:
+        with pytest.raises(error):
+            mistake()
+    assert pickle.loads(pickle.dumps(queue)).counts() == (0, 0, 0)
+
+
+def test_closing_a_handle_ends_its_take_and_gives_back_its_jobs(m, open_handle, name):
+    handle = open_handle()
+    queue = handle.queue(name, ttl=LONG)
+    queue.push(1)
+    job, taking = queue.take(), in_thread(handle.queue(f"{name}2").take)
+    handle.close()
+    with pytest.raises(raftmap.Error):
+        taking()
+    assert not job.held and m.queue(name).take(PATIENCE).attempts == 2
+
+
+def test_ctrl_c_that_is_noticed_after_the_commit_of_a_pop_puts_the_pair_back(m, monkeypatch):
+    def block_until_ctrl_c(call):
+        if (result := call.wait()) is None:
+            raise KeyboardInterrupt
+        return result
+
+    m["key"] = 1
+    monkeypatch.setattr("raftmap._transaction.block", block_until_ctrl_c)
+    with m.watch() as changes:
+        with pytest.raises(KeyboardInterrupt):
+            m.popitem()
+        assert [next(changes).key for _ in range(2)] == ["key", "key"]
+    assert m["key"] == 1
+
+
+async def cancelled_after(steps, awaitable):
+    """Cancels `awaitable` after so many steps of the loop. Returns a list with its result, if it has one."""
+    task = asyncio.ensure_future(awaitable)
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+    return [] if task.cancelled() else [task.result()]
+
+
+async def test_a_take_that_is_cancelled_at_any_step_loses_no_job(m, name):
+    queue = m.aio.queue(name, ttl=LONG, attempts=1000)
+    for steps in range(60):
+        await queue.push(steps)
+        jobs = await cancelled_after(steps**2 // 8, queue.take()) or [await queue.take(PATIENCE)]
+        async with jobs[0] as job:
+            assert job.value == steps
+    assert await queue.counts() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("pop", [lambda m: m.pop("key"), lambda m: m.popitem()], ids=["pop", "popitem"])
+async def test_a_pop_that_is_cancelled_at_any_step_returns_its_pair_or_leaves_it(open_handle, pop):
+    m, cancelled = open_handle(), 0
+    for steps in range(150):
+        m.set("key", steps, ttl=LONG)
+        handle = open_handle()
+        if await cancelled_after(steps * 3, pop(handle.aio)):
+            assert "key" not in m
+            continue
+
+        cancelled += 1
+        handle.close()
+        wait_until(lambda: "key" in m)
+        assert m["key"] == steps and m.ttl("key")
+    assert cancelled
+
+
+def test_the_job_of_a_killed_worker_comes_back_and_its_forked_child_holds_none(tmp_path):
+    def worker(path):
+        queue = raftmap.open(path).queue("jobs", ttl=1)
+        with ctrl_c_in("take"):
+            queue.take()
+        queue.push("job")
+        with queue.take() as job:
+            if os.fork() == 0:
+                assert not job.held
+                queue.push("child")
+                return os._exit(0)
+            join_child()
+            say(job.attempts)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    with raftmap.open(tmp_path) as m, Program(worker, tmp_path) as running:
+        assert running.hear() == 1
+        jobs = [m.queue("jobs").take(PATIENCE) for _ in range(2)]
+        assert {job.value: job.attempts for job in jobs} == {"job": 2, "child": 1}
