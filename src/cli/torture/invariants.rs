@@ -75,6 +75,8 @@ pub(super) struct WorkloadObservations {
     pub(super) locked_increments: Vec<IncrementUnderLock>,
     /// The number of keys that were seen to expire on time. The client has already checked these.
     pub(super) expiries: u64,
+    /// The number of jobs that took effect exactly once. The client has already checked these.
+    pub(super) jobs: u64,
     /// The values to which transactions have incremented a contended key. The clients have already checked that no
     /// value occurs twice.
     pub(super) hot_key_sums: BTreeSet<i64>,
@@ -82,7 +84,7 @@ pub(super) struct WorkloadObservations {
 
 impl WorkloadObservations {
     /// Returns the number of observations of each type, under the names that the report uses.
-    pub(super) fn counts_by_name(&self) -> [(&'static str, u64); 6] {
+    pub(super) fn counts_by_name(&self) -> [(&'static str, u64); 7] {
         [
             ("transactions", self.transfers.len() as u64),
             ("views", self.views.len() as u64),
@@ -90,6 +92,7 @@ impl WorkloadObservations {
             ("locks", self.locked_increments.len() as u64),
             ("lives", self.expiries),
             ("increments", self.hot_key_sums.len() as u64),
+            ("jobs", self.jobs),
         ]
     }
 

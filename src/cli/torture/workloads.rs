@@ -13,6 +13,7 @@
 //! | a *hot key* that several transactions increment at once | no two transactions reach the same value |
 //! | a semaphore with two permits and three contenders | no third permit is granted |
 //! | a *registration*, a key that its client keeps alive | the key returns after it is deleted |
+//! | jobs in a work queue | each takes effect exactly once, and none is lost or stuck |
 //! | a key with a TTL | the key expires, neither early nor a second late |
 //!
 //! The first three workloads record what they see in [`WorkloadObservations`], which are checked after the cycle. The
@@ -26,6 +27,8 @@
 //! - A *lease* is a TTL that its client keeps renewing. Locks and permits are held under a lease, so that they are
 //!   released if their client is cut off.
 //! - The *token* of a lock or a permit is a fencing token, a number that is higher for each new holder.
+
+mod queue;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -108,6 +111,7 @@ impl CoordinationWorkloads {
                 self.increment_hot_key(clerk_a),
                 self.increment_hot_key(clerk_a),
                 self.increment_hot_key(clerk_b),
+                self.run_queue(seed),
                 self.run_mirror(clerk_a),
                 self.run_watch(clerk_b)
             )?;
@@ -128,7 +132,7 @@ impl CoordinationWorkloads {
 
         tokio::select! {
             ended = workloads => ended?,
-            () = late => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
+            () = late => return Err("a transaction, mirror, watch, registration, job or key expiry did not complete after healing".into()),
         }
         Ok(std::mem::take(&mut *self.observations()))
     }

@@ -152,6 +152,7 @@ pub(super) struct Checks {
     pub(super) write_count: u64,
     /// The number of holds of the lock in all completed cycles.
     pub(super) hold_count: u64,
+    pub(super) job_count: u64,
     /// The messages of the first problems.
     pub(super) problems: Vec<String>,
     /// The number of all problems. The run fails unless this is 0.

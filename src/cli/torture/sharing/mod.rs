@@ -23,6 +23,7 @@
 
 mod checks;
 mod commands;
+mod jobs;
 pub(super) mod worker;
 
 use std::collections::BTreeMap;
@@ -565,6 +566,13 @@ impl SharingRun {
         let command_counter = read_counter(&map, COMMAND_COUNTER_KEY).await?;
         self.checks().check_command_counter(command_counter);
 
+        if let Err(failure) = jobs::finish_all(&map).await {
+            self.checks().add_problem(failure.message().into());
+        }
+        let finished = read_counter(&map, jobs::FINISHED_KEY).await?;
+        self.checks().job_count += finished as u64;
+        map.delete(jobs::FINISHED_KEY).await?;
+
         // A held lock is a key too. Once the workers' counters are gone, only the ballast, the sum, its twin and the
         // commands' counter may be left.
         map.delete_all(Keys::prefix(WORKER_PREFIX)).await?;
@@ -583,12 +591,13 @@ impl SharingRun {
             ("acknowledged writes", checks.write_count),
             ("reads from a view", checks.view_read_count),
             ("holds of the lock", checks.hold_count),
+            ("finished jobs", checks.job_count),
             ("cycles", self.cycles),
         ]);
 
         let text = || {
             let verdict: String = match checks.problem_count {
-                0 => "PASSED: every write took effect once, no read missed one, the lock never had two holders, and no fork kept a file".into(),
+                0 => "PASSED: every write and job took effect once, no read missed one, the lock never had two holders, and no fork kept a file".into(),
                 count => format!(
                     "FAILED with {count} problems; the same faults again: raftmap torture --shared --seed {seed}"
                 ),

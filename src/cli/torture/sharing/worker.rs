@@ -5,8 +5,9 @@
 //! fail because of a takeover.
 //!
 //! The supervising process, here called *the run*, starts each worker with the hidden option `--worker`. The worker
-//! opens the map and does three things concurrently. It adds 1 to its own counter and to a shared sum in one transaction,
-//! it reads that sum and its twin, and it takes and releases a lock. It prints what it sees on its standard output, for the run to check. A failed call
+//! opens the map and does four things concurrently. It adds 1 to its own counter and to a shared sum in one transaction,
+//! it reads that sum and its twin, it takes and releases a lock, and it pushes and finishes jobs.
+//! It prints what it sees on its standard output, for the run to check. A failed call
 //! ends the worker, and so fails the run.
 //!
 //! Meanwhile a separate thread follows the run's [orders](Order) on the standard input. The worker closes the map when
@@ -114,13 +115,14 @@ async fn open_map(dir: &Path) -> Result<Node, CliFailure> {
     Node::open_with(dir, options().shared()).await.map_err(|error| CliFailure::not_done(chain(&error)))
 }
 
-/// Counts, reads and takes locks until a call fails, and returns that failure.
+/// Counts, reads, and takes locks and jobs until a call fails, and returns that failure.
 async fn work(map: &Clerk, worker: u64) -> CliFailure {
     tokio::select! {
         Err(failure) = raise_counters(map, worker) => failure,
         Err(failure) = read_twins(map, worker) => failure,
         Err(failure) = read_bulk(map, worker) => failure,
         Err(failure) = take_locks(map, worker) => failure,
+        Err(failure) = super::jobs::push_and_finish(map, worker) => failure,
     }
 }
 
