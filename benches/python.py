@@ -370,7 +370,7 @@ def as_markdown(row: Row, results: Results) -> str:
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("dir", type=Path, help="where the stores are made")
-    parser.add_argument("--rounds", type=int, default=5, help="of each row [5]")
+    parser.add_argument("--rounds", type=int, default=3, help="of each row [3]")
     parser.add_argument(
         "--rows", type=lambda names: names.split(","), default=NAMES, help=f"some of {','.join(NAMES)} [all]"
     )

@@ -49,7 +49,7 @@ def measure(row: str, system: str, work: Path) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("dir", type=Path, help="where the maps are made")
-    parser.add_argument("--rounds", type=int, default=5, help="of each row [5]")
+    parser.add_argument("--rounds", type=int, default=3, help="of each row [3]")
     options = parser.parse_args()
     build(REPOSITORY / "benches/others/shared-load", "shared-load")
     build(CRATE, "private-load")

@@ -8,7 +8,7 @@ mod leader;
 mod zipfian;
 
 use etcd_client::*;
-use rand::{rngs::StdRng, Rng, SeedableRng};
+use rand::{rngs::StdRng, RngExt, SeedableRng};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -96,8 +96,8 @@ async fn store(client: &mut KvClient, numbers: Range<u64>) -> Result<(), Error> 
 async fn mixed(mut client: KvClient, keys: u64, reads: u64, mut random: StdRng, counted: Range<Instant>) -> Vec<u128> {
     let (mut micros, number) = (vec![], zipfian::scrambled_zipfian_sampler(keys));
     while Instant::now() < counted.end {
-        let (key, begin) = (key(number(random.gen())), Instant::now());
-        let done = match random.gen_range(0..100) < reads {
+        let (key, begin) = (key(number(random.random())), Instant::now());
+        let done = match random.random_range(0..100) < reads {
             true => client.get(key, None).await.map(|found| assert_eq!(found.count(), 1)),
             false => client.put(key, values::next_value(VALUE_BYTES), None).await.map(drop),
         };
