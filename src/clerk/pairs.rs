@@ -70,7 +70,7 @@ impl Clerk {
         Pairs::new(PageReader::of_map(self, keys, Direction::Ascending))
     }
 
-    /// The same as [`pairs`](Self::pairs), under the name that it has on a [`Snapshot`].
+    /// The same as [`pairs`](Self::pairs), under the name that it has on a [`Snapshot`](crate::Snapshot).
     pub fn range(&self, keys: Keys) -> Pairs {
         self.pairs(keys)
     }

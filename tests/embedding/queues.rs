@@ -273,3 +273,20 @@ fn a_leader_and_a_registration_change_their_value_and_stay_leased() {
         assert!(rival.join().unwrap().token() > token);
     });
 }
+
+#[tokio::test]
+async fn a_leader_that_drops_the_change_of_its_value_knows_that_it_has_lost() {
+    let map = Node::temporary().await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
+    let mut leader = lease.campaign("leader", "old").await.unwrap();
+    // The first poll hardly ever ends a write.
+    loop {
+        tokio::select! {
+            biased;
+            changed = leader.set_value("new") => changed.unwrap(),
+            () = async {} => break,
+        }
+    }
+    assert!(!leader.is_held());
+    within_deadline(lease.campaign("leader", "next")).await.unwrap().release().await.unwrap();
+}

@@ -54,7 +54,7 @@ pub enum SelectTarget {
     PageBack(Scan),
     /// A page of pairs whose values are left empty. Requires client protocol 5.
     KeyPage(Scan),
-    /// A page of [outlines](super::outline). Requires cluster version 7.
+    /// A page of outlines. Requires cluster version 7.
     Outlines(Scan),
 }
 
