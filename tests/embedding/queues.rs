@@ -224,12 +224,13 @@ fn a_backup_and_an_export_keep_waiting_running_delayed_and_failed_jobs() {
 
     run(&["backup", "--out", &backup, "--dir", &source]).expect_code(0);
     std::fs::write(&export, run(&["export", "--dir", &source]).expect_code(0).stdout_text()).unwrap();
-    run(&["restore", "--from", &backup, "--dir", &restored]).expect_code(0);
+    run(&["restore", "--from", &backup, "--dir", &restored, "--accept-lost-writes"]).expect_code(0);
     drop(Map::open(&imported).unwrap());
     run(&["import", &export, "--dir", &imported]).expect_code(0);
 
-    for copy in [restored, imported] {
+    for (copy, holds) in [(restored, 0), (imported, 1)] {
         let map = Map::open(&copy).unwrap();
+        assert_eq!(map.block_on(support::expire_holds(map.clerk())), holds, "{copy}");
         let queue = map.queue("jobs");
         queue.push("new").unwrap();
         let mut taken = Vec::new();

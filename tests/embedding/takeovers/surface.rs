@@ -62,6 +62,7 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
     ("it needs a list of members, which a shared map lacks", &["Node init_cluster", "Map init_cluster"]),
     ("it only calls its namesake of `Node`, which has a row", &["Map wait_ready wait_serving"]),
     ("it ends the handle, and must not wait for a host", &["Node shutdown crash", "Map close crash"]),
+    ("its type is the `Job` of MapReduce, which only shares its name with a handle", &["Job new check"]),
     ("its type is hidden, and serves `transact`, which has a row", &["Turn commit length_after_conflict"]),
 ];
 

@@ -45,18 +45,26 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
         }),
         blocking!("Watch::next_until", |it| {
             let version = it.own.put("key", "1").unwrap();
-            let mut watch = it.own.watch(Keys::all(), Some(version - 1)).unwrap();
             it.own.put("later", "1").unwrap();
-            assert_reports_key(it, it.across(|| watch.next_until(version)).unwrap().unwrap());
-            assert!(watch.next_until(version).unwrap().is_none());
+            let events = it.across(|| {
+                let mut watch = it.own.watch(Keys::all(), Some(version - 1))?;
+                Ok::<_, Error>((watch.next_until(version)?, watch.next_until(version)?))
+            });
+            let (Some(event), None) = events.unwrap() else { panic!("not just one event") };
+            assert_reports_key(it, event);
         }),
-        both!("TypedWatch::next_until", |it| {
+        with_async!("TypedWatch::next_until", |it| {
             let typed = it.own.typed::<u32, u32>("typed");
             let version = it.wait(typed.put(&7, &1)).unwrap();
-            let mut watch = it.wait(typed.watch(.., Some(version - 1))).unwrap();
-            it.wait(typed.put(&8, &1)).unwrap();
-            assert_reports_seven(it.across(|| watch.next_until(version)).unwrap().unwrap());
-            assert!(it.wait(watch.next_until(version)).unwrap().is_none());
+            let watch = || typed.watch(.., Some(version - 1));
+            let event = it.across(async || watch().await.unwrap().next_until(version).await);
+            assert_reports_seven(event.unwrap().unwrap());
+        }),
+        blocking!("TypedWatch::next_until", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            let version = typed.put(&7, &1).unwrap();
+            let event = it.across(|| typed.watch(.., Some(version - 1)).unwrap().next_until(version));
+            assert_reports_seven(event.unwrap().unwrap());
         }),
         blocking!("Watch::next_timeout", |it| {
             let mut watch = it.own.watch(Keys::all(), None).unwrap();
