@@ -135,9 +135,8 @@ fn cargo(tree: &Path, target: &Path) -> Command {
 /// Builds `binaries` with one cargo command, and returns the executable and the working directory of each.
 fn build(tree: &Path, target: &Path, binaries: &[&'static Binary]) -> Result<Executables, String> {
     let mut args = vec!["test", "--no-run", "--message-format=json-render-diagnostics"];
-    for binary in binaries {
-        args.extend(binary.test.map_or(vec!["--lib"], |test| vec!["--test", test]));
-    }
+    args.extend(binaries.iter().any(|binary| binary.test.is_none()).then_some("--lib"));
+    args.extend(binaries.iter().filter_map(|binary| binary.test).flat_map(|test| ["--test", test]));
     let output = cargo(tree, target)
         .args(args)
         .envs(PROFILE)
