@@ -45,8 +45,10 @@ async fn a_late_member_keeps_a_write_that_a_rolled_back_member_and_a_lagging_mem
     cluster.put(&[1, 3], "acknowledged");
     cluster.wait_equal_digests().await;
     cluster.stop_each(&[1, 3]).await;
-    let term =
-        raftmap::storage::verify(raftmap::storage::os::OsFs, &cluster.node_dir(1), |_| ()).unwrap().last.term;
+    let term = raftmap::storage::verify(raftmap::storage::os::OsFs, &cluster.node_dir(1), |_| ())
+        .unwrap()
+        .hard_state
+        .term;
     cluster.mount(3);
     cluster.spawn_each(&[2, 3]);
     cluster.put(&[2, 3], "meanwhile");
