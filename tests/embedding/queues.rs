@@ -107,7 +107,11 @@ async fn a_take_that_is_dropped_at_any_time_loses_no_job_and_counts_no_attempt()
         };
         let job = tokio::select! {
             job = queue.take() => job,
-            () = impatience => within_deadline(queue.take()).await,
+            () = impatience => {
+                // A claim that ends meanwhile finds no taker.
+                support::pause(Duration::from_millis(20)).await;
+                within_deadline(queue.take()).await
+            }
         };
         assert_eq!(job.as_ref().unwrap().attempts(), 1);
         job.unwrap().done().await.unwrap();
