@@ -4,7 +4,7 @@ import functools, json, os, re, socket, statistics, subprocess, time
 from typing import Any
 
 HERE = os.path.dirname(os.path.realpath(__file__))
-DOCS = os.path.join(HERE, "..", "docs")
+DOCS = os.path.join(HERE, "..", "docs", "learn")
 PORT = int(os.environ.get("BENCH_PORT", 17800))  # the ports of raftmap and ZooKeeper are among the next 300
 
 
@@ -157,7 +157,7 @@ def excerpt(old, text):
     rows = {row_name(row): row for row in text.splitlines() if row.startswith("|")}
     gone = [row for row in old.splitlines() if row_name(row) not in rows]
     if gone:
-        raise SystemExit(f"docs/benchmarks.md quotes a row that was not measured; correct or remove it: {gone[0]}")
+        raise SystemExit(f"docs/learn/benchmarks.md quotes a row that was not measured; correct or remove it: {gone[0]}")
     return "".join(rows[row_name(row)] + "\n" for row in old.splitlines())
 
 

@@ -76,12 +76,12 @@
 //! # Calls and errors
 //!
 //! [`Clerk`] is the async client, and its page documents every call. A [`Node`] offers the same calls, and [`blocking::Map`] offers
-//! them without async. For an overview, see the table of calls in `docs/calls.md`.
+//! them without async. For an overview, see the table of calls in `docs/use/calls.md`.
 //!
 //! A call to a cluster fails if it has no answer by its [deadline](Clerk::with_deadline), which is five seconds by default. A wait
 //! for a lock has no deadline.
 //!
-//! Most errors mean that the call had no effect. Check [`Error::is_in_doubt`] before you repeat a write. `docs/calls.md` lists the
+//! Most errors mean that the call had no effect. Check [`Error::is_in_doubt`] before you repeat a write. `docs/use/calls.md` lists the
 //! errors after which a write may have happened, and says how to handle each.
 //!
 //! # What a call costs
@@ -273,17 +273,17 @@ pub mod settings {
 /// Includes the manual's pages, so that their examples are compiled and run as tests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
-#[doc = include_str!("../docs/private-maps.md")]
-#[doc = include_str!("../docs/sharing.md")]
-#[doc = include_str!("../docs/embedding.md")]
-#[doc = include_str!("../docs/calls.md")]
-#[doc = include_str!("../docs/transactions.md")]
-#[doc = include_str!("../docs/locks.md")]
-#[doc = include_str!("../docs/queues.md")]
-#[doc = include_str!("../docs/watches.md")]
-#[doc = include_str!("../docs/tutorial.md")]
-#[doc = include_str!("../docs/reads.md")]
+#[doc = include_str!("../docs/use/private-maps.md")]
+#[doc = include_str!("../docs/use/sharing.md")]
+#[doc = include_str!("../docs/use/embedding.md")]
+#[doc = include_str!("../docs/use/calls.md")]
+#[doc = include_str!("../docs/use/transactions.md")]
+#[doc = include_str!("../docs/use/locks.md")]
+#[doc = include_str!("../docs/use/queues.md")]
+#[doc = include_str!("../docs/use/watches.md")]
+#[doc = include_str!("../docs/learn/tutorial.md")]
+#[doc = include_str!("../docs/use/reads.md")]
 #[doc = include_str!("../docs/operations/backup-and-restore.md")]
 #[doc = include_str!("../docs/operations/salvage.md")]
-#[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
+#[cfg_attr(feature = "json", doc = include_str!("../docs/use/typed.md"))]
 struct ManualDoctests;

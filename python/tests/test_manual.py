@@ -36,7 +36,7 @@ def run_examples(tmp_path, monkeypatch):
 
 
 def test_the_examples_of_the_manual_run(run_examples, tmp_path, capsys):
-    variables = run_examples("docs/python.md")
+    variables = run_examples("docs/use/python.md")
 
     assert capsys.readouterr().out == "user/ada admin\n"
     assert (tmp_path / "map.backup").is_file()
@@ -48,5 +48,5 @@ def test_the_example_of_the_readme_runs(run_examples):
 
 
 def test_the_example_of_a_queue_runs(run_examples, capsys):
-    assert run_examples("docs/queues.md")["orders"].counts() == (0, 0, 0)
+    assert run_examples("docs/use/queues.md")["orders"].counts() == (0, 0, 0)
     assert capsys.readouterr().out == "{'item': 'tea'} 1\n"

@@ -39,7 +39,7 @@
 //! # }
 //! ```
 //!
-//! Other processes that see the same files add workers with [`join`]. `docs/mapreduce.md` has the rules and
+//! Other processes that see the same files add workers with [`join`]. `docs/tools/mapreduce.md` has the rules and
 //! limits, and the command `raftmap mapreduce` does the same with programs in any language.
 //!
 //! # How it works

@@ -1,4 +1,4 @@
-//! The commands of `docs/tutorial.md`, run as one script with loopback addresses in place of its machines.
+//! The commands of `docs/learn/tutorial.md`, run as one script with loopback addresses in place of its machines.
 
 use std::os::unix::process::CommandExt;
 
@@ -9,7 +9,7 @@ use support::{
     Program, RunningProcess, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap_command, with_environment_of,
 };
 
-const PAGE: &str = include_str!("../../docs/tutorial.md");
+const PAGE: &str = include_str!("../../docs/learn/tutorial.md");
 
 /// The script's `raftmap`: the command `$0` with the timeouts of all tests. A status may show an election, so it is polled.
 fn shell_prelude() -> String {

@@ -1,4 +1,4 @@
-//! The README's figures are rounded ratios of docs/benchmarks.md, whose rows are those of benches/README.md.
+//! The README's figures are rounded ratios of docs/learn/benchmarks.md, whose rows are those of benches/README.md.
 
 /// A figure of the README, and the row that it comes from.
 struct Figure {
@@ -25,12 +25,12 @@ pub(crate) fn find_stale_figures(readme: &str, benchmarks: &str) -> Vec<String> 
             continue;
         };
         let Some(ratio) = measured_ratio(benchmarks, figure) else {
-            wrong.push(format!("docs/benchmarks.md has no row `{}` beside {}", figure.row, figure.beside));
+            wrong.push(format!("docs/learn/benchmarks.md has no row `{}` beside {}", figure.row, figure.beside));
             continue;
         };
         let decimals = stated.split_once('.').map_or(0, |(_, fraction)| fraction.len());
         if stated != format!("{ratio:.decimals$}") {
-            wrong.push(format!("README.md says `{stated}{claim}`, and docs/benchmarks.md {ratio}"));
+            wrong.push(format!("README.md says `{stated}{claim}`, and docs/learn/benchmarks.md {ratio}"));
         }
     }
     wrong
@@ -54,5 +54,5 @@ fn measured_ratio(benchmarks: &str, figure: &Figure) -> Option<f64> {
 pub(crate) fn find_stale_rows(benchmarks: &str, tables: &str) -> Vec<String> {
     let rows = benchmarks.lines().filter(|line| line.starts_with('|'));
     let stale = rows.filter(|row| !tables.lines().any(|line| line == *row));
-    stale.map(|row| format!("benches/README.md lacks this row of docs/benchmarks.md: {row}")).collect()
+    stale.map(|row| format!("benches/README.md lacks this row of docs/learn/benchmarks.md: {row}")).collect()
 }

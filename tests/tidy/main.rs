@@ -178,7 +178,7 @@ fn tests_that_only_linux_has_are_reported_as_skipped_elsewhere() {
 #[test]
 fn the_manual_names_the_oldest_rust_of_the_manifest() {
     let named = format!("Rust {} ", env!("CARGO_PKG_RUST_VERSION"));
-    for page in ["README.md", "docs/python.md"] {
+    for page in ["README.md", "docs/use/python.md"] {
         let text = fs::read_to_string(repository_root().join(page)).expect(page);
         assert!(text.contains(&named), "{page} does not say `{named}`");
     }
@@ -302,12 +302,12 @@ fn paths_and_identifiers_named_in_the_docs_exist() {
     assert_no_violations(pages::find_undocumented_folders(&files, page("ARCHITECTURE.md")));
     assert_no_violations(pages::find_undocumented_suites(&files, page("tests/README.md")));
     assert_no_violations(pages::find_untested_examples(&files));
-    assert_no_violations(pages::find_stale_quotes(&files, page("docs/messages.md")));
+    assert_no_violations(pages::find_stale_quotes(&files, page("docs/reference/messages.md")));
 }
 
 #[test]
 fn the_figures_of_the_readme_and_the_manual_are_the_measured_ones() {
-    let benchmarks = include_str!("../../docs/benchmarks.md");
+    let benchmarks = include_str!("../../docs/learn/benchmarks.md");
     assert_no_violations(figures::find_stale_figures(include_str!("../../README.md"), benchmarks));
     assert_no_violations(figures::find_stale_rows(benchmarks, include_str!("../../benches/README.md")));
 }

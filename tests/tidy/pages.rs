@@ -234,7 +234,7 @@ mod tests {
         assert_eq!(find_unknown_names(&files(&[code, ("ARCHITECTURE.md", good)])), Vec::<String>::new());
         let bad = "`raft/gone` `Log::gone` `Gone`";
         assert_eq!(find_unknown_names(&files(&[code, ("docs/internals/a.md", bad)])).len(), 3);
-        assert_eq!(find_unknown_names(&files(&[code, ("docs/calls.md", bad)])), Vec::<String>::new());
+        assert_eq!(find_unknown_names(&files(&[code, ("docs/use/calls.md", bad)])), Vec::<String>::new());
     }
 
     #[test]

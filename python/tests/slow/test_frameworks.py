@@ -1,4 +1,4 @@
-"""A new Django project and a new Flask project, with the settings that docs/frameworks.md gives them.
+"""A new Django project and a new Flask project, with the settings that docs/use/frameworks.md gives them.
 
 Each serves logins and a rate limit from four workers while those are killed, and again after a restore.
 """
@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from support import PATIENCE, Programs, host_of, wait_for
 
-MANUAL = (Path(__file__).parents[3] / "docs/frameworks.md").read_text("utf-8")
+MANUAL = (Path(__file__).parents[3] / "docs/use/frameworks.md").read_text("utf-8")
 DJANGO_SETTINGS, FLASK_SETUP = re.findall(r"^```python\n(.*?)^```$", MANUAL, re.MULTILINE | re.DOTALL)[:2]
 LIMIT = 100
 

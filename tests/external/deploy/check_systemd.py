@@ -121,7 +121,7 @@ def create_certificates(sandbox: Sandbox) -> Path:
     secrets = sandbox.directory("secrets")
     mounts = [Mount(secrets, "/secrets", writable=True)]
     workstation = Container(sandbox.add_host(), sandbox.new_root(), mounts=mounts)
-    sandbox.run(workstation, "sh", "-ec", manual("docs/certificates.md", "Issue certificates"))
+    sandbox.run(workstation, "sh", "-ec", manual("docs/operations/certificates.md", "Issue certificates"))
     return secrets
 
 
