@@ -141,20 +141,15 @@ pub mod typed;
 pub mod admin;
 pub mod backup;
 pub mod blocking;
-mod config;
 mod conversions;
 #[cfg(feature = "http")]
 pub mod http;
-mod local;
 #[cfg(feature = "mapreduce")]
 pub mod mapreduce;
-mod member;
-mod progress;
 #[cfg(feature = "redis")]
 pub mod redis;
 pub mod restore;
 mod signposts;
-mod source;
 
 // Internals, public only for this project's command, tests and fuzz targets. They have no stability guarantee.
 #[cfg(feature = "checker")]
@@ -172,16 +167,11 @@ pub mod lines;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]
-pub mod printable;
-#[doc(hidden)]
 pub mod raft;
 #[doc(hidden)]
 pub mod replica;
 #[doc(hidden)]
 pub mod server;
-#[cfg(feature = "json")]
-#[doc(hidden)]
-pub mod status;
 #[doc(hidden)]
 pub mod wire;
 
@@ -191,13 +181,13 @@ pub use crate::clerk::error::{Error, Result, chain};
 pub use crate::clerk::{Attempt, Clerk, ConnectOptions, Lease, Lock, Mirror, Snapshot, Watch};
 #[doc(hidden)]
 pub use crate::clerk::{Turn, allow_short_wait};
-pub use crate::config::NodeConfig;
 pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 #[doc(hidden)]
 pub use crate::kv::{InternalSpace, Outline, is_internal};
-pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::Node;
+pub use crate::node::local::{free_addresses, local_cluster};
 pub use crate::raft::membership::configuration::Address;
+pub use crate::server::config::NodeConfig;
 #[doc(hidden)]
 pub use crate::server::start::state::{check_has_map, check_not_restoring};
 #[doc(hidden)]
@@ -226,11 +216,11 @@ pub mod cluster {
 pub mod errors {
     pub use crate::clerk::error::Limit;
     pub use crate::clerk::{BulkLoadStopCause, ConnectError, LoadError, MemberError, Pending, PutManyError};
-    pub use crate::config::ConfigError;
     pub use crate::kv::{AbortReason, Aborted, LimitError};
     pub use crate::raft::membership::configuration::{AddressError, ClusterUuidError};
+    pub use crate::restore::input::SourceError;
+    pub use crate::server::config::ConfigError;
     pub use crate::server::{OptionsError, StartError};
-    pub use crate::source::SourceError;
 }
 
 /// Work queues: each job goes to one worker, and comes back if that worker does not finish it.
@@ -266,8 +256,8 @@ pub mod results {
 /// The less common settings of nodes and clients, and their defaults.
 pub mod settings {
     pub use crate::clerk::{DEFAULT_DEADLINE, Reads};
-    pub use crate::config::{Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, Timing};
     pub use crate::server::Repair;
+    pub use crate::server::config::{Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, Timing};
 }
 
 /// Includes the manual's pages, so that their examples are compiled and run as tests.

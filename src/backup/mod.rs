@@ -43,10 +43,10 @@ pub use self::read::{Contents, check, check_with_progress};
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions, Restarts};
 use crate::kv::SnapshotDecodeError;
-use crate::progress::ProgressReporter;
-pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::source::{OpenSourceError, SourceError};
+use crate::restore::input::{OpenSourceError, SourceError};
+use crate::restore::progress::ProgressReporter;
+pub use crate::restore::progress::{Progress, Step};
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

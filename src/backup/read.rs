@@ -16,10 +16,10 @@ use raftmap_storage::table::TableRecord;
 use super::image::cluster_id_in;
 use super::{Backup, BackupError};
 use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
-use crate::progress::{Progress, ProgressReporter, Step};
 use crate::raft::membership::configuration::Configuration;
 use crate::replica::wall_clock::{take_clock_mark, time_since};
-use crate::source;
+use crate::restore::input;
+use crate::restore::progress::{Progress, ProgressReporter, Step};
 
 /// Verifies a whole backup, and returns its summary. The backup's pairs need not fit in memory.
 ///
@@ -67,7 +67,7 @@ impl VerifiedBackup {
 
     /// Opens `file`, which may be gzipped or a pipe, and verifies it.
     pub(super) fn read(file: &Path, progress: &ProgressReporter) -> Result<Self, BackupError> {
-        Self::of_reader(source::open_backup(file, progress)?, file, progress)
+        Self::of_reader(input::open_backup(file, progress)?, file, progress)
     }
 
     /// Verifies the backup that `reader` has opened. `file` is only for error messages.
@@ -176,7 +176,7 @@ impl Contents {
     /// # Errors
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
-        let reader = source::open_backup(file, &ProgressReporter::default())?;
+        let reader = input::open_backup(file, &ProgressReporter::default())?;
 
         let mut decoder = SnapshotDecoder::new();
         for chunk in reader.content() {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::{Map, Node};
 use crate::errors::StartError;
-use crate::local::{LOCAL_CLUSTER_READY_TIMEOUT, local_configs, not_ready_error};
+use crate::node::local::{LOCAL_CLUSTER_READY_TIMEOUT, local_configs, not_ready_error};
 
 /// Starts a cluster of `nodes` members in this process, and returns a map for each member once all of them serve.
 ///

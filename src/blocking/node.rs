@@ -123,7 +123,7 @@ impl Node {
     pub(super) fn init_in_process(nodes: &[Self]) -> Result<(), StartError> {
         let Some(first) = nodes.first() else { return Ok(()) };
         let monitors = nodes.iter().map(|node| node.inner.clone()).collect();
-        first.runtime.wait_with_timers(crate::local::init_in_process(monitors))
+        first.runtime.wait_with_timers(crate::node::local::init_in_process(monitors))
     }
 
     /// Waits until the node has stopped. Returns the reason if it stopped by itself, and `None` if the map was closed.

@@ -22,7 +22,7 @@ use crate::admin::{InitError, Initialized};
 use crate::clerk::connection::inline;
 use crate::cluster::Fault;
 use crate::errors::{ConnectError, StartError};
-use crate::member::NO_LIST_OF_MEMBERS;
+use crate::node::member::NO_LIST_OF_MEMBERS;
 use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
 
 /// # Opening and closing

@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::admin::cluster_status::NodeStatusRow;
 use crate::cluster::{AddressFault, Monitor, NodeReport, WrongAddress};
-use crate::status::NodeStatusRow;
 use crate::{Address, Result, admin};
 
 /// How long to wait for a member's report from one IP address. A member gets twice this time in all, for resolving its

@@ -20,9 +20,9 @@ use super::absences::Absences;
 use super::history::{self, CounterSample, CounterSampleHistory};
 use super::lock;
 use super::members::{member_rows, own_status_row};
+use crate::admin::{cluster_status, printable};
 use crate::cluster::{Monitor, Readiness};
-use crate::status;
-use crate::{Error, Result, chain, printable};
+use crate::{Error, Result, chain};
 
 /// How long a response from the node is reused.
 const HTTP_RESPONSE_CACHE_TIME: Duration = Duration::from_millis(250);
@@ -208,7 +208,7 @@ impl HttpState {
     /// Builds `/status/cluster`: the status of all members, and this node's history for the plots.
     async fn cluster_status_reply(&self, monitor: &Monitor) -> Result<HttpReply> {
         let ((own_id, rows), verdict) = tokio::try_join!(member_rows(monitor), monitor.readiness())?;
-        let mut object = status::status_json(&rows);
+        let mut object = cluster_status::status_json(&rows);
         object["node"] = own_id.into();
         object["history"] = lock(&self.history).to_json();
 
@@ -242,14 +242,14 @@ fn readiness_reply(verdict: Readiness) -> HttpReply {
 async fn own_status_reply(monitor: &Monitor) -> Result<HttpReply> {
     let verdict = monitor.readiness().await?;
     let row = own_status_row(monitor).await?;
-    let object = status::status_json(&[row])["nodes"][0].take();
+    let object = cluster_status::status_json(&[row])["nodes"][0].take();
     Ok(status_reply(object, &verdict))
 }
 
 /// Adds the node's readiness to a status object, and returns the object as a JSON response.
 fn status_reply(mut object: Value, verdict: &Readiness) -> HttpReply {
     let why_not_ready = if verdict.is_ready() { None } else { Some(verdict.to_string()) };
-    status::add_readiness(&mut object, why_not_ready);
+    cluster_status::add_readiness(&mut object, why_not_ready);
     HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&object.to_string())))
 }
 

@@ -9,6 +9,8 @@
 
 mod authority;
 mod compact;
+pub(crate) mod local;
+pub(crate) mod member;
 mod monitor;
 mod open;
 

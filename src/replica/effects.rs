@@ -27,6 +27,7 @@ use super::stop::StopReason;
 use super::tables::jobs::TableJob;
 use super::tables::memory::{MapUsage, ProcessShare};
 use super::wall_clock::WallClockAnchor;
+use crate::kv::LentMap;
 use crate::kv::{KeyEffect, SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Leadership, Outbound, ReadStamp, SoftState};
@@ -34,7 +35,6 @@ use crate::replica::cluster_view::ClusterView;
 use crate::replica::transfers::stream::OutgoingSnapshotStream;
 use crate::wire::client::Response;
 use crate::wire::handshake::PeerNote;
-use crate::wire::lent::LentMap;
 use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
 

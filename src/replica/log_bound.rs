@@ -27,7 +27,7 @@
 //! | a snapshot is being sent | 96 MiB | the receiver will need the log after that snapshot |
 //! | the log has found the disk full | 16 MiB | a snapshot helps as soon as it lets a file of the log go |
 
-use super::tables::budget::{DiskBudget, LOG_PEAK_RATIO};
+use super::disk::budget::{DiskBudget, LOG_PEAK_RATIO};
 
 /// A snapshot is due when the log has reached this many quarters of its bound.
 const SNAPSHOT_DUE_QUARTERS: u64 = 3;

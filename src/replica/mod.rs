@@ -35,5 +35,6 @@ pub mod stop;
 pub mod tables;
 #[cfg(test)]
 mod tests;
+pub(crate) mod ticks;
 pub mod transfers;
 pub(crate) mod wall_clock;

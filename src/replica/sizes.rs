@@ -14,3 +14,6 @@ const BOOTSTRAP_ENTRY_BYTES_MAX: usize = 8 * VOTERS_MAX + ENCODED_LIMITS_BYTES_M
 pub fn entry_payload_max(limits: &Limits) -> usize {
     limits.proposal_bytes().max(BOOTSTRAP_ENTRY_BYTES_MAX).max(CONFIGURATION_BYTES_MAX) + 1
 }
+
+/// The least memory that a member can be given, in bytes. Its process needs more than that before it holds a key.
+pub(crate) const MEMBER_MEMORY_MIN: u64 = 16 << 20;

@@ -12,6 +12,7 @@ use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, NodeId, Position, StaticMembership, Term,
 };
 
+use crate::kv::LentMap;
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
@@ -32,7 +33,6 @@ use crate::replica::membership::{PeerAdmission, PeerEvent, RequestToLeader};
 use crate::replica::stop::StopReason;
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::handshake::PeerNote;
-use crate::wire::lent::LentMap;
 
 mod batches;
 mod calls;

@@ -8,8 +8,8 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::{OpenError, StoreError};
 
 use crate::kv;
+use crate::restore::input::{OpenSourceError, SourceError};
 use crate::server::StartError;
-use crate::source::{OpenSourceError, SourceError};
 
 /// Why nothing was restored.
 #[apply(debug_with_message)]

@@ -11,7 +11,7 @@ use raftmap_storage::table::TableRecord;
 use super::snapshot::table_read_error;
 use super::{Found, Loss, RestoreError};
 use crate::kv::{Pair, Scan, is_internal};
-use crate::progress::Progress;
+use crate::restore::progress::Progress;
 
 /// One item of an export: a pair, or keys that damage has made uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

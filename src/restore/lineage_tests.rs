@@ -12,7 +12,6 @@ use raftmap_storage::{DataDirIdentity, DumpLine, WalOptions, disk_of};
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
@@ -20,6 +19,7 @@ use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::{Leadership, Leaderships, Version};
 use crate::replica::membership::files::{self, ClusterRecord};
+use crate::server::config::NodeConfig;
 use crate::server::io::snapshot::save;
 use crate::server::io::state_files::read_cluster_id;
 use crate::server::start::open;

@@ -16,8 +16,8 @@ use super::snapshot::{
 };
 use super::source::apply_entry;
 use crate::kv::{Limits, SnapshotImage, StateMachine};
-use crate::progress::ProgressReporter;
 use crate::raft::entry::BootstrapEntry;
+use crate::restore::progress::ProgressReporter;
 use crate::server::io::snapshot::tables::{load_map_with_tables, snapshot_needs_tables};
 
 /// The errors are only logged, because the caller has another way to get the state.

@@ -74,8 +74,10 @@ mod error;
 mod evidence;
 mod export;
 mod in_file;
+pub(crate) mod input;
 mod lineage;
 mod live;
+pub(crate) mod progress;
 mod recovered;
 mod salvage;
 mod snapshot;
@@ -99,8 +101,8 @@ use self::recovered::RecoveredState;
 use self::snapshot::SourceReadOptions;
 use self::target::Target;
 use crate::kv::{Page, Scan};
-use crate::progress::{Progress, ProgressReporter};
 use crate::raft::membership::configuration::ClusterUuid;
+use crate::restore::progress::{Progress, ProgressReporter};
 use crate::server::NodeOptions;
 
 /// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by

@@ -34,14 +34,14 @@ use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
 use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
-use crate::progress::{ProgressReporter, Step};
 use crate::replica::tables::sizes::TableSizeLimits;
+use crate::restore::input::SourceError;
+use crate::restore::progress::{ProgressReporter, Step};
 use crate::server::io::memory;
 use crate::server::io::private_files::read_leased_keys;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::load::{self, SnapshotLoadError};
 use crate::server::io::snapshot::tables::{self, TableConverter};
-use crate::source::SourceError;
 
 /// The size of each source's block cache, which serves the lookups of a replay.
 const RESTORE_BLOCK_CACHE_BYTES: u64 = 8 << 20;

@@ -35,9 +35,9 @@ use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::replica::stop::chain;
+use crate::restore::input::{self, SourceKind};
 use crate::server::io::snapshot::load;
 use crate::server::start::state::check_not_restoring;
-use crate::source::{self, SourceKind};
 
 /// The readable parts of one backup or data directory.
 pub(super) struct OpenedSource<F: Fs> {
@@ -71,7 +71,7 @@ pub(super) struct SnapshotHeader {
 impl<F: Fs> OpenedSource<F> {
     /// Opens the backup or the data directory at `path`.
     pub(super) fn new(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
-        match source::identify_restore_source(fs, path, &reading.progress)? {
+        match input::identify_restore_source(fs, path, &reading.progress)? {
             SourceKind::InPlace(_) => Self::open_in_place(fs, path, reading),
             SourceKind::Received(backup) => Self::from_received_backup(path, *backup, reading),
         }

@@ -11,10 +11,10 @@ use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
 use super::tests::{CLUSTER, LAST, all, committed_entry, maps, write};
 use super::*;
 use crate::kv::{Limits, StateMachine};
-use crate::progress::Step;
 use crate::raft::membership::configuration::Configuration;
 use crate::replica::machine::ReplicaInput;
 use crate::replica::tables::jobs::TableEvent;
+use crate::restore::progress::Step;
 use crate::server::io::snapshot::save;
 use crate::server::start::open;
 

@@ -13,8 +13,8 @@ use raftmap_storage::{DataDirIdentity, OpenError, PathKind};
 
 use super::recovered::RecoveredState;
 use super::{Found, RestoreError, canonical_path};
-use crate::config::NodeConfig;
 use crate::raft::membership::configuration::Address;
+use crate::server::config::NodeConfig;
 use crate::server::start::state::check_has_map;
 use crate::server::{DirectoryUse, NodeOptions, OptionsError, StartError};
 

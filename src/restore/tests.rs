@@ -12,13 +12,13 @@ use raftmap_storage::{DataDirIdentity, DumpLine, Wal, WalOptions};
 
 use super::create::RESTORE_INDEX_GAP;
 use super::*;
-use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
 use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
+use crate::server::config::NodeConfig;
 use crate::server::io::snapshot::save;
 use crate::server::start::open;
 

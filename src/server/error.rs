@@ -15,8 +15,8 @@ use raftmap_storage::{OpenError, StoreError};
 use tokio::task::JoinError;
 
 use super::directory_use::DirectoryUse;
-use crate::config::ConfigError;
 use crate::raft::membership::configuration::Address;
+use crate::server::config::ConfigError;
 
 /// An invalid option.
 #[apply(debug_with_message)]

@@ -14,13 +14,14 @@
 //!
 //! | module | its job |
 //! |---|---|
-//! | `options`, `open_options` | the settings of a member, and of a private map |
+//! | `config`, `options`, `open_options` | the settings of a member, and of a private map |
 //! | [`start`] | checks the options, recovers the directory, and starts the threads |
 //! | `running` | `RunningNode`, which owns those threads |
 //! | [`io`] | the threads, connections and files |
 //! | `shutdown` | ends the threads in order |
 //! | `directory_use`, `member_note` | tell what runs in a directory, for the advice in an error |
 
+pub(crate) mod config;
 pub(crate) mod directory_use;
 pub(crate) mod error;
 pub mod io;

@@ -16,13 +16,13 @@ use raftmap_storage::types::NodeId;
 use super::error::{OptionsError, StartError};
 use super::io::worker::ThreadStartPolicy;
 use super::open_options::OpenOptions;
-use crate::config::{
-    MAX_RAFT_STATE_DEFAULT, MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MAP_MEMORY_MIN, duration_to_ticks,
-};
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::replica::machine::LogGrowthPolicy;
 use crate::replica::machine::{BootId, ClockReading};
+use crate::replica::sizes::MEMBER_MEMORY_MIN;
+use crate::replica::ticks::duration_to_ticks;
+use crate::server::config::{MAX_RAFT_STATE_DEFAULT, NodeConfig, PRIVATE_MAP_MEMORY_MIN};
 use crate::wire::client::ServerTiming;
 
 /// The default time in which a node reads all its tables once to find damage: a week.
@@ -385,7 +385,7 @@ impl NodeOptions {
     /// The first invalid setting.
     pub fn validate(&self) -> Result<(), StartError> {
         self.config.validate()?;
-        crate::config::check_peer_ids(self.config.id, self.named_peers.keys().copied().collect())?;
+        crate::server::config::check_peer_ids(self.config.id, self.named_peers.keys().copied().collect())?;
         Ok(self.validate_own_options()?)
     }
 

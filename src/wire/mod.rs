@@ -8,22 +8,22 @@
 //! | members | [`hello`], [`handshake`] and [`restored`] open a connection; [`peer`] and [`table_report`] follow |
 //! | a client and a node | `welcome` opens a connection; [`client`], [`pack`] and [`turn`] follow |
 //! | the processes that share a map | [`sharing`] |
-//! | a node and the client in its own process | [`lent`] |
 //!
-//! The remaining modules define what a node reports about itself and its cluster.
+//! `answers` computes the response to a read from a clone of the map. The remaining modules define what a node reports about
+//! itself and its cluster.
 //!
 //! Different releases must understand each other during a rolling upgrade. Bincode identifies fields and variants by
 //! their position, so their order is part of the protocol, and a new variant goes at the end. The tests in `golden.rs`
 //! pin the bytes of every format, so that a change to a type cannot alter its encoding unnoticed.
 
 pub mod addresses;
+mod answers;
 pub mod client;
 pub mod cluster;
 pub mod footprint;
 pub mod handshake;
 pub mod health;
 pub mod hello;
-pub mod lent;
 pub mod members;
 mod next_stop;
 pub mod pack;

@@ -128,7 +128,8 @@ const DECOMPRESSING_PACKAGES: [(&str, &str); 5] = [
 ];
 
 /// The readers of backups and of the files that the command is given.
-const GZIP_READERS: &[&str] = &["tests/tidy/", "src/source.rs", "src/cli/args/", "src/cli/commands/import/"];
+const GZIP_READERS: &[&str] =
+    &["tests/tidy/", "src/restore/input.rs", "src/cli/args/", "src/cli/commands/import/"];
 
 pub(crate) fn find_gzip_uses(source: &Source) -> Vec<String> {
     if GZIP_READERS.iter().any(|place| source.path.starts_with(place)) {
@@ -195,7 +196,7 @@ mod tests {
             assert_not_flagged(find_file_paths_in_transport, "src/server/io/jobs.rs", code);
         }
         assert_flagged(find_gzip_uses, "src/http/mod.rs", "use flate2::read::GzDecoder;");
-        assert_not_flagged(find_gzip_uses, "src/source.rs", "use flate2::read::GzDecoder;");
+        assert_not_flagged(find_gzip_uses, "src/restore/input.rs", "use flate2::read::GzDecoder;");
         let lock = "name = \"raftmap\"\n \"flate2\",\nname = \"quinn\"\n \"bytes\",\n \"flate2 1.0.0\",\n";
         assert_eq!(find_decompression_dependencies(lock), ["quinn decompresses by flate2"]);
     }

@@ -25,7 +25,10 @@ pub(crate) fn find_stale_figures(readme: &str, benchmarks: &str) -> Vec<String> 
             continue;
         };
         let Some(ratio) = measured_ratio(benchmarks, figure) else {
-            wrong.push(format!("docs/learn/benchmarks.md has no row `{}` beside {}", figure.row, figure.beside));
+            wrong.push(format!(
+                "docs/learn/benchmarks.md has no row `{}` beside {}",
+                figure.row, figure.beside
+            ));
             continue;
         };
         let decimals = stated.split_once('.').map_or(0, |(_, fraction)| fraction.len());

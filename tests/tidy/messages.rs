@@ -8,8 +8,13 @@ pub(crate) const WORDING_FILE: &str = "src/cli/terminal/wording.rs";
 
 const LIBRARY_DIRS: &[&str] = &["src/", "storage/process/src/", "storage/src/", "net/src/"];
 /// The command, and the modules that only it uses or sets up.
-const CLI_PATHS: &[&str] =
-    &["src/cli/", "src/lines/", "src/mapreduce/job.rs", "src/redis/session/mod.rs", "src/status.rs"];
+const CLI_PATHS: &[&str] = &[
+    "src/cli/",
+    "src/lines/",
+    "src/mapreduce/job.rs",
+    "src/redis/session/mod.rs",
+    "src/admin/cluster_status.rs",
+];
 /// The released field `IdentityError::Needed::command`, which no message shows.
 const COMMAND_FIELD: &str = "`raftmap cert ";
 const SUBCOMMANDS: &[&str] =
@@ -19,7 +24,7 @@ const SUBCOMMANDS: &[&str] =
 const PRIVATE_MAP_PATHS: &[&str] = &[
     "src/blocking/",
     "src/clerk/lease/",
-    "src/config.rs",
+    "src/server/config.rs",
     "src/kv/",
     "src/server/error.rs",
     "src/server/io/jobs.rs",

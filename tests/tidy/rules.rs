@@ -52,15 +52,8 @@ const PUBLIC_API: &str = "the public API";
 
 /// In [`ALLOWED_IMPORTS`]: the [`FOUNDATIONS`], which every layer of a node may import.
 const BELOW_THE_NODE: &str = "the foundations";
-const FOUNDATIONS: &[&str] = &[
-    "crate::codec",
-    "crate::config",
-    "crate::kv",
-    "crate::raft",
-    "crate::wire",
-    "raftmap_net",
-    "raftmap_storage",
-];
+const FOUNDATIONS: &[&str] =
+    &["crate::codec", "crate::kv", "crate::raft", "crate::wire", "raftmap_net", "raftmap_storage"];
 
 /// The project's modules that each path may import. The first entry that contains a file applies. A crate's own name is
 /// `crate`.
@@ -95,8 +88,14 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "src/config.rs",
-        &["crate::config", "crate::kv::Limits", "crate::raft::entry", "raftmap_storage::types"],
+        "src/server/config.rs",
+        &[
+            "crate::server::config",
+            "crate::kv::Limits",
+            "crate::raft::entry",
+            "crate::replica::ticks",
+            "raftmap_storage::types",
+        ],
     ),
     // Its tests format every error of the project.
     ("src/clerk/error", &["crate", "raftmap_net", "raftmap_storage"]),
@@ -135,24 +134,23 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "src/node",
-        &["crate::node", "crate::hosting", "crate::server", "crate::replica", "crate::clerk", BELOW_THE_NODE],
-    ),
-    (
-        "src/local.rs",
+        "src/node/local.rs",
         &[
-            "crate::local",
             "crate::admin::init_plan",
-            "crate::config",
             "crate::node",
             "crate::replica::stop",
             "crate::server",
             "crate::wire::client",
         ],
     ),
-    ("src/member.rs", &["crate::member", "crate::admin", PUBLIC_API, "raftmap_net::listen"]),
+    ("src/node/member.rs", &["crate::node::member", "crate::admin", PUBLIC_API, "raftmap_net::listen"]),
+    (
+        "src/node",
+        &["crate::node", "crate::hosting", "crate::server", "crate::replica", "crate::clerk", BELOW_THE_NODE],
+    ),
+    ("src/admin/printable.rs", &["crate::admin::printable"]),
+    ("src/admin/cluster_status.rs", &["crate::wire", "raftmap_net"]),
     ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net", "raftmap_storage::types"]),
-    ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net"]),
     (
         "src/backup",
         &[
@@ -162,27 +160,26 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::kv",
             "crate::raft::membership::configuration",
             "crate::raft::Version",
-            "crate::progress",
+            "crate::restore::progress",
             "crate::replica::wall_clock",
             "crate::restore::image_of_live_map",
-            "crate::source",
+            "crate::restore::input",
             "crate::wire",
             "raftmap_net",
             "raftmap_storage",
             PUBLIC_API,
         ],
     ),
+    ("src/restore/progress.rs", &["crate::restore::progress"]),
+    ("src/restore/input.rs", &["crate::restore::input", "crate::restore::progress", "raftmap_storage"]),
     (
         "src/restore",
         &[
             "crate::restore",
-            "crate::config",
             "crate::kv",
             "crate::raft",
             "crate::replica",
             "crate::server",
-            "crate::progress",
-            "crate::source",
             "raftmap_storage",
             // Of its tests.
             "crate::wire::cluster",
@@ -204,15 +201,9 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::admin",
             "crate::chain",
             "crate::replica::effects::LatencyKind",
-            "crate::printable",
-            "crate::status",
             "raftmap_net::listen",
         ],
     ),
-    ("src/printable.rs", &["crate::printable"]),
-    ("src/progress.rs", &["crate::progress"]),
-    ("src/source.rs", &["crate::source", "crate::progress", "raftmap_storage"]),
-    ("src/status.rs", &["crate::wire", "raftmap_net"]),
     ("src/signposts.rs", &["crate"]),
     ("src/conversions.rs", &["crate", "raftmap_net"]),
     ("src/lib.rs", &["crate", "raftmap_net", "raftmap_storage"]),

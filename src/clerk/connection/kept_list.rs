@@ -15,8 +15,8 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use imbl::OrdMap;
 use raftmap_storage::types::Index;
 
+use crate::kv::LentMap;
 use crate::kv::{KeptStates, PastState, StateMachine};
-use crate::wire::lent::LentMap;
 
 /// The place of a state in a [`KeptList`]: its log index, and a number that tells the states of one index apart.
 type Place = (u64, u64);

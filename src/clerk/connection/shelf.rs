@@ -42,9 +42,9 @@ use raftmap_storage::types::Index;
 use super::view::ViewCell;
 use crate::clerk::clock::time_since_boot;
 use crate::clerk::machine::{ClientMachine, ReadFreshnessFloor, Reads};
+use crate::kv::LentMap;
 use crate::kv::{KEY_BYTES_MAX, StateMachine};
 use crate::wire::client::{ReadStamp, RequestBody, ResponseBody};
-use crate::wire::lent::LentMap;
 
 /// The number of counters for reads. Each thread is assigned the next counter, so threads share one only if there are
 /// more of them than this.

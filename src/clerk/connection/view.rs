@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use super::kept_list::{KeptList, KeptState};
 use super::shelf::{Loan, ReadCounter};
 use crate::kv::{KeptStates, LogTime, ReadSnapshotStates, StateMachine};
-use crate::wire::lent::{LentClock, LentMap};
+use crate::kv::{LentClock, LentMap};
 
 /// A guest's view, if it has one, and its need for a better one.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use super::{ReadFreshnessFloor, Reads};
-use crate::wire::lent::LentMap;
+use crate::kv::LentMap;
 
 impl LentMap {
     /// Returns whether this state is as fresh as `reads` requires, for a client that has seen `floor`. `now` is only

@@ -15,9 +15,9 @@
 use std::time::Duration;
 
 use raftmap::Clerk;
+use raftmap::admin::cluster_status::membership_role_name;
 use raftmap::cluster::{ClusterUuid, MemberStatus, Members};
 use raftmap::errors::MemberError;
-use raftmap::status::membership_role_name;
 use serde_json::{Value, json};
 
 use crate::cli::args::cluster::ClusterConnectionArgs;

@@ -14,8 +14,8 @@
 use std::io::{self, BufWriter, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
+use raftmap::admin::printable;
 pub(crate) use raftmap::lines::insert_bytes_field;
-use raftmap::printable;
 use serde_json::{Map, Value};
 
 use super::stderr;

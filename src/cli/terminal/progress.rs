@@ -13,7 +13,8 @@ use std::io::{self, IsTerminal};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use raftmap::{backup, printable};
+use raftmap::admin::printable;
+use raftmap::backup;
 use rustix::termios::tcgetwinsize;
 
 use super::{output, stderr};

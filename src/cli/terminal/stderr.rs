@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use raftmap::admin::printable;
 use raftmap::net::identity::hide_private_keys;
-use raftmap::printable;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::output::RetryingWriter;

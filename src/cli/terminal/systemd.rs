@@ -50,7 +50,7 @@ async fn report_readiness_to_systemd(monitor: &Monitor) -> Infallible {
         if status != reported {
             // Escape the text: a line break would begin another assignment, and `systemctl status` prints the text to a
             // terminal.
-            notify_systemd(&format!("STATUS={}", raftmap::printable::escape_to_one_line(&status)));
+            notify_systemd(&format!("STATUS={}", raftmap::admin::printable::escape_to_one_line(&status)));
             reported = status;
         }
 

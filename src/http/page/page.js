@@ -38,7 +38,7 @@ const SAMPLE_S = 2;
 const GAP_S = 7;
 // The text for a value that is unknown.
 const NONE = "–";
-// Characters that reorder a line or hide in it, as in src/printable.rs.
+// Characters that reorder a line or hide in it, as in src/admin/printable.rs.
 const UNPRINTABLE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2064\u2066-\u206f\ufeff\ufff9-\ufffb]/g;
 // Raft's roles during an election, for a reader who does not know them.
 const ROLES = { "pre-candidate": "seeks a leader", candidate: "asks for votes" };

@@ -7,8 +7,8 @@
 
 use super::kinds::{Bound, Bounds};
 use super::{BoundsView, WriteBounds};
+use crate::replica::disk::budget::DiskBudget;
 use crate::replica::tables::ChangeOutlook;
-use crate::replica::tables::budget::DiskBudget;
 use crate::wire::quota::QuotaSource;
 
 /// What the disks allow.

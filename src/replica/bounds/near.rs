@@ -28,7 +28,7 @@ use super::refusals::{refusal_at, wait_for_earlier_writes};
 use super::reservations::{Exemption, Reservation};
 use super::{BoundsView, Verdict, WriteBounds};
 use crate::kv::{FootprintGrowth, Request, WriteConditionState};
-use crate::replica::tables::budget::DiskBudget;
+use crate::replica::disk::budget::DiskBudget;
 use crate::wire::client::Refusal;
 
 /// A write whose estimate exceeds at least one bound.

@@ -31,7 +31,7 @@
 
 use raftmap_storage::types::NodeId;
 
-use crate::replica::tables::budget::DiskBudget;
+use crate::replica::disk::budget::DiskBudget;
 use crate::replica::tables::sizes::{TableSizeLimits, automatic_quota};
 use crate::wire::quota::QuotaSource;
 

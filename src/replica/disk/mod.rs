@@ -9,6 +9,7 @@
 //! 3. The leader counts. It hands over to a quorum that is better off, and refuses writes only if no quorum can take them
 //!    ([`shortage`]).
 
+pub mod budget;
 pub mod own;
 pub mod shortage;
 

@@ -29,8 +29,8 @@
 
 use std::time::Duration;
 
-use crate::config::duration_to_ticks;
 use crate::kv::{LogTime, StateMachine};
+use crate::replica::ticks::duration_to_ticks;
 
 /// The most time that is counted between two readings of the clock. A leader reads the clock at each tick, so a longer
 /// gap means that its process was paused, and perhaps all other processes too.

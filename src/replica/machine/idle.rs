@@ -10,8 +10,8 @@
 use std::time::Duration;
 
 use super::Replica;
-use crate::config::duration_to_ticks;
 use crate::replica::tables::SWEEP_DELAY_TICKS;
+use crate::replica::ticks::duration_to_ticks;
 
 /// The most ticks that a replica with peers defers. Deferring pays because waking up costs more than an idle tick.
 const IDLE_DEFERRED_TICKS_MAX: u32 = 8;

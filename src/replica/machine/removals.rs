@@ -16,9 +16,9 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::Replica;
-use crate::config::RAFT_TICK;
 use crate::kv::Request;
 use crate::replica::tables::ChangeOutlook;
+use crate::replica::ticks::RAFT_TICK;
 
 /// The longest pause between two removals.
 const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(1);

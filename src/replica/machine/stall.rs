@@ -17,10 +17,10 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::{Replica, ReplicaEnvironment};
-use crate::config::RAFT_TICK;
 use crate::kv::FrozenTree;
 use crate::replica::disk::DiskState;
 use crate::replica::tables::ChangeOutlook;
+use crate::replica::ticks::RAFT_TICK;
 use crate::wire::client::Refusal;
 use crate::wire::health::MemberHealth;
 

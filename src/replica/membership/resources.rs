@@ -8,8 +8,8 @@
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use crate::config::MEMBER_MEMORY_MIN;
 use crate::replica::effects::MembershipEffects;
+use crate::replica::sizes::MEMBER_MEMORY_MIN;
 
 impl Membership {
     /// Returns the peers to which this node has a connection.

@@ -1,6 +1,6 @@
 //! Gets a map out of a disk on which its tables cannot be merged.
 //!
-//! The [budget](super::budget) keeps space free for a merge of all tables, but another program may take that space. The
+//! The [budget](crate::replica::disk::budget) keeps space free for a merge of all tables, but another program may take that space. The
 //! disk is then *cramped*. Deletes shrink the output of that merge, but each leaves a tombstone, and flushing the
 //! tombstones would use up what is still free. So on a cramped disk:
 //!

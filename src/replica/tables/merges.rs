@@ -38,7 +38,6 @@
 use raftmap_storage::table::{Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
 
-use super::budget::DiskBudget;
 use super::flushes::tables_through;
 use super::jobs::TableJob;
 use super::plan::{Contents, FullMerge, Urgency};
@@ -46,6 +45,7 @@ use super::tiers::due_tiers;
 use super::{ReplicaView, Tables, is_in_map, record_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
 use crate::replica::backoff::Backoff;
+use crate::replica::disk::budget::DiskBudget;
 
 /// From this many quarters of the limit on tables, the map is *crowded*, and tiers are due earlier.
 const CROWDED_QUARTERS: usize = 3;

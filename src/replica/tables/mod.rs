@@ -37,7 +37,6 @@
 //! | `merges`  | which tables are merged, and when                                |
 //! | `sweeps`  | when replaced tables are unlinked and closed                     |
 //! | `plan`    | whether a full merge is due, and what it frees                   |
-//! | `budget`  | what fits on the disk                                            |
 //! | `space`   | whether the disk is low, and what waits for free space           |
 //! | `cramped` | how a map gets out of a disk that has no space for a merge       |
 //! | `sizes`   | how the node's memory is divided                                 |
@@ -53,7 +52,6 @@
 //! work may find. [`trial`] keeps the writes that need a damaged block out of the log.
 
 pub(super) mod apply;
-pub mod budget;
 mod cramped;
 pub mod damage;
 mod flushes;

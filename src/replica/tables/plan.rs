@@ -29,8 +29,8 @@
 
 use raftmap_storage::table::{KeySpace, Table, TombstonePolicy};
 
-use super::budget::DiskBudget;
 use super::{ReplicaView, file_bytes, record_bytes, unpacked_bytes};
+use crate::replica::disk::budget::DiskBudget;
 
 /// Superseded records are usually tolerated up to one part in this many of the live records. Without kept tombstones, a
 /// merge then writes two bytes for each byte that it frees.

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use raftmap_storage::table::{DiskWaitPolicy, TableError};
 
+use crate::kv::LentMap;
 use crate::kv::{KeyLookup, ReadResult, StateMachine};
 use crate::wire::client::{Query, ResponseBody};
-use crate::wire::lent::LentMap;
 
 /// The total size of answers at which a job leaves its remaining queries to a later job. This bounds the job's memory.
 const ANSWER_BYTES_PER_JOB_MAX: usize = 1 << 20;

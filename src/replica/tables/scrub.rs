@@ -37,9 +37,9 @@ use raftmap_storage::table::{Table, TableError};
 use super::damage::{ScrubResumeMark, TableDamage, TableFileOffset};
 use super::jobs::TableJob;
 use super::{Tables, file_bytes};
-use crate::config::duration_to_ticks;
 use crate::kv::StateMachine;
 use crate::replica::stop::chain;
+use crate::replica::ticks::duration_to_ticks;
 
 /// The period divided by this number is the default pause, which is about a minute for a period of a week. It applies
 /// when the pause cannot be derived from bytes read: after a start, a recheck, or a failed step.

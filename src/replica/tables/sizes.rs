@@ -22,8 +22,8 @@
 use raftmap_storage::table::TABLE_BLOCK_BYTES;
 
 use super::QuickOpenLimits;
-use super::budget::DiskBudget;
 use super::memory::ProcessShare;
+use crate::replica::disk::budget::DiskBudget;
 
 /// The memory that is reserved for the process itself, its queues and its log. At most half of the memory is reserved.
 const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use raftmap_storage::table::{DiskUsage, Table};
 
-use super::budget::{DiskBudget, LOG_CLAIM_RATIO, with_margin};
 use super::plan::{Contents, LOW_DISK_SUPERSEDED_DIVISOR};
 use super::{ReplicaView, Tables, file_bytes, tree_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
+use crate::replica::disk::budget::{DiskBudget, LOG_CLAIM_RATIO, with_margin};
 use crate::replica::disk::own::{Finding, OwnDisk};
 
 /// A disk of this many times the tables and the changes in memory is far from low.

@@ -18,7 +18,7 @@ use super::*;
 use crate::kv::{Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::raft::BatchNumber;
 use crate::replica::backoff::FIRST_PAUSE_TICKS;
-use crate::replica::disk::DiskState;
+use crate::replica::disk::{DiskState, budget};
 
 const OWNER: SessionOwner = SessionOwner([1; 16]);
 const SCRUB_PERIOD: Duration = Duration::from_secs(10_000);

@@ -79,7 +79,7 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     }
     let dir = tempfile::tempdir().expect("a directory");
     let start = || {
-        let config = crate::config::NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into());
+        let config = crate::server::config::NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into());
         crate::server::running::RunningNode::start(crate::NodeOptions::of(config).standalone())
     };
     let node = start().await.expect("it starts");

@@ -35,9 +35,9 @@ use super::doubts::{Doubts, KeyRange};
 use super::snapshot::{scratch_error, scratch_tables};
 use super::source::{OpenedSource, up_to_date_rank};
 use crate::kv::{LeaseKind, Limits, LogTime, RecordCounts, StateMachine, queue_key_of};
-use crate::progress::{self, ProgressReporter};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
+use crate::restore::progress::{self, ProgressReporter};
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::tables::load_map_without_tables;
 

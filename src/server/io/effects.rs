@@ -31,6 +31,7 @@ use super::reachability::AddressProber;
 use super::state_files::StateFiles;
 use crate::clerk::clock::time_since_boot;
 use crate::kv::KeyEffect;
+use crate::kv::LentMap;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Leadership, Outbound, ReadStamp, SoftState};
 use crate::replica::cluster_view::ClusterView;
@@ -52,7 +53,6 @@ use crate::wire::client::Response;
 use crate::wire::footprint::RESIDENT_MEMORY_GAUGE;
 use crate::wire::handshake::PeerNote;
 use crate::wire::hello::MemberHello;
-use crate::wire::lent::LentMap;
 use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
 

@@ -59,9 +59,9 @@ mod tests {
     use raftmap_storage::types::{Batch, ClusterId, DiskId, Entry, NodeId, Position, Term};
 
     use super::*;
-    use crate::config::NodeConfig;
     use crate::kv::{Limits, StateMachine};
     use crate::raft::membership::configuration::{Member, Role};
+    use crate::server::config::NodeConfig;
     use crate::server::io::snapshot::receive::SnapshotReceiver;
     use crate::server::io::snapshot::save;
     use crate::server::start::open::{self, OpenedNode};

@@ -25,12 +25,12 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
 use raftmap_storage::{SpaceReclaimStep, StoreError, WalMaintenanceJob};
 
-use crate::config::RAFT_TICK;
 use crate::raft::BatchNumber;
 use crate::replica::log::writer::{LogWriter, LogWriterAction, LogWriterCommand, LogWriterOutput};
 use crate::replica::machine::ReplicaInput;
 use crate::replica::machine::stall::{ANSWERING_LOG_MESSAGE, HANGING_LOG_MESSAGE, STALL_TICKS};
 use crate::replica::stop::StopReason;
+use crate::replica::ticks::RAFT_TICK;
 use crate::server::io::inbox::InboxLane;
 use crate::server::io::node_state::{NodeGuard, SharedNodeState};
 use crate::server::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};

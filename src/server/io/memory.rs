@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::address_space;
-use crate::config::MEMBER_MEMORY_MIN;
+use crate::replica::sizes::MEMBER_MEMORY_MIN;
 use crate::server::io::runtime::worker_thread_count;
 use crate::wire::client::REQUEST_BYTES_MAX;
 

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use crate::config::RAFT_TICK;
 use crate::replica::machine::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaEnvironment, ReplicaInput};
+use crate::replica::ticks::RAFT_TICK;
 
 /// The maximum number of late ticks that are made up for, so that a busy leader still sends heartbeats. It must be less
 /// than the shortest election timeout, because no message is received between these ticks.

@@ -17,9 +17,9 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::os::is_dir_held_by_running_node_in_process;
 use raftmap_storage::types::NodeId;
 
-use crate::config::NodeConfig;
 use crate::raft::membership::configuration::Address;
 use crate::server::StartError;
+use crate::server::config::NodeConfig;
 use crate::server::options::NodeOptions;
 
 /// How long a node of this process that has just stopped may still hold its address.

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use raftmap::clerk::machine::{ReadFreshnessFloor, Reads};
+use raftmap::kv::LentMap;
 use raftmap::raft::{Append, MessageBody, Outbound};
 use raftmap::storage::types::Index;
-use raftmap::wire::lent::LentMap;
 
 use crate::incarnations;
 use crate::world::World;

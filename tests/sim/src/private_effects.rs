@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::cluster::ClusterView;
+use raftmap::kv::LentMap;
 use raftmap::raft::membership::configuration::{Address, Configuration};
 use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use raftmap::replica::effects::{BackgroundJob, MeasurementEffects, MembershipEffects, ReplicaEffects};
@@ -17,7 +18,6 @@ use raftmap::storage::types::{Batch, NodeId};
 use raftmap::storage::{SpaceReclaimStep, Wal};
 use raftmap::wire::client::Response;
 use raftmap::wire::handshake::PeerNote;
-use raftmap::wire::lent::LentMap;
 
 use crate::writer::SimLogWriter;
 

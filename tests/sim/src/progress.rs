@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftmap::replica::disk::budget::{LOG_CLAIM_RATIO, LOG_PEAK_RATIO};
 use raftmap::replica::log::evicted::SegmentJob;
 use raftmap::replica::machine::{BackgroundJob, Replica, ReplicaInput};
-use raftmap::replica::tables::budget::{LOG_CLAIM_RATIO, LOG_PEAK_RATIO};
 use raftmap::replica::tables::jobs::{TableEvent, TableJob};
 use raftmap::storage::table::Table;
 use raftmap::storage::types::{Index, NodeId};

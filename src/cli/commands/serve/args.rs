@@ -17,9 +17,9 @@ use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftmap::admin::cluster_status::NEWEST_CLUSTER_VERSION;
 use raftmap::net::listen::{ListenAddress, all_interfaces};
 use raftmap::settings::Repair;
-use raftmap::status::NEWEST_CLUSTER_VERSION;
 use raftmap::{Address, NodeConfig, NodeOptions, redis};
 
 use crate::cli::args::commas::{CommaList, comma_list_parser};

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use raftmap::Address;
-use raftmap::status::{NodeStatusRow, status_json};
+use raftmap::admin::cluster_status::{NodeStatusRow, status_json};
 use raftmap::storage::os::lock_holder;
 use serde_json::json;
 

@@ -22,10 +22,10 @@ mod text;
 
 use std::net::SocketAddr;
 
-use raftmap::cluster::Readiness;
-use raftmap::status::{
+use raftmap::admin::cluster_status::{
     NodeStatusRow, add_readiness, newest_members, responding_nodes, servers_by_cluster_id, status_json,
 };
+use raftmap::cluster::Readiness;
 use raftmap::{Address, admin};
 use serde_json::Value;
 

@@ -10,7 +10,7 @@
 //! The input is one [`NodeStatusRow`] for each server that was asked. Its `answer` is an error if the server was
 //! silent.
 
-use raftmap::status::{
+use raftmap::admin::cluster_status::{
     LoadedAuthorities, NodeStatusRow, VersionHolder, newest_members, row_of_member, version_holders,
 };
 

@@ -13,8 +13,8 @@
 //! This module formats one row for each such member, and warnings about whatever needs an operator's attention. Every
 //! field of a `TableStatus` is a number, so a flag such as `awaits_repair` is set if it is above 0.
 
+use raftmap::admin::cluster_status::NodeStatusRow;
 use raftmap::cluster::{Metrics, TableStatus};
-use raftmap::status::NodeStatusRow;
 use raftmap::storage::table::TableName;
 
 use crate::cli::args::size::format_bytes;

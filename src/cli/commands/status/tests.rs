@@ -1,7 +1,7 @@
 //! The text and JSON of `raftmap status`, from made-up reports.
 
+use raftmap::admin::cluster_status::find_leader;
 use raftmap::cluster::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
-use raftmap::status::find_leader;
 use raftmap::storage::types::{DiskId, Index, NodeId, Term};
 use serde_json::json;
 

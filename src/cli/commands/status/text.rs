@@ -13,11 +13,11 @@
 //!
 //! The *cluster version* is the set of features that all members have agreed on.
 
-use raftmap::cluster::{BootstrapState, Members, NodeStatus};
-use raftmap::status::{
+use raftmap::admin::cluster_status::{
     NodeStatusRow, bootstrap_state_labels, cluster_version, entries_behind_leader, find_leader,
     map_bytes_and_quota, newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
 };
+use raftmap::cluster::{BootstrapState, Members, NodeStatus};
 
 use super::{software, tables};
 use crate::cli::args::size;
@@ -67,12 +67,15 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
 
     // The map's size, the cluster id, and the problems of single nodes.
     if let Some((used, quota)) = map_bytes_and_quota(rows) {
-        lines.push(quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows)));
+        lines.push(quota::quota_usage_text(used, quota, raftmap::admin::cluster_status::quota_source(rows)));
     }
     lines.extend(cluster_summary_lines(rows));
-    lines
-        .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
-    for (mismatch, nodes) in raftmap::status::list_mismatches(rows) {
+    lines.extend(
+        raftmap::admin::cluster_status::wrong_addresses(rows)
+            .iter()
+            .map(|wrong| format!("wrong address: {wrong}")),
+    );
+    for (mismatch, nodes) in raftmap::admin::cluster_status::list_mismatches(rows) {
         lines.push(format!("on nodes {:?}: {mismatch}", Vec::from_iter(nodes)));
     }
     lines.extend(node_remark_lines(rows));

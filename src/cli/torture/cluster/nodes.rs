@@ -459,7 +459,7 @@ impl NodeProcess {
 
 /// Returns the id of the leader according to the nodes' statuses, or `None` if they show no leader.
 pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
-    raftmap::status::find_leader(statuses.values()).map(|leader| leader.id.0)
+    raftmap::admin::cluster_status::find_leader(statuses.values()).map(|leader| leader.id.0)
 }
 
 /// Finds a loopback address with a free UDP port. Returns the address, and the TCP listener that reserves the port's

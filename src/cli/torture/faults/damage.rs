@@ -250,7 +250,8 @@ impl FaultInjector<'_> {
     /// its present data directory. The first call that finds a leader records the index to wait for in `damage`.
     async fn has_caught_up(&self, damage: &mut UnrepairedDamage) -> bool {
         let statuses = self.nodes.statuses().await;
-        let committed = raftmap::status::find_leader(statuses.values()).map(|leader| leader.committed.0);
+        let committed =
+            raftmap::admin::cluster_status::find_leader(statuses.values()).map(|leader| leader.committed.0);
         damage.catch_up_index = damage.catch_up_index.or(committed);
         let applied = statuses.get(&damage.node).map(|status| status.applied.0);
 

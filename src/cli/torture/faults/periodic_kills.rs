@@ -17,7 +17,7 @@ use super::{FaultInjector, FaultStep, NODE_POLL_INTERVAL, has_reached};
 use crate::cli::torture::catalogue::FaultKind;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
-use raftmap::status::find_leader;
+use raftmap::admin::cluster_status::find_leader;
 
 /// The victim of a periodic kill, until it has caught up again.
 #[derive(Debug)]

@@ -20,6 +20,7 @@ use std::time::Duration;
 use raftmap_storage::table::TableError;
 
 use crate::kv::{self, FootprintGrowth, ReadResult, WatchResponse};
+use crate::kv::{LentClock, LentMap};
 use crate::replica::machine::pending::{ReadWaiter, WriteOrigin};
 use crate::replica::machine::{BackgroundJob, LatencyKind, Replica, ReplicaEnvironment, Requester};
 use crate::replica::stop::chain;
@@ -27,7 +28,6 @@ use crate::replica::tables::damage::TableDamage;
 use crate::replica::tables::jobs::TableJob;
 use crate::replica::tables::reads::{ReadBatch, ReadOutcome, may_share_job};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
-use crate::wire::lent::{LentClock, LentMap};
 
 /// The requests that reader threads are working on.
 #[derive(Debug, Default)]

@@ -29,10 +29,10 @@ use raftmap_storage::table::DiskWaitPolicy;
 use raftmap_storage::types::Index;
 
 use crate::kv::StateMachine;
+use crate::kv::{LentClock, LentMap};
 use crate::raft::RoleKind;
 use crate::replica::machine::expiry::LOG_CLOCK_STEP_MAX;
 use crate::replica::machine::{Replica, ReplicaEnvironment};
-use crate::wire::lent::{LentClock, LentMap};
 
 /// The most writes that are applied together while a contended loan goes on.
 pub(in crate::replica::machine) const WRITES_APPLIED_BESIDE_LOAN_MAX: u64 = 8;

@@ -21,12 +21,12 @@ use raftmap_storage::types::SnapshotId;
 
 use super::SCAN_PAGE_READ_COST;
 use super::parked::{ParkedWatch, ParkedWatches};
-use crate::config::RAFT_TICK;
 use crate::kv::{
     ChangeHistory, ChangedKeys, KeyEffect, Keys, MirrorLoadProgress, SCAN_PAGE_BYTES_MAX, StateMachine,
     WatchRequest, WatchResponse,
 };
 use crate::replica::machine::{ReplicaEnvironment, Requester};
+use crate::replica::ticks::RAFT_TICK;
 use crate::wire::client::{Refusal, ResponseBody};
 
 /// The longest that a request waits for a change, in milliseconds.

@@ -1,7 +1,7 @@
 //! The answers of the [`DiskBudget`], held against each other and against real tables, at every size of the disk.
 
 use super::*;
-use crate::replica::tables::budget::DiskBudget;
+use crate::replica::disk::budget::DiskBudget;
 
 const PAIRS: u64 = 80;
 const VALUE_BYTES: usize = 600;

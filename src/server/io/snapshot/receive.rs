@@ -54,8 +54,8 @@ use super::tables::{TableConverter, bytes_needed_to_convert_snapshot, table_form
 use crate::kv::StateMachine;
 use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
+use crate::replica::disk::budget::{DiskBudget, with_margin};
 use crate::replica::effects::{ReceivedSnapshot, ReplicaInput};
-use crate::replica::tables::budget::{DiskBudget, with_margin};
 use crate::replica::tables::intake::RefusedSnapshot;
 use crate::server::io::cluster_name::ClusterName;
 use crate::server::io::format;

@@ -27,7 +27,7 @@ use raftmap_storage::types::Position;
 use super::load::{SnapshotLoadError, complete_loaded_map};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine, queue_key_of};
 use crate::raft::Version;
-use crate::replica::tables::budget::with_margin;
+use crate::replica::disk::budget::with_margin;
 
 /// Writes a frozen tree as a table, and publishes the table. An empty tree is written too, because the tables must
 /// cover every log index.

@@ -31,8 +31,8 @@ use tokio::sync::{oneshot, watch};
 
 use self::plan::{Demand, MapFacts, Scope, capacity_for, limit_for, plan};
 use crate::clerk::connection::shelf::LentMapCell;
+use crate::kv::LentMap;
 use crate::kv::{KeyEffect, StateMachine};
-use crate::wire::lent::LentMap;
 use crate::wire::sharing::{Urgency, ViewWish};
 
 /// How often, and at what interval, a build looks for a loan. There is none while writes are applied.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use raftmap::kv::LentMap;
 use raftmap::raft::membership::configuration::{Address, Configuration};
 use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use raftmap::replica::cluster_view::ClusterView;
@@ -19,7 +20,6 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Index, NodeId};
 use raftmap::wire::client::Response;
 use raftmap::wire::handshake::PeerNote;
-use raftmap::wire::lent::LentMap;
 
 /// An effect of the replica other than a log write. Each variant records a call of one method of the effect traits
 /// below.

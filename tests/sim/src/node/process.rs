@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap::kv::LentMap;
 use raftmap::raft::membership::configuration::{Address, Configuration};
 use raftmap::raft::{Incarnation, ReadStamp};
 use raftmap::replica::log::evicted::SegmentJob;
@@ -16,7 +17,6 @@ use raftmap::server::io::state_files::StateFiles;
 use raftmap::server::io::ticker::Ticker;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId, Term};
-use raftmap::wire::lent::LentMap;
 
 use crate::disk_threads::DiskCallStarts;
 use crate::operator::FencingState;

@@ -16,10 +16,10 @@ use std::time::Duration;
 use raftmap_process::without_forks;
 
 use crate::admin::init_plan::{InitStep, next_init_step};
-use crate::config::NodeConfig;
 use crate::node::{Monitor, Node};
 use crate::replica::stop::chain;
 use crate::server::StartError;
+use crate::server::config::NodeConfig;
 use crate::wire::client::{RequestBody, ResponseBody};
 
 /// How long [`local_cluster`] waits for each node to serve.

@@ -20,7 +20,7 @@ use raftmap_storage::fs::{Fs, write_all_at};
 use raftmap_storage::os::{OsFile, OsFs, open_file_pipe_or_stdin, unnamed_file};
 use raftmap_storage::snapshot::{ArrivingSnapshotVerifier, SnapshotError, SnapshotFileReader};
 
-use crate::progress::{ProgressReporter, Step};
+use crate::restore::progress::{ProgressReporter, Step};
 
 /// How many bytes the verification of a stream stays behind the copy. A shorter stream is thus copied completely before
 /// it is judged, which allows a more exact error about what it is.

@@ -1,7 +1,7 @@
 //! Accounts for the space on a node's disk.
 //!
 //! Flushes, merges, snapshot transfers, the bounds on writes and the quota all ask a [`DiskBudget`] what fits, so their
-//! answers agree. The budget is a plain value, which [`Tables::budget`](super::Tables::budget) computes from the map
+//! answers agree. The budget is a plain value, which [`Tables::budget`](crate::replica::tables::Tables::budget) computes from the map
 //! and the latest measurement of the disk.
 //!
 //! Tables are immutable, so a delete frees no space until a merge rewrites them, and that merge needs space for its output while

@@ -4,6 +4,9 @@
 //! leads or not, for its status, its metrics or the digest of its map. Each query opens a connection of its own, and
 //! fails if the server does not respond within its timeout.
 
+#[cfg(feature = "json")]
+#[doc(hidden)]
+pub mod cluster_status;
 mod conversation;
 mod init;
 #[doc(hidden)]
@@ -11,6 +14,8 @@ pub mod init_addresses;
 #[doc(hidden)]
 pub mod init_plan;
 mod init_routes;
+#[doc(hidden)]
+pub mod printable;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -14,6 +14,7 @@ use raftmap_storage::types::NodeId;
 
 pub use crate::kv::Limits;
 use crate::raft::entry::VOTERS_MAX;
+use crate::replica::ticks::RAFT_TICK;
 
 /// A node's settings.
 ///
@@ -118,17 +119,11 @@ impl Default for Timing {
     }
 }
 
-/// The length of a tick, the unit in which the Raft core counts the times in `Timing`.
-pub(crate) const RAFT_TICK: Duration = Duration::from_millis(10);
-
 /// The fewest heartbeat intervals in an election timeout. With fewer, followers would time out on a healthy leader.
 const HEARTBEATS_PER_ELECTION_TIMEOUT_MIN: u32 = 4;
 
 /// The lowest size limit of the log, in bytes. One small entry, a hard state and a no-op must fit.
 pub const MAX_RAFT_STATE_MIN: u64 = 1_000;
-
-/// The least memory that a member can be given, in bytes. Its process needs more than that before it holds a key.
-pub(crate) const MEMBER_MEMORY_MIN: u64 = 16 << 20;
 
 /// The least memory that a private map can be given, in bytes. A smaller number was probably meant as MiB or GiB.
 pub(crate) const PRIVATE_MAP_MEMORY_MIN: u64 = 1 << 20;
@@ -215,11 +210,6 @@ impl Timing {
         }
         Ok(())
     }
-}
-
-/// Converts a duration to ticks, rounding down.
-pub(crate) fn duration_to_ticks(time: Duration) -> u32 {
-    u32::try_from(time.as_millis() / RAFT_TICK.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// An invalid setting.

@@ -4,7 +4,7 @@
 //! replaces or withdraws the *loan* whenever the map changes (`replica/machine/reads/lending.rs`). The client finds
 //! it through `clerk/connection/shelf.rs`.
 //!
-//! This module computes the answer to a read, once the client has found the loan fresh enough. A read that the loan
+//! Once the client has found the loan fresh enough, `wire/answers.rs` computes the answer to a read. A read that the loan
 //! cannot serve is sent to the replica as an ordinary request.
 //!
 //! # Time
@@ -17,11 +17,7 @@
 
 use std::time::Duration;
 
-use crate::kv::{
-    ConditionalSelect, LogTime, ReadResult, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotStates,
-    SelectTarget, StateMachine,
-};
-use crate::wire::client::{Query, ResponseBody};
+use crate::kv::{LogTime, ReadSnapshotId, ReadSnapshotStates, StateMachine};
 
 /// A clone of a node's applied state. It shares its memory with the node's map, and never changes.
 #[derive(Clone, Debug)]
@@ -58,7 +54,7 @@ impl LentClock {
     ///
     /// Returns `None` if the leader has not renewed the loan in time. The read must then go to the replica, which alone
     /// knows how much of that delay counts as log time.
-    fn log_time_after(self, age: Duration) -> Option<LogTime> {
+    pub(crate) fn log_time_after(self, age: Duration) -> Option<LogTime> {
         if self.deadline.is_some() && age > self.runs_for {
             return None;
         }
@@ -79,59 +75,6 @@ impl LentMap {
 
         let Some(LentClock { deadline: Some(deadline), .. }) = self.clock else { return false };
         uptime() > deadline
-    }
-
-    /// Answers `query` from the lent state. `age` returns how long the loan has lasted.
-    ///
-    /// Returns `None` if only the replica can answer, because the query opens or closes a read snapshot, waits for
-    /// changes, or needs the replica's clock.
-    ///
-    /// # Errors
-    /// A table cannot be read, or not without waiting for the disk: see [`LentMap::blocking_clone_for`].
-    pub fn serve_query(
-        &self,
-        query: &Query,
-        age: impl FnOnce() -> Duration,
-    ) -> ReadResult<Option<ResponseBody>> {
-        let map = &self.map;
-        let index = self.map.applied_index();
-
-        Ok(match query {
-            Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
-            Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.serve_scan(scan)? }),
-            Query::Len => Some(ResponseBody::Len { index, pairs: map.visible_len()? as u64 }),
-            // A view has no TTLs.
-            Query::Select(ConditionalSelect {
-                wanted: SelectTarget::Ttls(_) | SelectTarget::Outlines(_),
-                ..
-            }) if map.is_of_view() => None,
-            Query::Select(select) => {
-                // Only a query for TTLs needs the present time.
-                let wants_ttls = matches!(select.wanted, SelectTarget::Ttls(_));
-                let now = match self.clock {
-                    Some(clock) if wants_ttls => clock.log_time_after(age()),
-                    _ => Some(map.log_time()),
-                };
-                let Some(now) = now else { return Ok(None) };
-
-                Some(ResponseBody::Selected { index, selected: map.select(select, now)? })
-            }
-            Query::Snapshot(request) => match &**request {
-                ReadSnapshotRequest::Read(id, read) => self
-                    .snapshots
-                    .read(*id, read)?
-                    .map(|response| ResponseBody::Snapshot { index: id.index, response }),
-                ReadSnapshotRequest::Open { .. } | ReadSnapshotRequest::Close(_) => None,
-            },
-            Query::WatchRequest(_) | Query::Entry { .. } => None,
-        })
-    }
-
-    /// Returns a clone of the state that `query` needs, whose reads may wait for the disk.
-    #[must_use]
-    pub fn blocking_clone_for(&self, query: &Query) -> Self {
-        let snapshot = if let Query::Snapshot(request) = query { request.id() } else { None };
-        self.blocking_clone(snapshot)
     }
 
     /// Returns a clone of the map and of the given read snapshot, whose reads may wait for the disk.
