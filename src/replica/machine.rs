@@ -91,6 +91,7 @@ use self::writes::stages::WriteLatencies;
 use crate::kv::{KeptStates, ReadSnapshotLimits, ReadSnapshots, StateMachine};
 use crate::raft::{FollowerLogRegression, Leadership, Raft, ReadStamp, RoleKind, SoftState};
 use crate::replica::bounds::WriteBounds;
+use crate::replica::disk::own::OwnDisk;
 use crate::replica::disk::shortage::Shortage;
 pub use crate::replica::effects::{
     BackgroundJob, ClientId, CompactCondition, LatencyKind, LogSyncReport, ReceivedSnapshot,
@@ -213,10 +214,10 @@ pub struct Replica {
     member_requests: MemberListRequests,
     /// Decides whether a write may grow the map, by the quota and the other bounds.
     bounds: WriteBounds,
+    /// The measurements of this node's disk, and its state.
+    disk: OwnDisk,
     /// Which voters lack disk space.
     shortage: Shortage,
-    /// When a refused write last had the free space read.
-    disk_read_for_refusal_at: Option<Duration>,
     /// Decides how long the log may grow.
     log_bound: LogBound,
     /// This map's share of the memory of the process.
@@ -235,7 +236,7 @@ pub struct Replica {
     /// at most one of them.
     received_snapshots: Vec<ReceivedSnapshot>,
     /// The log writer's latest figures.
-    disk: LogDiskStats,
+    log_stats: LogDiskStats,
     /// The time that writes spend in each stage, for metrics.
     write_latencies: WriteLatencies,
     /// Counts of events, for metrics.
@@ -324,7 +325,7 @@ impl Replica {
             member_requests: MemberListRequests::default(),
             bounds: WriteBounds::new(config.tables),
             shortage: Shortage::default(),
-            disk_read_for_refusal_at: None,
+            disk: OwnDisk::default(),
             log_bound: LogBound::new(config.max_raft_state, config.log_growth, config.log_bytes_max),
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),
@@ -348,7 +349,7 @@ impl Replica {
             snapshot: SnapshotState::new(latest),
             compaction: CompactionState::default(),
             received_snapshots: Vec::new(),
-            disk: LogDiskStats::default(),
+            log_stats: LogDiskStats::default(),
             write_latencies: WriteLatencies::default(),
             counters: ReplicaCounters::default(),
             fault: None,
@@ -467,6 +468,11 @@ impl Replica {
     /// Returns the state of the map's tables.
     pub fn tables(&self) -> &Tables {
         &self.tables
+    }
+
+    /// Returns what this node knows of its disk.
+    pub fn disk(&self) -> &OwnDisk {
+        &self.disk
     }
 
     /// Returns the Raft core, for checks from outside.

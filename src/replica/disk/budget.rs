@@ -1,8 +1,8 @@
 //! Accounts for the space on a node's disk.
 //!
 //! Flushes, merges, snapshot transfers, the bounds on writes and the quota all ask a [`DiskBudget`] what fits, so their
-//! answers agree. The budget is a plain value, which [`Tables::budget`](crate::replica::tables::Tables::budget) computes from the map
-//! and the latest measurement of the disk.
+//! answers agree. The budget is a plain value, which [`space`](super::space) computes from the map's needs and the latest
+//! measurement of the disk.
 //!
 //! Tables are immutable, so a delete frees no space until a merge rewrites them, and that merge needs space for its output while
 //! its inputs still exist. A node that let its disk fill up could never shrink again. So the budget always sets aside the output
@@ -38,6 +38,9 @@ const DISK_TO_QUOTA_RATIO: u64 = COPIES_DURING_REWRITE + 1;
 /// [margins](with_margin), take three quarters of the disk. The last quarter is then six log bounds, for the log's
 /// files and the changes in memory.
 const DISK_TO_LOG_RATIO: u64 = 24;
+/// On a disk that is low on space, superseded records are tolerated up to one part in this many of the live records.
+/// There it is worth writing sixteen bytes to free one.
+pub const LOW_DISK_SUPERSEDED_DIVISOR: u64 = 16;
 /// The Raft core accepts entries until the log is this many times its bound.
 pub const LOG_PEAK_RATIO: u64 = 2;
 /// The budget lets the log's files grow to this many times the log bound: the log at its peak, the unused parts of its

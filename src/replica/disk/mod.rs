@@ -8,10 +8,24 @@
 //! 2. Each member judges its own disk, and tells the others if it is short ([`own`]).
 //! 3. The leader counts. It hands over to a quorum that is better off, and refuses writes only if no quorum can take them
 //!    ([`shortage`]).
+//!
+//! The code here takes values and returns verdicts. It never looks at the map: the [tables](super::tables) report what the
+//! map needs and can free, and `machine/disks.rs` passes that in.
+//!
+//! | module       | from                               | to                                |
+//! |--------------|------------------------------------|-----------------------------------|
+//! | [`own`]      | measurements and findings          | the disk's space, and its state   |
+//! | [`space`]    | that space, and the map's needs    | a [`budget`], which says what fits |
+//! | [`finding`]  | the same, and what jobs can free   | a finding                         |
+//! | [`shortage`] | the states of all voters           | which writes the leader takes     |
+//! | [`refusal`]  | a refused write, and the shortage  | what its client is told           |
 
 pub mod budget;
+pub mod finding;
 pub mod own;
+pub mod refusal;
 pub mod shortage;
+pub mod space;
 
 /// How a member is off for disk space, from the best case to the worst. The manual calls the first two *having room*.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,6 +11,9 @@ use std::time::Duration;
 use raftmap_storage::table::DiskUsage;
 
 use super::DiskState;
+use super::budget::DiskBudget;
+use super::finding::Finding;
+use super::space::{DiskSpace, NodeFiles, is_ample};
 
 /// The time between two measurements.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,20 +30,22 @@ const CONFIRMING_PAUSES: [Duration; 2] = [SETTLING_PAUSE, Duration::from_millis(
 /// over. Members with equal disks, which merge at the same time, thus know of each other by then.
 const LONG_LOW: Duration = Duration::from_secs(1);
 
-/// What the latest measurement and the node's own jobs say of its disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Finding {
-    /// The disk is not low.
-    Fits,
-    /// The disk is low, until the node has freed space that its own files take.
-    FitsSoon,
-    /// The disk is low, and would stay so.
-    Lacks,
-    /// The log or a snapshot has run out of space, which needs no confirmation.
-    Failed {
-        /// Whether the node can take no more entries.
-        is_full: bool,
-    },
+/// How a sweep measures the disk.
+#[derive(Clone, Copy, Debug)]
+pub struct MeasurementPlan {
+    /// Whether the disk is low or worse.
+    pub is_low: bool,
+    /// How long the sweep lets the disk settle, if at all.
+    pub patience: Option<Duration>,
+}
+
+/// What has become of a [quick reading](OwnDisk::on_quick_reading) of the disk.
+#[derive(Clone, Copy, Debug)]
+pub struct QuickVerdict {
+    /// Whether the budget now rests on the reading.
+    pub is_adopted: bool,
+    /// Whether the disk is far from low, or cannot be read. No sweep need then measure it.
+    pub is_ample: bool,
 }
 
 /// What a node knows of its disk.
@@ -50,6 +55,10 @@ pub struct OwnDisk {
     usage: Option<DiskUsage>,
     /// The size of the log's files when `usage` was measured.
     log_file_bytes: u64,
+    /// The size of the log's files when the latest sweep began.
+    log_file_bytes_at_sweep: u64,
+    /// When a refused write last had the free space read.
+    read_for_refusal_at: Option<Duration>,
     /// The free bytes in the very latest measurement, which may be newer than `usage`.
     free_bytes: Option<u64>,
     /// The largest size that the disk has shown in this run. A ZFS dataset seems to shrink as others fill its pool.
@@ -108,14 +117,16 @@ impl OwnDisk {
         self.usage.map(|usage| usage.free.saturating_add(usage.tables))
     }
 
-    /// Returns the size of the snapshot files and the temporary files.
-    pub fn snapshot_file_bytes(&self) -> u64 {
-        self.usage.map_or(0, |usage| usage.snapshots)
-    }
-
-    /// Returns how much of the measured free space the log has taken since, if its files now have `log_file_bytes`.
-    pub fn log_growth(&self, log_file_bytes: u64) -> u64 {
-        log_file_bytes.saturating_sub(self.log_file_bytes)
+    /// Returns what the disk has for the map beside `files`.
+    #[inline]
+    pub fn space(&self, files: NodeFiles) -> DiskSpace {
+        let log_growth = files.log_bytes.saturating_sub(self.log_file_bytes);
+        DiskSpace {
+            capacity: self.table_capacity().map(|measured| measured.saturating_sub(log_growth)),
+            size: self.size,
+            snapshot_files_bytes: self.usage.map_or(0, |usage| usage.snapshots),
+            files,
+        }
     }
 
     /// Returns whether the disk is low, and the node has nothing left to free.
@@ -138,10 +149,16 @@ impl OwnDisk {
         now >= self.measured_at + interval
     }
 
-    /// Notes that a sweep begins, and returns how long it lets the disk settle, if at all. `frees_space` tells whether
-    /// the sweep closes tables whose space may soon be needed.
-    pub fn begin_measurement(&mut self, frees_space: bool) -> Option<Duration> {
+    /// Notes that a sweep begins beside log files of `log_file_bytes`. `frees_space` tells whether the sweep closes tables
+    /// whose space may soon be needed.
+    pub fn begin_measurement(&mut self, frees_space: bool, log_file_bytes: u64) -> MeasurementPlan {
+        self.log_file_bytes_at_sweep = log_file_bytes;
         self.is_confirming = self.awaits_confirmation();
+        MeasurementPlan { is_low: self.state != DiskState::Sufficient, patience: self.patience(frees_space) }
+    }
+
+    /// Returns how long the sweep that begins now lets the disk settle, if at all.
+    fn patience(&mut self, frees_space: bool) -> Option<Duration> {
         if let Some(pause) = self.confirmations.and_then(|count| CONFIRMING_PAUSES.get(count)) {
             return Some(*pause);
         }
@@ -154,12 +171,72 @@ impl OwnDisk {
         (frees_space || is_settling_due).then_some(SETTLING_PAUSE)
     }
 
-    /// Notes that a sweep has ended, whatever it has measured.
-    pub fn end_measurement(&mut self, now: Duration) {
+    /// Records what a sweep has measured. `has_unlisted_tables` says that the tables of a replaced map are still on the
+    /// disk, which makes the measurement too low for the budget.
+    pub fn end_measurement(
+        &mut self,
+        now: Duration,
+        usage: Option<DiskUsage>,
+        files: NodeFiles,
+        has_unlisted_tables: bool,
+    ) {
         self.on_polled(now);
         if std::mem::take(&mut self.is_confirming) {
             self.confirmations = self.confirmations.map(|count| count + 1);
         }
+
+        self.note(usage);
+        if let Some(usage) = usage
+            && !has_unlisted_tables
+        {
+            // The log may have grown since the sweep read the free space.
+            if files.log_bytes > self.log_file_bytes_at_sweep {
+                sometimes!("the log grew during a measurement of the disk");
+            }
+            self.adopt(usage, files.log_bytes.min(self.log_file_bytes_at_sweep));
+        }
+    }
+
+    /// Records what the node has found at its start, if the disk has answered.
+    pub fn on_started(&mut self, usage: Option<DiskUsage>, files: NodeFiles) {
+        self.note(usage);
+        if let Some(usage) = usage {
+            self.adopt(DiskUsage { snapshots: files.snapshot_bytes, ..usage }, files.log_bytes);
+        }
+    }
+
+    /// Records the size and the free space that a node without peers has read itself. `table_bytes` is the size of all
+    /// table files, and `map_bytes` that of the unpacked tables and the changes in memory.
+    ///
+    /// Such a reading misses the node's temporary files, and so is too low if anything. It replaces the last
+    /// measurement only where that does no harm.
+    pub fn on_quick_reading(
+        &mut self,
+        read: Option<DiskUsage>,
+        files: NodeFiles,
+        table_bytes: u64,
+        map_bytes: u64,
+    ) -> QuickVerdict {
+        self.note(read);
+        let Some(read) = read else { return QuickVerdict { is_adopted: false, is_ample: true } };
+
+        let capacity = read.free.saturating_add(table_bytes);
+        let has_grown = self.table_capacity().is_none_or(|known| capacity > known);
+        let is_ample = is_ample(capacity, map_bytes);
+        let is_adopted = has_grown || is_ample;
+        if is_adopted {
+            self.adopt(
+                DiskUsage { tables: table_bytes, snapshots: files.snapshot_bytes, ..read },
+                files.log_bytes,
+            );
+        }
+        QuickVerdict { is_adopted, is_ample }
+    }
+
+    /// Notes that a write was refused at `now`, and returns whether the free space should be read for it. Writes that
+    /// arrive together share one reading, since it may be slow.
+    pub fn begin_reading_for_refusal(&mut self, now: Duration) -> bool {
+        self.read_for_refusal_at.replace(now) != Some(now)
     }
 
     /// Begins the pause before the next poll.
@@ -168,7 +245,7 @@ impl OwnDisk {
     }
 
     /// Records the size and the free space of a measurement. With `None` the disk has not answered.
-    pub fn note(&mut self, usage: Option<DiskUsage>) {
+    fn note(&mut self, usage: Option<DiskUsage>) {
         if let Some(usage) = usage {
             self.free_bytes = Some(usage.free);
             self.size = self.size.max(Some(usage.size));
@@ -186,13 +263,37 @@ impl OwnDisk {
     }
 
     /// Bases the budget on `usage`, beside log files of `log_file_bytes`.
-    pub fn adopt(&mut self, usage: DiskUsage, log_file_bytes: u64) {
+    fn adopt(&mut self, usage: DiskUsage, log_file_bytes: u64) {
         self.usage = Some(usage);
         self.log_file_bytes = log_file_bytes;
     }
 
-    /// Updates the state to a new finding.
-    pub fn judge(&mut self, now: Duration, finding: Finding) {
+    /// Updates the state to a new finding. The log line about a new shortage takes its figures from `budget`.
+    pub fn judge(&mut self, now: Duration, finding: Finding, budget: impl FnOnce() -> Option<DiskBudget>) {
+        let was_short = self.state >= DiskState::Short;
+        self.update_state(now, finding);
+
+        let is_short = self.state >= DiskState::Short;
+        if is_short && !was_short {
+            sometimes!("a member became short of disk space");
+            let budget = budget().unwrap_or_default();
+            // A write may have met the full disk before any measurement has.
+            let lacking = budget.needed().checked_sub(budget.capacity).filter(|bytes| *bytes > 0);
+            tracing::warn!(
+                target: "raftmap::node::core::replica::disks",
+                free = lacking.and(self.free_bytes),
+                lacking,
+                "this node is short of disk space for another copy of the map and its log: free some space"
+            );
+        } else if was_short && !is_short {
+            tracing::info!(
+                target: "raftmap::node::core::replica::disks",
+                "this node is no longer short of disk space"
+            );
+        }
+    }
+
+    fn update_state(&mut self, now: Duration, finding: Finding) {
         if finding != Finding::Lacks {
             self.confirmations = None;
             self.is_confirming = false;

@@ -5,37 +5,98 @@
 
 use std::time::Duration;
 
+use raftmap_storage::table::{DiskUsage, Table};
 use raftmap_storage::types::NodeId;
 
 use super::{Replica, ReplicaEnvironment};
 use crate::replica::disk::DiskState;
+use crate::replica::disk::budget::LOG_CLAIM_RATIO;
+use crate::replica::disk::finding::Survey;
+use crate::replica::disk::own::QuickVerdict;
+use crate::replica::disk::refusal::{self, RefusingNode};
 use crate::replica::disk::shortage::Shortage;
-use crate::replica::tables::ChangeOutlook;
+use crate::replica::disk::space::NodeFiles;
+use crate::replica::tables::{ChangeOutlook, unpacked_map_bytes};
 use crate::wire::client::Refusal;
-use crate::wire::quota::QuotaSource;
 
 impl Replica {
+    /// Returns the sizes of this node's log and snapshot.
+    #[inline]
+    pub(super) fn node_files(&self) -> NodeFiles {
+        let log_bound = self.log_bound().unwrap_or(u64::MAX);
+        NodeFiles {
+            snapshot_bytes: self.snapshot.latest_bytes(),
+            log_bytes: self.log_stats.disk_bytes.saturating_sub(self.snapshot.latest_bytes()),
+            log_entry_bytes: self.raft.raft_state_bytes(),
+            log_bytes_max: log_bound.saturating_mul(LOG_CLAIM_RATIO).max(self.config.log_floor_bytes),
+        }
+    }
+
     /// Has the disk measured if that is due. A node without peers first reads the free space itself, so that a private
     /// map on an ample disk starts no thread.
     pub(super) fn poll_disk(&mut self, now: Duration, effects: &impl ReplicaEnvironment) {
-        if !self.tables.disk().is_poll_due(now) {
+        if !self.disk.is_poll_due(now) {
             return;
         }
+        if !self.is_sole_member() {
+            return self.tables.request_measurement();
+        }
 
-        if self.is_sole_member() {
-            self.tables.on_poll_read(now, &self.map, self.view(), effects.read_disk());
-            self.set_hard_log_limit();
-        } else {
+        self.disk.on_polled(now);
+        if !self.read_disk(effects).is_ample {
             self.tables.request_measurement();
         }
+        self.set_hard_log_limit();
     }
 
     /// Returns the free bytes on the disk, if known. A node without peers reads them anew.
     pub(super) fn current_free_bytes(&mut self, effects: &impl ReplicaEnvironment) -> Option<u64> {
         if self.is_sole_member() {
-            self.tables.on_disk_read(&self.map, self.view(), effects.read_disk());
+            self.read_disk(effects);
         }
-        self.tables.disk().free_bytes()
+        self.disk.free_bytes()
+    }
+
+    /// Reads the disk on this thread. Only a node without peers may risk blocking there.
+    fn read_disk(&mut self, effects: &impl ReplicaEnvironment) -> QuickVerdict {
+        let table_bytes = self.map.tables().first().map_or(0, Table::bytes_of_all_tables_in_dir);
+        let map_bytes = unpacked_map_bytes(&self.map);
+        let verdict =
+            self.disk.on_quick_reading(effects.read_disk(), self.node_files(), table_bytes, map_bytes);
+        if verdict.is_adopted {
+            self.tables.set_disk_capacity(self.disk.table_capacity());
+        }
+        verdict
+    }
+
+    /// Judges the disk by what a sweep has measured, adjusts the quota and the limit on the log, and tells the peers.
+    pub(super) fn on_disk_measured(
+        &mut self,
+        now: Duration,
+        usage: Option<DiskUsage>,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        let log_bound = self.log_bound();
+        self.disk.end_measurement(now, usage, self.node_files(), self.tables.has_unlisted_tables());
+        self.tables.set_disk_capacity(self.disk.table_capacity());
+        if self.log_bound() > log_bound.map(|bound| bound.saturating_mul(2)) {
+            sometimes!("a measurement of the disk more than doubled the log bound");
+        }
+        self.judge_disks(now);
+
+        // A low disk cannot afford the files that the log keeps for reuse.
+        let leftover_bytes = self.disk.space(self.node_files()).leftover_bytes(self.map.has_tables());
+        if self.disk.state() != DiskState::Sufficient && leftover_bytes > 0 {
+            self.compaction.purge_log_if_idle(effects);
+        }
+
+        self.update_quota();
+        // The log bound of a map in memory depends on the disk too, so the Raft core is told in either case.
+        if self.map.has_tables() {
+            self.recompute_log_retention();
+        }
+        self.set_hard_log_limit();
+        self.broadcast_table_report(effects);
     }
 
     /// Judges this node's disk, and counts the voters that are short.
@@ -43,12 +104,20 @@ impl Replica {
         let view = self.view();
         let is_log_full = (view.is_disk_full && !self.raft.can_hold_more_entries())
             || self.tables.change_outlook(&self.map, view) == ChangeOutlook::Refused;
-        let is_full = is_log_full && !self.is_returning_space();
+        let survey = Survey {
+            space: view.disk,
+            needs: self.tables.needs(&self.map),
+            has_fresh_snapshot: self.snapshot.is_writing() || self.snapshot.is_new(),
+            has_failed_write: view.is_disk_full,
+            is_log_full: is_log_full && !self.is_returning_space(),
+        };
 
-        let was_short = self.tables.disk().state() >= DiskState::Short;
-        self.tables.judge_disk(now, &self.map, view, is_full);
-        let own = self.tables.disk().lasting_state();
-        self.log_change_of_disk(was_short);
+        let finding = survey.finding(|| self.tables.relief(&self.map, view));
+        self.disk.judge(now, finding, || survey.space.reserve(survey.needs));
+        if self.disk.awaits_confirmation() {
+            self.tables.request_measurement();
+        }
+        let own = self.disk.lasting_state();
         self.maybe_drop_trailing_log();
 
         let mut shortage = std::mem::take(&mut self.shortage);
@@ -61,28 +130,6 @@ impl Replica {
             shortage = Shortage::default();
         }
         self.shortage = shortage;
-    }
-
-    /// Logs that this node has become short of disk space, or has ceased to be.
-    fn log_change_of_disk(&self, was_short: bool) {
-        let is_short = self.tables.disk().state() >= DiskState::Short;
-        if is_short && !was_short {
-            sometimes!("a member became short of disk space");
-            let budget = self.tables.reserve(&self.map, self.view()).unwrap_or_default();
-            // A write may have met the full disk before any measurement has.
-            let lacking = budget.needed().checked_sub(budget.capacity).filter(|bytes| *bytes > 0);
-            tracing::warn!(
-                target: "raftmap::node::core::replica::disks",
-                free = lacking.and(self.tables.disk().free_bytes()),
-                lacking,
-                "this node is short of disk space for another copy of the map and its log: free some space"
-            );
-        } else if was_short && !is_short {
-            tracing::info!(
-                target: "raftmap::node::core::replica::disks",
-                "this node is no longer short of disk space"
-            );
-        }
     }
 
     /// Returns what `peer` has said of its disk on the present connection.
@@ -101,7 +148,7 @@ impl Replica {
     /// Returns the state of a voter's disk, or `None` if the voter is down or impaired for another reason.
     pub(super) fn disk_of(&self, voter: NodeId) -> Option<DiskState> {
         if voter == self.membership.node_id() {
-            return Some(self.tables.disk().lasting_state());
+            return Some(self.disk.lasting_state());
         }
         if !self.membership.is_connected_peer(voter) {
             return None;
@@ -119,10 +166,7 @@ impl Replica {
         self.tables.is_returning_space() || self.snapshot.is_returning_space()
     }
 
-    /// Returns what a client is told of a write that has met `refusal`. A lack of disk space that may end soon becomes
-    /// `Busy`, and one that lasts names the members. Any other refusal stays as it is.
-    ///
-    /// A write that stores no value keeps `NoSpace`, because applications expect deletes to pass every quota.
+    /// Returns what a client is told of a write that has met `refusal`. Only a [lack of disk space](refusal) is reworded.
     pub(super) fn explain_refusal(
         &mut self,
         now: Duration,
@@ -130,62 +174,26 @@ impl Replica {
         stores_values: bool,
         effects: &impl ReplicaEnvironment,
     ) -> Refusal {
-        let is_full = match refusal {
-            Refusal::NoSpace => true,
-            Refusal::AtQuota { set_by: QuotaSource::Merge { .. }, .. } => false,
-            _ => return refusal,
-        };
+        if !refusal::is_for_space(&refusal) {
+            return refusal;
+        }
 
-        // An operator may just have freed space. Writes that arrive together share one reading, since it may be slow.
-        if self.disk_read_for_refusal_at.replace(now) != Some(now) {
-            let _is_recorded = self.current_free_bytes(effects);
+        // An operator may just have freed space.
+        if self.disk.begin_reading_for_refusal(now) && self.is_sole_member() {
+            self.read_disk(effects);
         }
         self.judge_disks(now);
-        if is_full && self.is_returning_space() && !self.shortage.is_quorum_full() {
-            sometimes!("a write waited for the space that a job was returning");
-            return Refusal::Busy;
-        }
-        if is_full && self.is_sole_member() {
-            return refusal;
-        }
 
-        // A node without peers that is short has nobody to wait for.
-        let may_end_soon = if self.is_sole_member() {
-            self.tables.disk().state() == DiskState::Low || (self.is_disk_full() && self.is_returning_space())
-        } else {
-            !is_full || self.shortage.misses_voters() || self.shortage.successor_state().is_some()
+        let node = RefusingNode {
+            id: self.membership.node_id(),
+            is_sole_member: self.is_sole_member(),
+            state: self.disk.state(),
+            space: self.disk.space(self.node_files()),
+            needs: self.tables.needs(&self.map),
+            shortage: &self.shortage,
+            has_failed_write: self.is_disk_full(),
+            is_returning_space: self.is_returning_space(),
         };
-        let is_in_grace = self.shortage.is_in_grace(now, self.map.bytes_after_full_merge());
-        if !self.shortage.holds_values() || (may_end_soon && is_in_grace) {
-            if self.shortage.misses_voters() {
-                sometimes!("a write waited while a member beside a full one seemed to have failed");
-            }
-            return Refusal::Busy;
-        }
-        if self.is_sole_member() {
-            return if self.would_deletes_help() { refusal } else { Refusal::NoSpace };
-        }
-        if is_full && !stores_values {
-            return refusal;
-        }
-
-        sometimes!("a write was refused because too many members lacked space");
-        let mut members = self.shortage.members();
-        let own_id = self.membership.node_id().0;
-        let budget = self.tables.reserve(&self.map, self.view()).unwrap_or_default();
-        // A leader that is being removed is no voter.
-        if members[0] == 0 {
-            members[0] = own_id;
-        }
-        let space = if members[0] == own_id { budget.capacity } else { 0 };
-        Refusal::ShortOfSpace { members, space, needed: budget.needed(), is_full }
-    }
-
-    /// Returns whether deleting keys would give this node room. A disk that is not low has refused a snapshot for a
-    /// reason that its free space does not show.
-    fn would_deletes_help(&self) -> bool {
-        sometimes!("a write was refused to keep room for a merge");
-        let is_low = self.tables.reserve(&self.map, self.view()).is_some_and(|budget| budget.is_low());
-        is_low && self.tables.can_shrink(&self.map, self.view())
+        node.explain(now, refusal, stores_values)
     }
 }

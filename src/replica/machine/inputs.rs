@@ -193,7 +193,7 @@ impl Replica {
 
     /// Passes the progress of a sync on to the metrics, the tables and the Raft core.
     fn on_durable(&mut self, now: Duration, durable: LogSyncReport) {
-        self.disk.syncs.record(durable.sync_duration);
+        self.log_stats.syncs.record(durable.sync_duration);
         if let Some(through) = durable.through {
             self.write_latencies.on_durable(through, now);
         }
@@ -220,9 +220,9 @@ impl Replica {
 
     /// Records the sizes that the log writer has reported.
     pub(super) fn record_disk_usage(&mut self, durable: &LogSyncReport) {
-        self.disk.counters = durable.counters;
-        self.disk.disk_bytes = durable.disk_bytes;
-        self.disk.log_bytes = durable.log_bytes;
+        self.log_stats.counters = durable.counters;
+        self.log_stats.disk_bytes = durable.disk_bytes;
+        self.log_stats.log_bytes = durable.log_bytes;
     }
 
     /// Handles the result of reading back entries that the Raft core had dropped from memory.

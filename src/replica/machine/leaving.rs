@@ -161,7 +161,7 @@ impl Replica {
         let declines = self.config.no_lead && self.has_applied_current_term();
         let is_stuck = self.apply_waits_for_space();
         // A transfer that is about to release tables would have to begin again under another leader.
-        let awaits_transfer = self.tables.disk().state() == DiskState::Low && self.transfers.is_streaming();
+        let awaits_transfer = self.disk.state() == DiskState::Low && self.transfers.is_streaming();
         let needed_disk = self.shortage.successor_state().filter(|_| !awaits_transfer);
         let is_short = needed_disk.is_some();
         let should_transfer = (declines || is_stuck || is_short)
@@ -196,7 +196,7 @@ impl Replica {
     fn possible_successors(&self, needed_disk: Option<DiskState>) -> Vec<NodeId> {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
-        let own_disk = self.tables.disk().lasting_state();
+        let own_disk = self.disk.lasting_state();
 
         let mut successors = Vec::new();
         for peer in &status.peers {

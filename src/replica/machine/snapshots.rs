@@ -49,7 +49,7 @@ mod writing;
 
 pub(super) use self::state::SnapshotState;
 use super::{Replica, ReplicaEnvironment};
-use crate::replica::disk::DiskState;
+use crate::replica::disk::{DiskState, finding};
 use crate::replica::log_bound::{LogBoundView, LogFill, ThresholdShift};
 
 impl Replica {
@@ -147,7 +147,7 @@ impl Replica {
             !self.tables.are_unneeded(&self.map) && self.tables.snapshot_flushes(&self.map, self.view());
         let log = LogFill {
             entry_bytes: self.raft.raft_state_bytes(),
-            record_bytes: self.disk.log_bytes,
+            record_bytes: self.log_stats.log_bytes,
             is_disk_full: self.raft.is_disk_full(),
             is_replayed: self.has_replayed_log(),
         };
@@ -156,9 +156,9 @@ impl Replica {
             first_snapshot_rank: self.snapshot.latest().is_none().then(|| self.raft.rank_by_id()),
         };
         if !flushes {
-            let is_low = self.tables.disk().state() != DiskState::Sufficient;
+            let is_low = self.disk.state() != DiskState::Sufficient;
             return self.log_bound.is_whole_snapshot_due(self.log_bound_view(), log, shift)
-                || (is_low && self.tables.is_snapshot_due_for_space(&self.map, self.view()));
+                || (is_low && finding::is_snapshot_due(self.view().disk, self.tables.needs(&self.map)));
         }
         if self.log_bound.is_flush_due(self.log_bound_view(), log, shift) {
             return true;
@@ -185,7 +185,7 @@ impl Replica {
             snapshot_bytes: self.snapshot.latest_bytes(),
             snapshot_lacked_space: self.snapshot.lacked_space(),
             // The log of a read-only map is written to memory.
-            disk_bytes: self.tables.disk().size().filter(|_| self.tables.sizes().merges_enabled),
+            disk_bytes: self.disk.size().filter(|_| self.tables.sizes().merges_enabled),
         }
     }
 
@@ -213,7 +213,7 @@ impl Replica {
     /// Drops the trailing log on a full disk. A map in memory, whose trailing log may be as large as a snapshot, does so
     /// as soon as its disk lacks space that nothing else frees.
     pub(super) fn maybe_drop_trailing_log(&mut self) {
-        if self.is_disk_full() || (!self.map.has_tables() && self.tables.disk().lacks_space()) {
+        if self.is_disk_full() || (!self.map.has_tables() && self.disk.lacks_space()) {
             self.drop_trailing_log();
         }
     }

@@ -168,7 +168,7 @@ impl Replica {
 
     /// Returns whether this node can keep up with writes.
     pub(super) fn health(&self, effects: &impl ReplicaEnvironment) -> MemberHealth {
-        let disk = self.tables.disk();
+        let disk = &self.disk;
         if disk.state() == DiskState::Full {
             return MemberHealth::Full;
         }
@@ -224,12 +224,12 @@ impl Replica {
         let tables = self.tables.status(&self.map, self.view());
         let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
         let why = match cause {
-            StallCause::Space if self.tables.disk().lacks_inodes() => {
+            StallCause::Space if self.disk.lacks_inodes() => {
                 "its disk has no free inodes, and takes no new file; delete other programs' files".into()
             }
             StallCause::Space => format!(
                 "its disk has {} MiB free, and no room for more log or for {} MiB of changes; free some space",
-                self.tables.disk().free_bytes().unwrap_or(0) >> 20,
+                self.disk.free_bytes().unwrap_or(0) >> 20,
                 mebibytes(self.map.active_tree_memory_bytes().max(tables.tree_bytes))
             ),
             StallCause::Descriptors => {

@@ -97,13 +97,13 @@ impl Replica {
     /// Sets the size of the files that were recovered at startup. From its first sync on, the log writer reports the
     /// size.
     pub fn set_recovered_file_bytes(&mut self, bytes: u64) {
-        self.disk.disk_bytes = bytes;
+        self.log_stats.disk_bytes = bytes;
     }
 
     /// Returns this node's status.
     pub fn status(&self) -> NodeStatus {
         let raft = self.raft.status();
-        let (fsync_p50_us, fsync_p99_us) = self.disk.syncs.p50_and_p99_us();
+        let (fsync_p50_us, fsync_p99_us) = self.log_stats.syncs.p50_and_p99_us();
         NodeStatus {
             id: raft.id,
             role: role_name(raft.role).into(),
@@ -115,11 +115,11 @@ impl Replica {
             durable: raft.durable,
             raft_state_bytes: raft.raft_state_bytes,
             max_raft_state: self.log_bound(),
-            disk_bytes: self.disk.disk_bytes + tables::file_bytes(self.map.tables()),
+            disk_bytes: self.log_stats.disk_bytes + tables::file_bytes(self.map.tables()),
             snapshot: raft.snapshot,
             fsync_p50_us,
             fsync_p99_us,
-            syncs: self.disk.syncs.count(),
+            syncs: self.log_stats.syncs.count(),
             pairs: self.map.len() as u64,
             sessions: self.map.sessions_len() as u64,
             no_space: self.is_disk_full(),
@@ -217,7 +217,7 @@ impl Replica {
     /// Returns this node's metrics. A new counter of the replica is added here. Other components have their own lists.
     pub(super) fn metrics(&self, effects: &impl ReplicaEnvironment) -> Metrics {
         let quota = self.quota();
-        let disk = self.tables.disk();
+        let disk = &self.disk;
         let tables = TableStatus {
             cold_reads: self.counters.cold_reads,
             ..self.tables.status(&self.map, self.view())
@@ -270,7 +270,8 @@ impl Replica {
             .chain(self.tables.damaged_table_gauges(&self.map))
             .chain(self.stall_gauges())
             .chain(self.write_latencies.stage_counters());
-        let mut metrics: Metrics = own.chain(self.disk.counters.named()).chain(effects.counters()).collect();
+        let mut metrics: Metrics =
+            own.chain(self.log_stats.counters.named()).chain(effects.counters()).collect();
 
         let protocols = self.membership.known_peer_protocols(&self.raft);
         metrics

@@ -28,7 +28,6 @@ use raftmap_storage::types::NodeId;
 use super::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::kv::{ReadResult, ResidentCopy};
 use crate::raft::Raft;
-use crate::replica::disk::budget::LOG_CLAIM_RATIO;
 use crate::replica::membership::Membership;
 use crate::replica::membership::files::StateFileWrite;
 use crate::replica::stop::{StopReason, chain};
@@ -67,7 +66,9 @@ impl OtherVoters<'_> {
 impl Replica {
     /// Sets what was found at startup: the disk, if known, and whether a table was built from the snapshot.
     pub fn set_initial_table_state(&mut self, disk: Option<DiskUsage>, has_built_table: bool) {
-        self.tables.on_started(disk, self.view(), has_built_table);
+        self.disk.on_started(disk, self.node_files());
+        self.tables.set_disk_capacity(self.disk.table_capacity());
+        self.tables.on_started(has_built_table);
         // The tables or a small disk may lower the log bound below the configured one, `max_raft_state`.
         if self.log_bound() < self.config.max_raft_state {
             self.recompute_log_retention();
@@ -84,7 +85,6 @@ impl Replica {
     pub fn view(&self) -> ReplicaView {
         let configuration = self.raft.configuration();
         let mut voters = configuration.voters().chain(configuration.outgoing());
-        let log_bound = self.log_bound().unwrap_or(u64::MAX);
         ReplicaView {
             is_leader: self.is_leader(),
             is_sole_member: self.is_sole_member(),
@@ -100,11 +100,7 @@ impl Replica {
             is_outrun: self.raft.is_outrun(),
             has_replayed_log: self.has_replayed_log(),
             is_disk_full: self.is_disk_full(),
-            has_new_snapshot: self.snapshot.is_new(),
-            snapshot_bytes: self.snapshot.latest_bytes(),
-            log_file_bytes: self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes()),
-            log_entry_bytes: self.raft.raft_state_bytes(),
-            log_file_bytes_max: log_bound.saturating_mul(LOG_CLAIM_RATIO).max(self.config.log_floor_bytes),
+            disk: self.disk.space(self.node_files()),
         }
     }
 
@@ -158,7 +154,10 @@ impl Replica {
             }
         }
 
-        for job in self.tables.due_jobs(&self.map, self.view()) {
+        let view = self.view();
+        let plan_measurement =
+            |frees_space| self.disk.begin_measurement(frees_space, view.disk.files.log_bytes);
+        for job in self.tables.due_jobs(&self.map, view, plan_measurement) {
             effects.start_job(BackgroundJob::Tables(job));
         }
     }
@@ -228,14 +227,8 @@ impl Replica {
                 }
             }
             TableEvent::Swept { usage, is_complete } => {
-                let log_bound = self.log_bound();
-                self.tables.on_swept(now, self.view(), usage, is_complete);
-                if self.log_bound() > log_bound.map(|bound| bound.saturating_mul(2)) {
-                    sometimes!("a measurement of the disk more than doubled the log bound");
-                }
-                self.judge_disks(now);
-                self.purge_log_if_low(effects);
-                self.on_disk_measured(effects);
+                self.tables.on_swept(is_complete);
+                self.on_disk_measured(now, usage, effects);
             }
         }
     }
@@ -258,18 +251,6 @@ impl Replica {
         if self.map.tables().iter().any(|table| table.is(&merged)) {
             self.snapshot.on_tables_merged(&merged);
         }
-    }
-
-    /// Updates the quota and the limit on the log to a new measurement of the disk, and tells the peers.
-    fn on_disk_measured(&mut self, effects: &mut impl ReplicaEnvironment) {
-        self.update_quota();
-        // `tables.log_bound` is `Some` only for a map with tables. The log bound of a map in memory depends on the disk
-        // too, so the Raft core is told in either case.
-        if self.tables.log_bound(&self.map).is_some() {
-            self.recompute_log_retention();
-        }
-        self.set_hard_log_limit();
-        self.broadcast_table_report(effects);
     }
 
     /// Handles a leader's snapshot that was refused for lack of disk space.

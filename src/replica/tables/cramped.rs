@@ -15,9 +15,10 @@
 //!
 //! The limits here are multiples of the configured size of the *tree*, which holds the changes in memory.
 
-use super::plan::{Contents, LOW_DISK_SUPERSEDED_DIVISOR, Urgency};
+use super::plan::{Contents, Urgency};
 use super::{ReplicaView, Tables, tree_bytes};
 use crate::kv::{FlushKind, StateMachine};
+use crate::replica::disk::budget::LOW_DISK_SUPERSEDED_DIVISOR;
 
 /// On a cramped disk, the changes are flushed once they are this many trees.
 const TREES_BEFORE_FLUSH: u64 = 3;
@@ -71,11 +72,6 @@ impl Tables {
         } else {
             ChangeOutlook::Refused
         }
-    }
-
-    /// Returns whether the disk has the little free space without which not even an emptied map could be written again.
-    pub fn can_shrink(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        self.reserve(map, view).is_none_or(|budget| budget.settled().free() >= self.snapshot_file_bytes(map))
     }
 
     /// Returns whether a flush that would otherwise be due is put off, to keep the free space for a merging flush.

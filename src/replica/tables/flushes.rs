@@ -28,7 +28,7 @@
 
 use std::collections::VecDeque;
 
-use raftmap_storage::table::{DiskUsage, Table};
+use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
 use super::sizes::TableSizeLimits;
@@ -115,15 +115,8 @@ impl Snapshots {
 }
 
 impl Tables {
-    /// Records what the node has found at its start.
-    ///
-    /// `usage` is the disk, if known. `has_built_table` tells whether the start has copied a snapshot with all pairs to
-    /// a table.
-    pub fn on_started(&mut self, usage: Option<DiskUsage>, view: ReplicaView, has_built_table: bool) {
-        self.disk.note(usage);
-        if let Some(usage) = usage {
-            self.adopt_usage(DiskUsage { snapshots: view.snapshot_bytes, ..usage }, view);
-        }
+    /// Records whether the node's start has copied a snapshot with all pairs to a table.
+    pub fn on_started(&mut self, has_built_table: bool) {
         self.snapshots.is_latest_whole = has_built_table;
     }
 
@@ -167,7 +160,7 @@ impl Tables {
         if map.footprint() <= self.sizes().map_bytes {
             return view.has_replayed_log;
         }
-        self.holds_first_table(map, view) || self.must_try_move(map, view)
+        view.disk.holds_first_table(map.bytes_after_full_merge()) || self.must_try_move(map, view)
     }
 
     /// Returns whether a follower must begin its move to tables on any disk, because the others keep writing. The move
@@ -212,7 +205,7 @@ impl Tables {
             // link is faster than the writes, those entries are smaller than the map. So keep as much log as the map
             // has live bytes, as far as the disk allows, and at least the usual amount.
             let budget = self.budget_or_unlimited(map, view);
-            let fitting = budget.trailing_log_bytes(self.sizes().log_bytes, view.log_file_bytes);
+            let fitting = budget.trailing_log_bytes(self.sizes().log_bytes, view.disk.files.log_bytes);
             let bytes = map.bytes_after_full_merge().min(fitting);
             if view.is_streaming && bytes > trailing_bytes {
                 sometimes!("more log was kept for the receiver of a stream");

@@ -208,7 +208,7 @@ impl Tables {
     pub fn disk_wait_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
         // Once a measurement has found enough space, the member only waits for the leader's next attempt.
         if let Some(refused) = self.refused_snapshot(map)
-            && self.reserve(map, view).is_none_or(|budget| budget.free() < refused.needed)
+            && view.disk.reserve(self.needs(map)).is_none_or(|budget| budget.free() < refused.needed)
         {
             return Some(shortage_message("the leader's snapshot", refused.free, refused.needed));
         }

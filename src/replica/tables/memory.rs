@@ -402,7 +402,7 @@ impl Tables {
             MemoryNeed::ReadOnly
         } else if map.has_tables() {
             MemoryNeed::Ttls
-        } else if self.are_allowed(map, view) && !self.holds_first_table(map, view) {
+        } else if self.are_allowed(map, view) && !view.disk.holds_first_table(map.bytes_after_full_merge()) {
             MemoryNeed::NoRoomForTables
         } else {
             return Ok(());

@@ -37,7 +37,7 @@
 //! | `merges`  | which tables are merged, and when                                |
 //! | `sweeps`  | when replaced tables are unlinked and closed                     |
 //! | `plan`    | whether a full merge is due, and what it frees                   |
-//! | `space`   | whether the disk is low, and what waits for free space           |
+//! | `space`   | what the map needs of the disk, and what waits for free space    |
 //! | `cramped` | how a map gets out of a disk that has no space for a merge       |
 //! | `sizes`   | how the node's memory is divided                                 |
 //! | `memory`  | how several maps divide the memory of one process                |
@@ -91,11 +91,13 @@ use self::runs::Run;
 use self::scrub::Scrub;
 pub use self::scrub::{ScrubFinding, ScrubProgress};
 use self::sizes::TableSizeLimits;
+pub use self::space::unpacked_map_bytes;
 use self::status::Counters;
 pub use self::sweeps::SWEEP_DELAY_TICKS;
 use self::sweeps::Sweeps;
 use crate::kv::StateMachine;
-use crate::replica::disk::own::OwnDisk;
+use crate::replica::disk::own::MeasurementPlan;
+use crate::replica::disk::space::DiskSpace;
 
 /// The settings of a node's tables.
 #[derive(Clone, Copy, Debug)]
@@ -135,16 +137,8 @@ pub struct ReplicaView {
     pub has_replayed_log: bool,
     /// The disk has no space for more log, or for a snapshot.
     pub is_disk_full: bool,
-    /// A snapshot has been written a moment ago, and the files that it replaces may still be on the disk.
-    pub has_new_snapshot: bool,
-    /// The bytes of the latest snapshot's file.
-    pub snapshot_bytes: u64,
-    /// The bytes of the log's files.
-    pub log_file_bytes: u64,
-    /// The bytes of the entries after the recorded snapshot.
-    pub log_entry_bytes: u64,
-    /// The bytes to which the log's files may grow. `u64::MAX` if the log is unbounded.
-    pub log_file_bytes_max: u64,
+    /// What the disk has for the map.
+    pub disk: DiskSpace,
 }
 
 /// The state from which a replica decides what happens to its tables. The tables themselves belong to the map.
@@ -157,12 +151,13 @@ pub struct Tables {
     process_share: ProcessShare,
     /// The memory limit in bytes from which the configured sizes were last derived.
     memory: Option<u64>,
+    /// The measured capacity of the disk for tables, if it is known.
+    disk_capacity: Option<u64>,
     /// Whether the data directory has had any table since the node started.
     has_files: bool,
     snapshots: Snapshots,
     merges: Merges,
     sweeps: Sweeps,
-    disk: OwnDisk,
     intake: Intake,
     run: Run,
     residence: Residence,
@@ -180,11 +175,11 @@ impl Tables {
             sizes: config.sizes,
             process_share: ProcessShare::WHOLE,
             memory: None,
+            disk_capacity: None,
             has_files: map.has_tables(),
             snapshots: Snapshots::new(map),
             merges: Merges::default(),
             sweeps: Sweeps::default(),
-            disk: OwnDisk::default(),
             intake: Intake::default(),
             run: Run::default(),
             residence: Residence::default(),
@@ -214,7 +209,7 @@ impl Tables {
         let sizes = self.config.sizes.within_process(self.process_share);
 
         // A map without merges is read-only. It writes nothing, so the disk does not limit its sizes.
-        self.sizes = match self.disk.table_capacity() {
+        self.sizes = match self.disk_capacity {
             Some(capacity) if sizes.merges_enabled => sizes.within_disk(capacity),
             _ => sizes,
         };
@@ -271,8 +266,16 @@ impl Tables {
     }
 
     /// Returns the sweep and the merges that are due, and counts them as running. The caller must start them.
-    pub fn due_jobs(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
-        let mut jobs = Vec::from_iter(self.next_sweep(map, view));
+    ///
+    /// A sweep also measures the disk, as `plan_measurement` says. Its argument tells whether the sweep closes tables
+    /// whose space may soon be needed.
+    pub fn due_jobs(
+        &mut self,
+        map: &StateMachine,
+        view: ReplicaView,
+        plan_measurement: impl FnOnce(bool) -> MeasurementPlan,
+    ) -> Vec<TableJob> {
+        let mut jobs = Vec::from_iter(self.next_sweep(map, plan_measurement));
         jobs.extend(self.next_merges(map, view));
         jobs
     }

@@ -30,14 +30,11 @@
 use raftmap_storage::table::{KeySpace, Table, TombstonePolicy};
 
 use super::{ReplicaView, file_bytes, record_bytes, unpacked_bytes};
-use crate::replica::disk::budget::DiskBudget;
+use crate::replica::disk::budget::{DiskBudget, LOW_DISK_SUPERSEDED_DIVISOR};
 
 /// Superseded records are usually tolerated up to one part in this many of the live records. Without kept tombstones, a
 /// merge then writes two bytes for each byte that it frees.
 const USUAL_SUPERSEDED_DIVISOR: u64 = 2;
-/// On a disk that is low on space, superseded records are tolerated up to one part in this many of the live records.
-/// There it is worth writing sixteen bytes to free one.
-pub(super) const LOW_DISK_SUPERSEDED_DIVISOR: u64 = 16;
 /// Kept tombstones may take one part in this many of the tolerated size, so that the next merge is not due at once.
 const KEPT_TOMBSTONES_DIVISOR: u64 = 2;
 /// The estimate of a merge's output has a margin of one part in this many of its records, because the output's indexes

@@ -109,7 +109,7 @@ impl Tables {
         // Stored data of an old cluster version keeps its format until that version has risen.
         map.footprint() > limits.map_bytes
             && map.allows_ttls_in_tables()
-            && self.disk.table_capacity().is_some_and(|capacity| capacity >= limits.disk_bytes)
+            && self.disk_capacity.is_some_and(|capacity| capacity >= limits.disk_bytes)
             && self.is_disk_ample(map)
     }
 

@@ -48,8 +48,8 @@ impl Tables {
         self.counters.waiting_since = self.writes_await_merges(map, view).then_some(now);
     }
 
-    /// Returns the report that this node sends to the other members.
-    pub fn report(&self, map: &StateMachine, view: ReplicaView) -> MemberTableReport {
+    /// Returns the report that this node sends to the other members. `is_low_on_space` is what it tells them of its disk.
+    pub fn report(&self, map: &StateMachine, view: ReplicaView, is_low_on_space: bool) -> MemberTableReport {
         // The base is the log index after which this member can take changes. A base of 0 asks for the whole map.
         let can_take_changes = map.has_tables()
             && self.damage().is_none()
@@ -64,8 +64,8 @@ impl Tables {
         MemberTableReport {
             base,
             map_bytes,
-            disk_space: self.disk.size().filter(|_| sets_quota).map(mark_as_size),
-            is_low_on_space: self.disk.is_reported_low(),
+            disk_space: view.disk.size.filter(|_| sets_quota).map(mark_as_size),
+            is_low_on_space,
             damaged_at: self.awaits_repair().then(|| map.applied_index().0),
         }
     }

@@ -35,13 +35,13 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::{DiskUsage, Table};
+use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
 use super::jobs::TableJob;
 use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
-use crate::replica::disk::DiskState;
+use crate::replica::disk::own::MeasurementPlan;
 
 /// The ticks (of 10 ms each) until a scheduled sweep runs: three seconds. Such a sweep polls for changes that no input
 /// reports, such as a reader that has released a table, or space that was freed for an idle node's merge.
@@ -71,8 +71,6 @@ pub(super) struct Sweeps {
     is_pinned: bool,
     /// The file size of the retired tables that the running sweep closes.
     closing_bytes: u64,
-    /// The size of the log's files when the latest sweep began.
-    log_file_bytes: u64,
     /// The ticks until the log and the snapshot, if they found the disk full, have noticed the space that the last
     /// sweep has freed.
     freed_ticks: u32,
@@ -272,7 +270,11 @@ impl Tables {
     }
 
     /// Returns the next sweep and counts it as running, or returns `None` if no sweep is due.
-    pub(super) fn next_sweep(&mut self, map: &StateMachine, view: ReplicaView) -> Option<TableJob> {
+    pub(super) fn next_sweep(
+        &mut self,
+        map: &StateMachine,
+        plan_measurement: impl FnOnce(bool) -> MeasurementPlan,
+    ) -> Option<TableJob> {
         if !self.sweeps.is_due() {
             return None;
         }
@@ -280,7 +282,6 @@ impl Tables {
         let sweeps = &mut self.sweeps;
         sweeps.is_requested = false;
         sweeps.is_running = true;
-        sweeps.log_file_bytes = view.log_file_bytes;
 
         // Give the job the tables that no reader holds.
         let retired: Vec<Table> = sweeps.retired.extract_if(.., |table| !table.is_shared()).collect();
@@ -290,27 +291,20 @@ impl Tables {
         let recorded = self.snapshots.recorded();
         sweeps.unlisted_until.take_if(|index| *index <= recorded.index);
 
-        let patience = self.disk.begin_measurement(!retired.is_empty() && !is_ample);
+        let MeasurementPlan { is_low, patience } = plan_measurement(!retired.is_empty() && !is_ample);
         Some(TableJob::Sweep {
             recorded_index: recorded.index.0,
             needs_tables: recorded.has_tables,
             are_dropped: recorded.has_tables && self.intake.has_dropped_tables_of(recorded.index),
-            is_low: self.disk.state() != DiskState::Sufficient,
+            is_low,
             retired,
             cache_bytes: self.cache_bytes(map),
             patience,
         })
     }
 
-    /// Records the end of a sweep. `usage` is what the sweep has measured, and `is_complete` tells whether it has
-    /// unlinked all obsolete tables.
-    pub fn on_swept(
-        &mut self,
-        now: Duration,
-        view: ReplicaView,
-        usage: Option<DiskUsage>,
-        is_complete: bool,
-    ) {
+    /// Records the end of a sweep. `is_complete` tells whether it has unlinked all obsolete tables.
+    pub fn on_swept(&mut self, is_complete: bool) {
         self.sweeps.is_running = false;
         if self.sweeps.closing_bytes > 0 {
             self.sweeps.closing_bytes = 0;
@@ -319,21 +313,11 @@ impl Tables {
         if !is_complete {
             self.sweeps.schedule();
         }
-
-        self.disk.end_measurement(now);
-        self.disk.note(usage);
-        // While the tables of a replaced map are still on the disk, the measurement is too low for the budget.
-        if let Some(usage) = usage
-            && !self.sweeps.has_unlisted_tables()
-        {
-            // The log may have grown since the sweep read the free space.
-            if view.log_file_bytes > self.sweeps.log_file_bytes {
-                sometimes!("the log grew during a measurement of the disk");
-            }
-            let log_file_bytes = view.log_file_bytes.min(self.sweeps.log_file_bytes);
-            self.adopt_usage(usage, ReplicaView { log_file_bytes, ..view });
-        }
-
         self.merges.invalidate_plan();
+    }
+
+    /// Returns whether the files of a replaced map are still on the disk, although [`Self::needs`] does not count them.
+    pub fn has_unlisted_tables(&self) -> bool {
+        self.sweeps.has_unlisted_tables()
     }
 }

@@ -18,6 +18,8 @@ use super::*;
 use crate::kv::{Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::raft::BatchNumber;
 use crate::replica::backoff::FIRST_PAUSE_TICKS;
+use crate::replica::disk::finding::Survey;
+use crate::replica::disk::own::OwnDisk;
 use crate::replica::disk::{DiskState, budget};
 
 const OWNER: SessionOwner = SessionOwner([1; 16]);
@@ -29,6 +31,7 @@ pub(crate) struct Member {
     pub(crate) map: StateMachine,
     dir: TableDir<ModelFs>,
     view: ReplicaView,
+    disk: OwnDisk,
     now: Duration,
     /// What a sweep measures.
     room: Option<u64>,
@@ -56,6 +59,7 @@ impl Member {
                 cluster_allows_tables: true,
                 ..ReplicaView::default()
             },
+            disk: OwnDisk::default(),
             now: Duration::from_secs(1),
             room: None,
         };
@@ -112,7 +116,8 @@ impl Member {
     /// Ends the sweeps that are due, and returns the merges.
     fn due_merges(&mut self) -> Vec<(Vec<Table>, TombstonePolicy)> {
         let mut merges = Vec::new();
-        for job in self.tables.due_jobs(&self.map, self.view) {
+        let plan = |frees_space| self.disk.begin_measurement(frees_space, self.view.disk.files.log_bytes);
+        for job in self.tables.due_jobs(&self.map, self.view, plan) {
             match job {
                 TableJob::Sweep { .. } => self.end_sweep(),
                 TableJob::Merge { inputs, tombstones, .. } => merges.push((inputs, tombstones)),
@@ -144,15 +149,47 @@ impl Member {
 
     fn end_sweep(&mut self) {
         let usage = self.room.map(|room| DiskUsage { size: 1 << 30, free: room, ..DiskUsage::default() });
-        self.tables.on_swept(self.now, self.view, usage, true);
+        self.tables.on_swept(true);
+        self.disk.end_measurement(self.now, usage, self.view.disk.files, self.tables.has_unlisted_tables());
+        self.follow_disk();
+    }
+
+    /// Passes the disk's capacity and its space on to the tables, as the replica does.
+    fn follow_disk(&mut self) {
+        self.tables.set_disk_capacity(self.disk.table_capacity());
+        self.view.disk = self.disk.space(self.view.disk.files);
+    }
+
+    /// Begins a sweep if one is due, and returns whether it has.
+    fn begin_sweep(&mut self) -> bool {
+        let plan = |frees_space| self.disk.begin_measurement(frees_space, self.view.disk.files.log_bytes);
+        self.tables.next_sweep(&self.map, plan).is_some()
+    }
+
+    fn survey(&self) -> Survey {
+        Survey {
+            space: self.view.disk,
+            needs: self.tables.needs(&self.map),
+            has_fresh_snapshot: self.view.is_writing_snapshot,
+            has_failed_write: self.view.is_disk_full,
+            is_log_full: false,
+        }
+    }
+
+    fn judge_once(&mut self) {
+        let finding = self.survey().finding(|| self.tables.relief(&self.map, self.view));
+        self.disk.judge(self.now, finding, || None);
+        if self.disk.awaits_confirmation() {
+            self.tables.request_measurement();
+        }
     }
 
     /// Judges the disk, and takes the measurements that the member asks for. Starts no merge.
     fn judge(&mut self) -> DiskState {
         loop {
-            self.tables.judge_disk(self.now, &self.map, self.view, false);
-            if self.tables.next_sweep(&self.map, self.view).is_none() {
-                return self.tables.disk().state();
+            self.judge_once();
+            if !self.begin_sweep() {
+                return self.disk.state();
             }
             self.end_sweep();
         }
@@ -163,7 +200,7 @@ impl Member {
     }
 
     fn expects_room(&mut self) -> bool {
-        self.tables.is_freeing_space(&self.map, self.view)
+        self.survey().is_freeing_space(self.tables.relief(&self.map, self.view))
     }
 
     /// Refuses a leader's snapshot that is as large as the map. Returns whether only dropping the tables would help.
@@ -289,13 +326,13 @@ fn a_member_is_short_only_if_its_disk_is_still_low_after_it_has_settled() {
     // The file system shows the space of a deleted file late.
     member.measure(needed);
     member.room = Some(needed + 1);
-    member.tables.judge_disk(member.now, &member.map, member.view, false);
-    assert_eq!(member.tables.disk().state(), DiskState::Low);
+    member.judge_once();
+    assert_eq!(member.disk.state(), DiskState::Low);
     assert_eq!(member.judge(), DiskState::Sufficient);
 
     member.measure(needed);
     assert_eq!(member.judge(), DiskState::Short);
-    assert!(member.tables.report(&member.map, member.view).is_low_on_space);
+    assert!(member.disk.is_reported_low());
 }
 
 #[test]
@@ -304,12 +341,12 @@ fn a_member_is_not_short_while_a_merge_will_make_its_disk_suffice() {
     member.put_table(0..10);
     member.measure(member.budget().needed());
     assert_eq!(member.judge(), DiskState::Low);
-    assert!(!member.tables.report(&member.map, member.view).is_low_on_space);
+    assert!(!member.disk.is_reported_low());
     member.run_jobs();
     assert_eq!(member.judge(), DiskState::Sufficient);
 
     // Here the merge fits too, but leaves the disk low.
-    member.view.log_file_bytes_max = 1 << 20;
+    member.view.disk.files.log_bytes_max = 1 << 20;
     member.put_table(0..10);
     member.measure(member.budget().needed() - member.map.footprint() / 2);
     assert!(member.expects_room());
@@ -324,23 +361,24 @@ fn a_map_in_memory_that_has_grown_towards_its_quota_is_not_short_while_its_snaps
     member.put(0..4_000);
     let size = 3 * member.map.bytes_after_full_merge();
     // The log bound is still that of an empty map.
-    member.view = ReplicaView { is_writing_snapshot: true, log_file_bytes_max: size / 2, ..member.view };
+    member.view.is_writing_snapshot = true;
+    member.view.disk.files.log_bytes_max = size / 2;
     member.tables = Tables::new(member.tables.config, &member.map);
-    member.tables.on_started(
-        Some(DiskUsage { size, free: size, ..DiskUsage::default() }),
-        member.view,
-        false,
-    );
+    member
+        .disk
+        .on_started(Some(DiskUsage { size, free: size, ..DiskUsage::default() }), member.view.disk.files);
+    member.follow_disk();
 
-    member.tables.judge_disk(member.now, &member.map, member.view, false);
-    assert_eq!((member.tables.disk().state(), member.tables.disk().lacks_space()), (DiskState::Low, false));
+    member.judge_once();
+    assert_eq!((member.disk.state(), member.disk.lacks_space()), (DiskState::Low, false));
 }
 
 #[test]
 fn the_growth_of_the_log_since_the_measurement_is_not_taken_for_free_space() {
     let mut member = Member::new();
     member.measure(1 << 20);
-    member.view.log_file_bytes += 5_000;
+    member.view.disk.files.log_bytes += 5_000;
+    member.follow_disk();
     assert_eq!(member.budget().capacity, (1 << 20) - 5_000);
 }
 
@@ -394,10 +432,10 @@ fn a_member_without_room_for_a_snapshot_merges_then_asks_for_the_whole_map_then_
     member.measure(4 * member.budget().full_merge);
     assert!(!member.refuse_snapshot(false));
     assert_eq!(member.run_jobs(), [2]);
-    assert_ne!(member.tables.report(&member.map, member.view).base, 0);
+    assert_ne!(member.tables.report(&member.map, member.view, false).base, 0);
 
     assert!(!member.refuse_snapshot(false));
-    assert_eq!(member.tables.report(&member.map, member.view).base, 0);
+    assert_eq!(member.tables.report(&member.map, member.view, false).base, 0);
     assert_eq!(member.tables.disk_wait_message(&member.map, member.view), None, "the disk has room by now");
     let room = member.room.unwrap();
     member.measure(member.budget().tables);
@@ -613,7 +651,7 @@ fn a_damaged_member_reports_that_and_merges_nothing_until_the_block_is_readable(
     let mut member = Member::new();
     member.damage();
     member.put_table(0..40);
-    let report = member.tables.report(&member.map, member.view);
+    let report = member.tables.report(&member.map, member.view, false);
     assert_eq!((report.base, report.damaged_at), (0, Some(member.map.applied_index().0)));
     assert_eq!(member.tables.take_scrub_mark().unwrap().suspect.unwrap().offset, 100);
     assert_eq!(member.run_jobs(), [0; 0]);

@@ -143,7 +143,9 @@ impl World {
             }
             BackgroundJob::Tables(TableJob::Merge { inputs, .. }) => {
                 let view = process.replica.view();
-                if view.log_file_bytes > view.log_file_bytes_max / LOG_CLAIM_RATIO * LOG_PEAK_RATIO {
+                if view.disk.files.log_bytes
+                    > view.disk.files.log_bytes_max / LOG_CLAIM_RATIO * LOG_PEAK_RATIO
+                {
                     self.trace.sometimes("a merge began beside a log whose files exceeded its peak");
                 }
                 (JobKind::Merge, describe_tables(inputs))

@@ -129,7 +129,7 @@ impl World {
         }
 
         let awaited_repair = process.replica.tables().awaits_repair();
-        let disk_before = process.replica.tables().disk().lasting_state();
+        let disk_before = process.replica.disk().lasting_state();
         let was_alone = process.is_alone();
         let mut buffer = std::mem::take(&mut self.effect_buffer);
         let ReplicaRun { ticks, outcome } = self.advance_replica(node_index, &mut buffer);

@@ -471,7 +471,7 @@ impl World {
         self.replace_keys(script, CALLS_IN_FLIGHT);
         self.trace.sometimes("another program freed its space on a full follower");
         // At first only so much that the map and its merge fit, and not beside the old tables.
-        let log_bytes = self.replica(full).map_or(0, |replica| replica.view().log_file_bytes);
+        let log_bytes = self.replica(full).map_or(0, |replica| replica.view().disk.files.log_bytes);
         // A leader that has the map in memory sends a file, which takes its space once more.
         let is_mixed = script.plan.memories.iter().any(|memory| *memory > script.plan.disk_bytes);
         let just_enough = script.map_bytes() * if is_mixed { 7 } else { 5 } / 2 + log_bytes;
@@ -568,8 +568,8 @@ impl World {
                 tables.reclaimable_bytes(map, view),
                 tables.status(map, view).merges_running,
                 node.disk.used(),
-                view.log_file_bytes,
-                (tables.reserve(map, view), tables.disk().state()),
+                view.disk.files.log_bytes,
+                (view.disk.reserve(tables.needs(map)), replica.disk().state()),
                 tables.awaits_repair(),
                 tables.refused_snapshot(map),
             )

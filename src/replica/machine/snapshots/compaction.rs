@@ -16,7 +16,6 @@
 use raftmap_storage::types::Index;
 use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
 
-use crate::replica::disk::DiskState;
 use crate::replica::machine::{
     BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaEnvironment, Requester,
 };
@@ -53,7 +52,7 @@ pub(in crate::replica::machine) struct CompactionState {
 /// |---|---|---|---|
 /// | `Idle` | `Rotating` | a compaction is due | `maybe_begin_compaction` |
 /// | `Idle` | `Purging` | requests find nothing wasted | `maybe_begin_compaction` |
-/// | `Idle` | `Purging` | the disk is low | `purge_log_if_low` |
+/// | `Idle` | `Purging` | the disk is low | `purge_log_if_idle` |
 /// | `Rotating` | `Snapshotting` | the log reports back | `on_log_space_reclaimed` |
 /// | `Snapshotting` | `Merging` | the snapshot is recorded | `advance_space_reclaiming_compaction` |
 /// | `Merging` | `Purging` | no merge is left | `advance_space_reclaiming_compaction` |
@@ -84,6 +83,14 @@ impl CompactionState {
             | CompactionStage::Rotating
             | CompactionStage::Merging
             | CompactionStage::Purging => None,
+        }
+    }
+
+    /// Has the log delete the files that it keeps for reuse, unless a running compaction will do so.
+    pub(in crate::replica::machine) fn purge_log_if_idle(&mut self, effects: &mut impl ReplicaEnvironment) {
+        if self.stage == CompactionStage::Idle {
+            self.stage = CompactionStage::Purging;
+            effects.reclaim_log_space(SpaceReclaimStep::Purge);
         }
     }
 
@@ -123,16 +130,6 @@ impl Replica {
             return requester.reply(Err(Refusal::Busy), effects);
         }
         self.compaction.queued_requests.push((requester, condition));
-    }
-
-    /// Has the log delete the files that it keeps for reuse, if the disk is low and no compaction will do so.
-    pub(in crate::replica::machine) fn purge_log_if_low(&mut self, effects: &mut impl ReplicaEnvironment) {
-        let is_low = self.tables.disk().state() != DiskState::Sufficient;
-        let has_leftovers = self.tables.leftover_bytes(&self.map, self.view()) > 0;
-        if is_low && has_leftovers && self.compaction.stage == CompactionStage::Idle {
-            self.compaction.stage = CompactionStage::Purging;
-            effects.reclaim_log_space(SpaceReclaimStep::Purge);
-        }
     }
 
     /// Records the map's current size if it is the largest since the last compaction began.
@@ -200,7 +197,7 @@ impl Replica {
         }
 
         let speeds_up_open = !self.compaction.queued_requests.is_empty()
-            && (self.tables.would_flush_speed_up_open(&self.map, self.disk.log_bytes)
+            && (self.tables.would_flush_speed_up_open(&self.map, self.log_stats.log_bytes)
                 || self.tables.may_replay_meet_damage(&self.map));
 
         let (stage, step) = if is_forced || is_worthwhile || speeds_up_open {
@@ -324,14 +321,14 @@ impl Replica {
 
         // Up to twice the size of the map is tolerated, both for its earlier size and for the log.
         let tolerated = 2 * map_bytes + WASTED_BYTES_TO_COMPACT_MIN;
-        let log_bytes = self.disk.log_bytes;
+        let log_bytes = self.log_stats.log_bytes;
         if self.compaction.peak_map_bytes > tolerated || log_bytes > tolerated {
             return true;
         }
 
         // The log is short, but its files are mostly unused space. They are too large if they exceed what a growing log
         // normally takes, plus the same tolerance.
-        let log_file_bytes = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
+        let log_file_bytes = self.log_stats.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
         log_file_bytes > LOG_FILES_RATIO_MAX * (log_bytes + WASTED_BYTES_TO_COMPACT_MIN) + tolerated
     }
 }

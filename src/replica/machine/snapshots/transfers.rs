@@ -43,7 +43,7 @@ impl Replica {
         &mut self,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        let report = self.tables.report(&self.map, self.view());
+        let report = self.tables.report(&self.map, self.view(), self.disk.is_reported_low());
         let has_changed = self.transfers.set_own_report(report);
         if has_changed {
             for peer in self.membership.connected_peers() {
@@ -68,7 +68,7 @@ impl Replica {
             self.transfers.on_disconnected(peer);
         }
 
-        let report = self.tables.report(&self.map, self.view());
+        let report = self.tables.report(&self.map, self.view(), self.disk.is_reported_low());
         // A peer assumes the default report, so that one need not be sent. But a node with a memory limit may have
         // reported a disk in an earlier run, and must correct that.
         if is_connected

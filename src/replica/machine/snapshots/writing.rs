@@ -70,7 +70,7 @@ impl Replica {
         }
 
         let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
-        if is_awaited || self.tables.disk().state() != DiskState::Sufficient {
+        if is_awaited || self.disk.state() != DiskState::Sufficient {
             return;
         }
 

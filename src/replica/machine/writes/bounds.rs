@@ -100,7 +100,7 @@ impl Replica {
     /// Describes the voter `id`, which may use `memory` bytes.
     fn voter(&self, id: NodeId, memory: u64) -> Voter {
         if id == self.membership.node_id() {
-            let size = self.tables.disk().size();
+            let size = self.disk.size();
             let writes_snapshots =
                 self.config.max_raft_state.is_some() || !self.tables.sizes().merges_enabled;
             return Voter {
@@ -137,7 +137,7 @@ impl Replica {
     /// Returns what the disks allow.
     fn disks(&self) -> Disks {
         let view = self.view();
-        let own = self.tables.reserve(&self.map, view);
+        let own = view.disk.reserve(self.tables.needs(&self.map));
         Disks {
             own,
             write_bytes_max: own.filter(|_| view.is_sole_member).map(|budget| budget.settled().free()),

@@ -59,9 +59,9 @@ impl Member {
         }
 
         member.view.is_streaming = history.is_streaming;
-        member.view.log_file_bytes = 6_000;
-        member.view.log_file_bytes_max = 12_000;
-        member.tables.config.sizes.log_bytes = member.view.log_file_bytes;
+        member.view.disk.files.log_bytes = 6_000;
+        member.view.disk.files.log_bytes_max = 12_000;
+        member.tables.config.sizes.log_bytes = member.view.disk.files.log_bytes;
         member
     }
 
@@ -85,10 +85,11 @@ impl Member {
             tables: Tables::new(self.tables.config, &self.map),
             map: self.map.clone(),
             dir: TableDir::new(fs, Path::new("/d"), DiskId([1; 16]), BlockCache::new(1 << 20)),
+            disk: OwnDisk::default(),
             ..*self
         };
         member.tables.sweeps.request();
-        member.tables.next_sweep(&member.map, member.view).unwrap();
+        assert!(member.begin_sweep());
         member.measure(capacity);
         member
     }
@@ -191,7 +192,7 @@ fn a_write_that_is_admitted_on_the_smallest_disk_can_be_flushed_and_merged() {
     for (history, length) in all_histories().into_iter().zip([10, 5_000, 60_000, 300_000].into_iter().cycle())
     {
         let mut member = Member::with_history(history);
-        member.view.log_file_bytes = u64::MAX;
+        member.view.disk.files.log_bytes = u64::MAX;
         // One of these is an overwrite, so the merge has something to drop.
         member.put_pairs(PAIRS - 1..PAIRS + 10, history);
         let value = member.value(length, History { values_pack: false, ..history });
@@ -221,7 +222,7 @@ fn a_measurement_beside_replaced_tables_that_await_their_record_does_not_lower_t
     member.measure(1 << 20);
     member.tables.sweeps.on_tables_replaced(Index(u64::MAX));
     member.measure(1);
-    assert_eq!((member.budget().capacity, member.tables.disk().free_bytes()), (1 << 20, Some(1)));
+    assert_eq!((member.budget().capacity, member.disk.free_bytes()), (1 << 20, Some(1)));
 }
 
 #[test]
@@ -245,7 +246,7 @@ fn a_map_in_memory_has_room_at_its_quota_where_the_file_system_keeps_a_tenth() {
     let copy = budget::with_margin(disk.quota());
 
     // The log bound follows the latest snapshot, which a low disk replaces only once it is this far behind.
-    let snapshot = disk.quota() - disk.quota() / plan::LOW_DISK_SUPERSEDED_DIVISOR;
+    let snapshot = disk.quota() - disk.quota() / budget::LOW_DISK_SUPERSEDED_DIVISOR;
     let log = budget::LOG_CLAIM_RATIO * disk.log_bound_beside_snapshots(snapshot);
     assert!(!DiskBudget { tables: copy, log, full_merge: copy, ..DiskBudget::new(21_600) }.is_low());
 }

@@ -58,7 +58,7 @@ impl World {
         before: DiskState,
     ) {
         let Some(process) = &self.nodes[node_index].process else { return };
-        let state = process.replica.tables().disk().lasting_state();
+        let state = process.replica.disk().lasting_state();
         let is_leader = process.replica.soft_state().role == RoleKind::Leader;
         if is_leader && state >= DiskState::Low && (state > before || is_elected(buffer)) {
             self.checker.election_budget += 1;
