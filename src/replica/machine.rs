@@ -24,7 +24,7 @@
 //! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
 //! | disk and memory | `snapshots`, `tables`, `disks`, `process_share` |
 //! | the expiry of keys and sessions | `expiry`, `cluster_time`, `removals`, `overdue` |
-//! | a private map, which has no network | `private_time`, `earlier_runs` |
+//! | a private map, which has no network | `private` |
 //! | giving up leadership | `leaving`, `no_lead` |
 //! | reports to operators | `status`, `members`, `stall`, `descriptors` |
 
@@ -33,7 +33,6 @@ mod cluster_time;
 mod damage;
 pub(crate) mod descriptors;
 mod disks;
-mod earlier_runs;
 mod expiry;
 mod idle;
 mod inputs;
@@ -42,7 +41,7 @@ mod members;
 mod no_lead;
 mod overdue;
 pub mod pending;
-mod private_time;
+mod private;
 mod process_share;
 mod reads;
 mod ready;
@@ -66,14 +65,14 @@ use raftmap_storage::{SealedSegment, WalCounters};
 use self::apply::ApplyBacklog;
 use self::cluster_time::ClusterTime;
 use self::descriptors::DescriptorWatch;
-use self::earlier_runs::StartupCleanup;
 use self::expiry::LogClock;
 pub use self::idle::IDLE_SLEEP_TICKS_MAX;
 use self::leaving::ShutdownTimers;
 use self::members::MemberListRequests;
 use self::no_lead::LeaderTransferSchedule;
 use self::pending::PendingRequests;
-use self::private_time::PrivateMapClocks;
+use self::private::cleanup::StartupCleanup;
+use self::private::time::PrivateMapClocks;
 use self::process_share::ProcessShareState;
 use self::reads::cold_reads::ColdReads;
 use self::reads::lending::LentMapState;

@@ -12,7 +12,7 @@
 //! Leases and sessions do not run through an outage, so the leader first writes [an entry](crate::kv::Request::Resume)
 //! that postpones them. Until it can, the outage counts only for reads.
 //!
-//! The methods here do nothing in a [private map](super::private_time), whose log time is its own time.
+//! The methods here do nothing in a [private map](super::private::time), whose log time is its own time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

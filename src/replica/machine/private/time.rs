@@ -1,13 +1,13 @@
 //! Keeps time in a private map, which has no network and whose clients live in its own process.
 //!
-//! Keys and sessions expire by [log time](super::expiry), the time that the leader writes into each entry. A private
+//! Keys and sessions expire by [log time](crate::replica::machine::expiry), the time that the leader writes into each entry. A private
 //! map differs from a cluster in three ways:
 //!
 //! - **It sleeps while nothing is due.** On waking up, it sets log time by its machine's
 //!   [clocks](crate::replica::wall_clock).
 //! - **It may wake up late**, if its process was stopped or suspended. Only an entry removes a key, so the map then
 //!   holds keys that have long expired, and no request may see them. The clone of the map that is *lent* to in-process
-//!   readers therefore has a deadline. After it, readers ask the replica, which first [cleans up](super::earlier_runs).
+//!   readers therefore has a deadline. After it, readers ask the replica, which first [cleans up](super::cleanup).
 //! - **Its sessions never expire.** But every release must compute the same map from a log, so no session can be exempt
 //!   from its TTL. The replica *renews* the sessions instead, by writes without effect. It does so only when it is
 //!   about to append an entry whose log time could expire them.
@@ -29,10 +29,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
-use super::{Replica, ReplicaEnvironment};
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
 use crate::raft::RoleKind;
+use crate::replica::machine::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
+use crate::replica::machine::{Replica, ReplicaEnvironment};
 use crate::replica::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use crate::wire::client::Refusal;
 
@@ -53,7 +53,7 @@ const RENEWALS_IN_A_ROW_MAX: u64 = 32_768;
 
 /// The clocks of a private map.
 #[derive(Debug)]
-pub(super) struct PrivateMapClocks {
+pub(in crate::replica::machine) struct PrivateMapClocks {
     /// Derives log time from the machine's clocks.
     wall_clock: WallClockMapping,
     /// The machine's uptime when log time was last brought up to date, if it is known.
@@ -64,7 +64,7 @@ pub(super) struct PrivateMapClocks {
 
 impl PrivateMapClocks {
     /// Creates the clocks, and tells `expiry` not to propose the entries that a private map does not need.
-    pub(super) fn new(wall_clock: WallClockMapping, expiry: &mut LogClock) -> Self {
+    pub(in crate::replica::machine) fn new(wall_clock: WallClockMapping, expiry: &mut LogClock) -> Self {
         expiry.policy = TimeEntryPolicy { expires_sessions: false, writes_log_time: false };
         Self { wall_clock, uptime: None, sessions_renewed_at: None }
     }
@@ -83,13 +83,17 @@ impl Replica {
 
     /// Brings log time up to date, on any kind of node. Must be called before log time is read.
     #[inline]
-    pub(super) fn update_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
+    pub(in crate::replica::machine) fn update_time(
+        &mut self,
+        now: Duration,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
         self.update_private_time(now, effects);
         self.update_cluster_time(now, effects);
     }
 
     /// Returns what the rules for the machine's clocks need to know of a log whose time has reached `latest`.
-    pub(super) fn log_progress(&self, latest: LogTime) -> LogProgress {
+    pub(in crate::replica::machine) fn log_progress(&self, latest: LogTime) -> LogProgress {
         LogProgress {
             term: self.soft_state.term,
             latest,
@@ -172,7 +176,7 @@ impl Replica {
     /// that expires, unless it was kept from running.
     ///
     /// Returns `None` if no key has a TTL.
-    pub(super) fn loan_deadline(&self) -> Option<Duration> {
+    pub(in crate::replica::machine) fn loan_deadline(&self) -> Option<Duration> {
         let uptime = match &self.cluster_time {
             Some(time) => time.uptime(),
             None => self.private_time.as_ref()?.uptime?,
@@ -190,7 +194,10 @@ impl Replica {
     /// After a long sleep one renewal is not enough, because the renewing entry would itself expire the sessions. So
     /// they are renewed repeatedly, in steps of half their TTL. With a TTL of 60 minutes and a sleep of 100, the
     /// renewals carry the log times 30, 60 and 90 minutes.
-    pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
+    pub(in crate::replica::machine) fn renew_private_map_sessions(
+        &mut self,
+        now: Duration,
+    ) -> Result<(), Refusal> {
         // There is nothing to do where sessions may expire: in a cluster, and in a map that several processes share.
         if !self.clients_end_with_node() {
             return Ok(());

@@ -9,7 +9,7 @@
 //!
 //! - A [shared](crate::hosting::sharing) map, which several processes open, has a new host process, and its guests have
 //!   outlived the old one.
-//! - The map has [missed the end of a TTL](super::private_time) in the middle of a run, for example because its process
+//! - The map has [missed the end of a TTL](super::time) in the middle of a run, for example because its process
 //!   was suspended.
 //!
 //! After a writer on another mount, nothing shows whether its clients are alive. The cleanup then *spares* the leased
@@ -28,12 +28,12 @@ use std::time::Duration;
 
 use raftmap_storage::types::Position;
 
-use super::private_time::PrivateMapClocks;
-use super::{Replica, ReplicaEnvironment};
+use super::time::PrivateMapClocks;
 use crate::kv::{
     Command, LeaseKind, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine,
     Transact, Transaction, Write,
 };
+use crate::replica::machine::{Replica, ReplicaEnvironment};
 use crate::replica::wall_clock::WallClockMapping;
 use crate::wire::client::Refusal;
 
@@ -47,7 +47,7 @@ const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a cleanup that is under way.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct StartupCleanup {
+pub(in crate::replica::machine) struct StartupCleanup {
     /// When the first round began, by the monotonic clock and in log time, the clock by which keys expire. All entries
     /// of the cleanup carry that log time, so that keys which expire meanwhile do not prolong it.
     started_at: Option<(Duration, LogTime)>,
@@ -65,7 +65,7 @@ pub(super) struct StartupCleanup {
 
 impl StartupCleanup {
     /// Returns whether the sessions in the map belong to clients that still run.
-    pub(super) fn keeps_clients(&self) -> bool {
+    pub(in crate::replica::machine) fn keeps_clients(&self) -> bool {
         self.keeps_clients
     }
 }
@@ -109,13 +109,13 @@ impl Replica {
 
     /// Returns whether no client can outlive this node: the map is private, and not shared. Only such a map's sessions
     /// need not expire.
-    pub(super) fn clients_end_with_node(&self) -> bool {
+    pub(in crate::replica::machine) fn clients_end_with_node(&self) -> bool {
         !self.expiry.policy.expires_sessions
     }
 
     /// Begins to remove the keys that have expired by now, before any further request is served. A cleanup that is
     /// under way starts over with the new log time.
-    pub(super) fn begin_cleanup_of_expired_keys(&mut self) {
+    pub(in crate::replica::machine) fn begin_cleanup_of_expired_keys(&mut self) {
         self.cleanup = Some(match self.cleanup {
             Some(running) => StartupCleanup { started_at: None, is_stalled: false, ..running },
             None => StartupCleanup { keeps_clients: true, is_mid_run: true, ..StartupCleanup::default() },
@@ -129,13 +129,13 @@ impl Replica {
 
     /// Returns whether reads must wait, for the cleanup or because the leader does not know which keys have expired.
     #[inline]
-    pub(super) fn holds_back_reads(&self) -> bool {
+    pub(in crate::replica::machine) fn holds_back_reads(&self) -> bool {
         self.awaits_cleanup() || self.awaits_time()
     }
 
     /// Refuses a write while a cleanup is under way, because the cleanup would take the write's session or leased key
     /// for a leftover.
-    pub(super) fn check_startup_cleanup_finished(&self) -> Result<(), Refusal> {
+    pub(in crate::replica::machine) fn check_startup_cleanup_finished(&self) -> Result<(), Refusal> {
         match self.cleanup {
             None => Ok(()),
             // On a full disk the cleanup may never end. Let the write through to the usual rules for a full disk, which
@@ -148,7 +148,7 @@ impl Replica {
 
     /// Proposes the next round of the cleanup once the previous round is applied. Returns whether the replica has more
     /// work as a result.
-    pub(super) fn advance_startup_cleanup(
+    pub(in crate::replica::machine) fn advance_startup_cleanup(
         &mut self,
         now: Duration,
         effects: &mut impl ReplicaEnvironment,
