@@ -265,7 +265,7 @@ impl Node {
     /// ```
     pub fn options(&self) -> Option<NodeOptions> {
         let options = self.backing.options();
-        options.private.is_none().then(|| options.clone())
+        options.kind.is_member().then(|| options.clone())
     }
 
     /// Returns a handle to this node's own client, which shares the node's session and connections.

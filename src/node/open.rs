@@ -249,19 +249,18 @@ fn handle_of<T: 'static>(start: StartFuture<T>, backing: fn(T) -> Backing) -> St
 /// and otherwise from its files.
 async fn open_to_read(dir: PathBuf, options: OpenOptions) -> Result<Backing, StartError> {
     let is_hosted = || SharedDir::new(&dir).occupant() == Occupant::Host;
-    let as_guest = OpenOptions { is_shared: true, visits_host: true, ..options.clone() };
     if is_hosted() {
-        match sharing::open(dir.clone(), as_guest.clone()).await {
+        match sharing::visit(dir.clone(), options.clone()).await {
             // The host has hung up, as the command's stand-in does. That one gives way to the open below.
             Err(StartError::Storage(OpenError::InUse { .. })) => {}
             opened => return opened.map(Backing::Follows),
         }
     }
 
-    match RunningNode::open_unshared(dir.clone(), options).await {
+    match RunningNode::open_unshared(dir.clone(), options.clone()).await {
         // A host has started meanwhile.
         Err(StartError::Storage(OpenError::InUse { .. })) if is_hosted() => {
-            sharing::open(dir, as_guest).await.map(Backing::Follows)
+            sharing::visit(dir, options).await.map(Backing::Follows)
         }
         opened => opened.map(Backing::Owns),
     }

@@ -63,7 +63,6 @@ use raftmap_storage::types::{Index, NodeId, SnapshotId};
 use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
-use self::cluster_time::ClusterTime;
 use self::descriptors::DescriptorWatch;
 use self::expiry::LogClock;
 pub use self::idle::IDLE_SLEEP_TICKS_MAX;
@@ -71,8 +70,8 @@ use self::leaving::ShutdownTimers;
 use self::members::MemberListRequests;
 use self::no_lead::LeaderTransferSchedule;
 use self::pending::PendingRequests;
-use self::private::cleanup::StartupCleanup;
-use self::private::time::PrivateMapClocks;
+use self::private::NodeRun;
+pub use self::private::PrivateRun;
 use self::process_share::ProcessShareState;
 use self::reads::cold_reads::ColdReads;
 use self::reads::lending::LentMapState;
@@ -181,12 +180,8 @@ pub struct Replica {
     removals: RemovalPace,
     /// Whether a client has just been promised its session, whose entry has not gone to the disk yet.
     expects_first_write: bool,
-    /// The extra clocks of a private map. `None` on a node with a network.
-    private_time: Option<PrivateMapClocks>,
-    /// The time of a node with a network. `None` in a private map.
-    cluster_time: Option<ClusterTime>,
-    /// `Some` while a private map removes the sessions and keys that earlier runs have left.
-    cleanup: Option<StartupCleanup>,
+    /// Whether this is a member or a private map, and what only that kind of node keeps.
+    run: NodeRun,
     /// When a node that should not lead next tries to transfer leadership.
     no_lead: LeaderTransferSchedule,
     /// The writes that wait for the next replication round.
@@ -342,9 +337,7 @@ impl Replica {
             expiry,
             removals: RemovalPace::default(),
             expects_first_write: false,
-            private_time: None,
-            cluster_time: None,
-            cleanup: None,
+            run: NodeRun::Member(None),
             snapshot: SnapshotState::new(latest),
             compaction: CompactionState::default(),
             received_snapshots: Vec::new(),

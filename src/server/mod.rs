@@ -15,6 +15,7 @@
 //! | module | its job |
 //! |---|---|
 //! | `config`, `options`, `open_options` | the settings of a member, and of a private map |
+//! | `kind` | whether a node is a member or a private map, and what follows from that |
 //! | [`start`] | checks the options, recovers the directory, and starts the threads |
 //! | `running` | `RunningNode`, which owns those threads |
 //! | [`io`] | the threads, connections and files |
@@ -25,6 +26,7 @@ pub(crate) mod config;
 pub(crate) mod directory_use;
 pub(crate) mod error;
 pub mod io;
+pub(crate) mod kind;
 mod member_note;
 pub(crate) mod open_options;
 pub(crate) mod options;

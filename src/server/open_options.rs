@@ -43,12 +43,6 @@ pub struct OpenOptions {
     pub(crate) is_shared: bool,
     /// Whether this process may only be a guest of a shared map.
     pub(crate) never_hosts: bool,
-    /// Whether a read-only open without `shared` has found a host, and reads as its guest for as long as there is one.
-    /// The open sets this itself.
-    pub(crate) visits_host: bool,
-    /// Whether the sessions and leases in the map must be kept, because other running processes may hold them. The open
-    /// sets this itself.
-    pub(crate) keeps_clients: bool,
     /// The timeout of the `raftmap` command, if the command is what opens the map. See
     /// [`for_command`](Self::for_command).
     pub(crate) command_timeout: Option<Duration>,

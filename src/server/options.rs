@@ -14,15 +14,13 @@ use raftmap_storage::os::ephemeral_storage;
 use raftmap_storage::types::NodeId;
 
 use super::error::{OptionsError, StartError};
-use super::io::worker::ThreadStartPolicy;
-use super::open_options::OpenOptions;
+use super::kind::NodeKind;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::replica::machine::LogGrowthPolicy;
 use crate::replica::machine::{BootId, ClockReading};
-use crate::replica::sizes::MEMBER_MEMORY_MIN;
 use crate::replica::ticks::duration_to_ticks;
-use crate::server::config::{MAX_RAFT_STATE_DEFAULT, NodeConfig, PRIVATE_MAP_MEMORY_MIN};
+use crate::server::config::{MAX_RAFT_STATE_DEFAULT, NodeConfig};
 use crate::wire::client::ServerTiming;
 
 /// The default time in which a node reads all its tables once to find damage: a week.
@@ -74,8 +72,8 @@ pub struct NodeOptions {
     pub(crate) is_standalone: bool,
     /// Whether several processes may start this member at once.
     pub(crate) is_shared: bool,
-    /// The options of a private map, which is a single node without a network. `None` for a member of a cluster.
-    pub(crate) private: Option<OpenOptions>,
+    /// Whether this is a member or a private map.
+    pub(crate) kind: NodeKind,
     /// The boot id and the clocks of a simulated machine at the start. `None` if the real clocks are read.
     pub(crate) clocks_at_open: Option<(Option<BootId>, ClockReading)>,
 }
@@ -100,12 +98,6 @@ impl From<NodeConfig> for NodeOptions {
 }
 
 impl NodeOptions {
-    /// Returns when the node's background threads run: all the time for a member, and only while they have work for a
-    /// private map.
-    pub(crate) fn thread_policy(&self) -> ThreadStartPolicy {
-        if self.private.is_some() { ThreadStartPolicy::OnDemand } else { ThreadStartPolicy::Permanent }
-    }
-
     /// Returns the options of a node with the settings in `config`, and everything else at its default.
     pub fn of(config: NodeConfig) -> Self {
         let has_default_bound = config.max_raft_state == Some(MAX_RAFT_STATE_DEFAULT);
@@ -126,7 +118,7 @@ impl NodeOptions {
             allows_ephemeral_storage: false,
             is_standalone: false,
             is_shared: false,
-            private: None,
+            kind: NodeKind::Member,
             clocks_at_open: None,
         }
     }
@@ -420,7 +412,7 @@ impl NodeOptions {
 
     /// Returns the least memory that this kind of node may be given, in bytes.
     fn memory_min(&self) -> u64 {
-        if self.private.is_some() { PRIVATE_MAP_MEMORY_MIN } else { MEMBER_MEMORY_MIN }
+        self.kind.memory_min()
     }
 
     /// Returns the Raft timing that the node tells its clients, so that they know how soon a new leader can be elected.
@@ -512,7 +504,7 @@ impl NodeOptions {
 impl NodeOptions {
     /// Returns whether these are the options of a read-only private map.
     pub(crate) fn is_read_only(&self) -> bool {
-        self.private.as_ref().is_some_and(|private| private.is_read_only)
+        matches!(self.kind, NodeKind::Reader(_))
     }
 }
 

@@ -75,7 +75,9 @@ pub const SESSION_OWNER: SessionOwner = SessionOwner(*b"shared: a writer");
 
 /// Returns the options of the node that a host runs for the map in `dir`.
 pub fn host_options(dir: &Path, options: OpenOptions, opening: Opening) -> NodeOptions {
-    private_map_node_options(dir.into(), OpenOptions { keeps_clients: !opening.cleans_up, ..options })
+    let mut options = private_map_node_options(dir.into(), options);
+    options.kind.set_keeps_clients(!opening.cleans_up);
+    options
 }
 
 impl OpenOptions {
@@ -89,7 +91,6 @@ impl OpenOptions {
         match (is_command, self.access()) {
             // A program that writes becomes the host.
             (false, Access::Write) => Role::Heir,
-            (false, Access::Read) if self.visits_host => Role::Reader,
             (false, Access::Read) => Role::Guest,
             // The command runs the map only for itself, and only until a program wants it.
             (true, Access::Write) => Role::StandIn,
@@ -102,6 +103,15 @@ impl OpenOptions {
 /// Opens the shared map in `dir`. The future completes once this process is the host, or a host has accepted it as a
 /// guest.
 pub(crate) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture<FollowedNode> {
+    open_as(options.role(), dir, options)
+}
+
+/// Opens the shared map in `dir` as a [visitor](Role::Visitor), for a read-only open that has found a host.
+pub(crate) fn visit(dir: PathBuf, options: OpenOptions) -> StartFuture<FollowedNode> {
+    open_as(Role::Visitor, dir, options.shared())
+}
+
+fn open_as(role: Role, dir: PathBuf, options: OpenOptions) -> StartFuture<FollowedNode> {
     let dir = absolute_path_if_accessible(&dir);
     Box::pin(async move {
         let node_options = private_map_node_options(dir.clone(), options.clone());
@@ -122,7 +132,8 @@ pub(crate) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture<FollowedNo
         let (stopped, has_stopped) = watch::channel(false);
         let (views, view_changes) = watch::channel(ClusterView::default());
         let fault = FaultCell::default();
-        let process = SharingProcess::new(&dir, options, clerk.clone(), open_result_sender, ending_receiver);
+        let process =
+            SharingProcess::new(&dir, options, role, clerk.clone(), open_result_sender, ending_receiver);
         let timeout = process.takeover_timeout();
         let task = Task {
             process,

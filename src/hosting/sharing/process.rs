@@ -22,7 +22,8 @@
 //! | `Heir`    | a program that writes                | hosts the map for all processes                      |
 //! | `Guest`   | an opener that never runs the map    | skipped                                              |
 //! | `StandIn` | the command, when it writes          | hosts for itself, until a program wants the map      |
-//! | `Reader`  | the command, or a read-only open     | after losing its host, reads the files by itself     |
+//! | `Reader`  | the command, when it reads           | after losing its host, reads the files by itself     |
+//! | `Visitor` | a read-only open that found a host   | the same, unless other guests await the next host    |
 //!
 //! A stand-in *gives way* to a program: it stops its node and releases the directory.
 //!
@@ -149,6 +150,7 @@ impl SharingProcess {
     pub(super) fn new(
         path: &Path,
         options: OpenOptions,
+        role: Role,
         clerk: Clerk,
         open_result: oneshot::Sender<Result<(), StartError>>,
         ending: watch::Receiver<Option<Ending>>,
@@ -164,7 +166,7 @@ impl SharingProcess {
         Self {
             path: path.into(),
             dir: SharedDir::new(path),
-            succession: Succession::new(options.role(), open_timeout, takeover_timeout),
+            succession: Succession::new(role, open_timeout, takeover_timeout),
             options,
             clerk,
             open_result: Some(open_result),
@@ -220,7 +222,8 @@ impl SharingProcess {
 
             // Step 1: try to become the host. A failure ends the initial open, but a former guest carries on, because
             // another process may succeed in taking over.
-            let may_have_missed_host = self.options.visits_host && !self.succession.has_joined();
+            let may_have_missed_host =
+                self.succession.role() == Role::Visitor && !self.succession.has_joined();
             if self.succession.tries_lock() || may_have_missed_host {
                 let began = Instant::now();
                 match self.try_running_map().await {
@@ -273,7 +276,9 @@ impl SharingProcess {
                 return Err(StartError::NotReady(why.clone()));
             }
             // A stand-in serves no guest, and gives way only to a read-only open that asks for the directory itself.
-            JoinError::HostLeft if self.options.visits_host && !self.succession.has_joined() => {
+            JoinError::HostLeft
+                if self.succession.role() == Role::Visitor && !self.succession.has_joined() =>
+            {
                 let path = self.path.to_path_buf();
                 return Err(OpenError::InUse { path, pid: self.dir.latest_writer_pid() }.into());
             }
@@ -282,7 +287,7 @@ impl SharingProcess {
             JoinError::NoHost | JoinError::HostLeft | JoinError::Refused(_) => false,
         };
         // An `Obstacle` turns the failure into an explanation for the user.
-        let obstacle = Obstacle { dir: &self.dir, path: &self.path, role: self.options.role(), error };
+        let obstacle = Obstacle { dir: &self.dir, path: &self.path, role: self.succession.role(), error };
         if is_final && !self.succession.has_joined() {
             return Err(obstacle.into_open_error());
         }
@@ -318,7 +323,7 @@ impl SharingProcess {
     /// [`AfterAttempt::Search`] if another process holds the directory, or if this process must leave hosting to the
     /// owner of the files.
     async fn try_running_map(&mut self) -> Result<AfterAttempt, StartError> {
-        if self.options.role() == Role::Reader {
+        if self.succession.role().may_read_alone() {
             return self.read_alone().await;
         }
 
@@ -343,7 +348,7 @@ impl SharingProcess {
         // `opening` says whether the new host may create the map, and remove the sessions and leases of earlier runs.
         let opening = self.succession.opening(seat.lock.is_alone);
         let options = host_options(&self.path, self.options.clone(), opening);
-        if self.options.role() == Role::StandIn {
+        if self.succession.role() == Role::StandIn {
             return self.run_stand_in(seat, options).await;
         }
 
@@ -367,7 +372,7 @@ impl SharingProcess {
             Occupant::Guests => self.succession.has_joined(),
             _ => false,
         };
-        if self.options.visits_host && steps_back() {
+        if self.succession.role() == Role::Visitor && steps_back() {
             return Ok(AfterAttempt::Search);
         }
 
@@ -491,7 +496,7 @@ impl SharingProcess {
         // write.
         let proof = self.dir.prove_access(self.options.access())?;
         let access = proof.access;
-        let may_host = self.options.role() == Role::Heir && proof.allows_hosting();
+        let may_host = self.succession.role() == Role::Heir && proof.allows_hosting();
 
         let view = own_socket.is_none().then(ViewWish::default);
         let hello = GuestHello { view, ..GuestHello::new(may_host) };

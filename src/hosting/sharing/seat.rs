@@ -78,7 +78,7 @@ impl Seat {
         // Only `opening.creates` matters here, which does not depend on whether this process is alone (`false`).
         let opening = succession.opening(false);
         let timeout = options.lock_timeout_or_default();
-        let is_stand_in = options.role() == Role::StandIn;
+        let is_stand_in = succession.role() == Role::StandIn;
         let options = host_options(path, options.clone(), opening);
 
         // Lock the directory. The initial open creates a missing directory, if it may create a map.

@@ -61,9 +61,12 @@ pub enum Role {
     /// The `raftmap` command when it writes. It runs the map only for itself, and only until a program wants the map:
     /// see `stand_in`.
     StandIn,
-    /// A process that only reads, and has found a host. If that host exits and no other follows, the process reads the
-    /// files by itself. The `raftmap` command does so without a lock, and a program as any read-only open.
+    /// The `raftmap` command when it reads. If its host exits and no other follows, it reads the files by itself, without
+    /// a lock.
     Reader,
+    /// A program's read-only open without `shared`, which has found a host. If that host exits and no other follows, it
+    /// goes on like any read-only open.
+    Visitor,
     /// A process that never runs the map, and waits for a host.
     Guest,
 }
@@ -73,7 +76,15 @@ impl Role {
     pub fn may_write_files(self) -> bool {
         match self {
             Self::Heir | Self::StandIn => true,
-            Self::Reader | Self::Guest => false,
+            Self::Reader | Self::Visitor | Self::Guest => false,
+        }
+    }
+
+    /// Returns whether the process reads the files by itself once it has lost its host.
+    pub fn may_read_alone(self) -> bool {
+        match self {
+            Self::Reader | Self::Visitor => true,
+            Self::Heir | Self::StandIn | Self::Guest => false,
         }
     }
 }
@@ -135,6 +146,10 @@ impl Succession {
         }
     }
 
+    pub fn role(&self) -> Role {
+        self.role
+    }
+
     /// Returns how long calls wait while the map has no host.
     pub fn takeover_timeout(&self) -> Duration {
         self.takeover_timeout
@@ -147,7 +162,7 @@ impl Succession {
 
     /// Returns whether the process should try to run the map itself before it connects to a host.
     pub fn tries_lock(&self) -> bool {
-        let may_run_map = self.role.may_write_files() || (self.role == Role::Reader && self.has_joined);
+        let may_run_map = self.role.may_write_files() || (self.role.may_read_alone() && self.has_joined);
         may_run_map && self.abstains_for.is_zero()
     }
 

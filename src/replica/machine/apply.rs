@@ -385,7 +385,7 @@ impl Replica {
 
         // Slow the background work down, so that it does not compete with the writes.
         self.throttle_snapshot_writing(effects);
-        if self.tables.should_throttle_merges(entries) {
+        if self.tables.should_throttle_merges(entries) && !self.run.is_handing_over() {
             effects.request_background_pause();
         }
 

@@ -12,13 +12,14 @@
 //! Leases and sessions do not run through an outage, so the leader first writes [an entry](crate::kv::Request::Resume)
 //! that postpones them. Until it can, the outage counts only for reads.
 //!
-//! The methods here do nothing in a [private map](super::private::time), whose log time is its own time.
+//! The methods here do nothing in a [private map](super::private), whose log time is its own time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmap_storage::types::{NodeId, Term};
 
+use super::private::NodeRun;
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{LogTime, Proposal};
 use crate::replica::membership::files::StateFileWrite;
@@ -104,14 +105,19 @@ impl Replica {
     /// Gives a node with a network its own time. Must be called before the first input.
     pub fn keep_own_time(&mut self, own: WallClockMapping) {
         let reading = ClockReading::new(0, Duration::ZERO);
-        let (certainty, outage, ask_at) = (Certainty::Unknown, Duration::ZERO, Duration::ZERO);
-        self.cluster_time = Some(ClusterTime { own, reading, certainty, outage, ask_at });
+        self.run = NodeRun::Member(Some(ClusterTime {
+            own,
+            reading,
+            certainty: Certainty::Unknown,
+            outage: Duration::ZERO,
+            ask_at: Duration::ZERO,
+        }));
     }
 
     /// Returns whether this node leads, but does not know the time yet.
     #[inline]
     pub(super) fn is_unsure_of_time(&self) -> bool {
-        self.cluster_time.as_ref().is_some_and(|time| !matches!(time.certainty, Certainty::Sure))
+        self.run.cluster_time().is_some_and(|time| !matches!(time.certainty, Certainty::Sure))
             && self.is_leader()
     }
 
@@ -123,7 +129,7 @@ impl Replica {
 
     /// Returns whether [`Self::update_cluster_time`] would begin to find out the time.
     pub(super) fn may_ask_for_time(&self) -> bool {
-        self.cluster_time.as_ref().is_some_and(|time| matches!(time.certainty, Certainty::Unknown))
+        self.run.cluster_time().is_some_and(|time| matches!(time.certainty, Certainty::Unknown))
             && self.is_leader()
             && self.has_applied_current_term()
     }
@@ -131,27 +137,27 @@ impl Replica {
     /// Returns the leader's log time at its latest reading, plus the outage that no entry has recorded yet.
     #[inline]
     pub(super) fn present_log_time(&self) -> LogTime {
-        let outage_ms = self.cluster_time.as_ref().map_or(0, |time| time.outage.as_millis() as u64);
+        let outage_ms = self.run.cluster_time().map_or(0, |time| time.outage.as_millis() as u64);
         LogTime(self.expiry.latest().0.saturating_add(outage_ms))
     }
 
     /// Brings a leader's time up to date. Must be called before log time is read.
     pub(super) fn update_cluster_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         // Log time is known only once the entries of earlier terms are applied.
-        if self.cluster_time.is_none() || !self.is_leader() || !self.has_applied_current_term() {
+        if self.run.cluster_time().is_none() || !self.is_leader() || !self.has_applied_current_term() {
             return;
         }
 
         let may_expire_keys = self.may_expire_keys();
         if may_expire_keys {
             self.expiry.log_time_at(now);
-        } else if let Some(time) = &mut self.cluster_time {
+        } else if let Some(time) = self.run.cluster_time_mut() {
             time.outage += self.expiry.pause_until(now);
         }
 
         let Some(own) = self.read_own_time(effects) else { return };
         let is_behind = own.0 > self.present_log_time().0.saturating_add(AGREEMENT_MS);
-        let Some(time) = &mut self.cluster_time else { return };
+        let Some(time) = self.run.cluster_time_mut() else { return };
         if matches!((&time.certainty, is_behind), (Certainty::Unknown, _) | (Certainty::Sure, true)) {
             let answers = [(self.membership.node_id(), (time.own.term(), 0))].into();
             time.certainty = Certainty::Asking(Poll { since_ms: time.reading.uptime_ms, answers });
@@ -171,7 +177,7 @@ impl Replica {
             return;
         }
         let (present, is_alone) = (self.present_log_time(), self.is_own_quorum());
-        let Some(time) = &mut self.cluster_time else { return };
+        let Some(time) = self.run.cluster_time_mut() else { return };
         let Certainty::Asking(poll) = &time.certainty else { return };
 
         let configuration = self.raft.configuration();
@@ -213,7 +219,7 @@ impl Replica {
 
     /// Adds the outage to log time, unless the entry that postpones leases and sessions is refused.
     fn record_outage(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) -> Result<(), Refusal> {
-        let Some(ClusterTime { certainty: Certainty::Sure, outage, .. }) = self.cluster_time else {
+        let Some(&ClusterTime { certainty: Certainty::Sure, outage, .. }) = self.run.cluster_time() else {
             return Ok(());
         };
         if outage.is_zero() {
@@ -237,7 +243,7 @@ impl Replica {
         }
 
         self.expiry.restart_at(now, at);
-        if let Some(time) = &mut self.cluster_time {
+        if let Some(time) = self.run.cluster_time_mut() {
             time.outage = Duration::ZERO;
         }
         Ok(())
@@ -260,7 +266,7 @@ impl Replica {
     /// Makes a follower ask its leader for the time, if that is due. Called at each tick.
     pub(super) fn follow_leaders_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         let Some(leader) = self.soft_state.leader.filter(|_| !self.is_leader()) else { return };
-        if let Some(time) = &mut self.cluster_time
+        if let Some(time) = self.run.cluster_time_mut()
             && now >= time.ask_at
         {
             time.ask_at = now + REPEAT_AFTER;
@@ -291,7 +297,7 @@ impl Replica {
 
         let is_leading = self.is_leader() && !self.is_unsure_of_time();
         let present = if is_leading { self.present_log_time() } else { own };
-        let Some(time) = &mut self.cluster_time else { return };
+        let Some(time) = self.run.cluster_time_mut() else { return };
 
         match (note, &mut time.certainty) {
             (TimeNote::Question { asked_at_ms }, _) => {
@@ -326,7 +332,7 @@ impl Replica {
     /// Returns this node's term, and the uptime and the present at its latest reading, if it leads and is sure of the time.
     /// For tests.
     pub fn latest_present(&self) -> Option<(Term, Duration, LogTime)> {
-        let time = self.cluster_time.as_ref().filter(|_| self.is_leader() && !self.is_unsure_of_time())?;
+        let time = self.run.cluster_time().filter(|_| self.is_leader() && !self.is_unsure_of_time())?;
         Some((self.soft_state.term, time.uptime(), self.present_log_time()))
     }
 
@@ -335,14 +341,14 @@ impl Replica {
         // The own time keeps the term in which it was last set. A node that leads alone sets it by itself.
         let term = if self.is_leader() && self.is_own_quorum() { self.soft_state.term } else { Term(0) };
         let log = LogProgress { term, ..self.log_progress(self.log_time_for_ttls()) };
-        let time = self.cluster_time.as_mut()?;
+        let time = self.run.cluster_time_mut()?;
         time.reading = ClockReading::new(effects.wall_clock_ms()?, effects.uptime()?);
         Some(time.own.read_log_time(time.reading, log))
     }
 
     /// Stores the own time if its relation to the machine's clocks has changed. A lost write only shortens an outage.
     fn store_own_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
-        let Some(time) = &mut self.cluster_time else { return };
+        let Some(time) = self.run.cluster_time_mut() else { return };
         let _only_expires_later_if_lost = time.own.store_if_due(now, |anchor| {
             effects.store_state_file(StateFileWrite::Clock(anchor.clone())).map(|()| true)
         });

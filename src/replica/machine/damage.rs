@@ -80,7 +80,7 @@ impl Replica {
         }
 
         if self.tables.may_rewrite_from_copy(&self.map) && self.is_sole_member() {
-            self.tables.allow_work();
+            self.run.allow_work();
             // A new table must cover a new entry.
             if self.snapshot.latest_index() == applied {
                 self.raft.extend_log_beyond(applied);

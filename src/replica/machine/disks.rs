@@ -39,12 +39,12 @@ impl Replica {
             return;
         }
         if !self.is_sole_member() {
-            return self.tables.request_measurement();
+            return self.tables.request_measurement(self.view());
         }
 
         self.disk.on_polled(now);
         if !self.read_disk(effects).is_ample {
-            self.tables.request_measurement();
+            self.tables.request_measurement(self.view());
         }
         self.set_hard_log_limit();
     }
@@ -115,7 +115,7 @@ impl Replica {
         let finding = survey.finding(|| self.tables.relief(&self.map, view));
         self.disk.judge(now, finding, || survey.space.reserve(survey.needs));
         if self.disk.awaits_confirmation() {
-            self.tables.request_measurement();
+            self.tables.request_measurement(self.view());
         }
         let own = self.disk.lasting_state();
         self.maybe_drop_trailing_log();

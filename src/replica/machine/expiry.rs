@@ -5,7 +5,7 @@
 //!
 //! The leader's log time is the last time in the log at its election, plus its monotonic time since then. So log time
 //! never goes back, and ignores wall clocks. The time that it misses, such as an election or a pause of the process, is
-//! added when the members have [agreed on it](super::cluster_time). A [private map](super::private::time), which has no
+//! added when the members have [agreed on it](super::cluster_time). A [private map](super::private), which has no
 //! network, follows its machine's clocks.
 //!
 //! Without writes, no entry would carry the time forward. The leader then proposes a *time entry*, whose only effect is

@@ -45,8 +45,8 @@ impl Replica {
             || self.turns.entry_count() > 0
             || !self.backlog.is_empty()
             || self.shutdown.is_some()
-            || self.tables.is_handing_over()
-            || self.cleanup.is_some()
+            || self.run.is_handing_over()
+            || self.run.is_cleaning_up()
             || self.is_unsure_of_time()
             || self.membership.needs_next_tick()
             || !self.member_requests.is_empty()

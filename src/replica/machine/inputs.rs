@@ -99,7 +99,7 @@ impl Replica {
             ReplicaInput::ProcessShareChanged => self.process.invalidate(),
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
             ReplicaInput::BeginShutdown => self.begin_shutdown(now, effects),
-            ReplicaInput::HandOver => self.tables.begin_hand_over(self.raft.last_index()),
+            ReplicaInput::HandOver => self.run.begin_hand_over(self.raft.last_index()),
             ReplicaInput::AllowNewestVersion => self.raft.allow_version(Version::NEWEST),
             ReplicaInput::Stop => self.stop(effects),
         }

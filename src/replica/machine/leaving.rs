@@ -62,7 +62,7 @@ impl Replica {
     /// would have to wait for that work.
     #[inline]
     pub(super) fn advance_hand_over(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
-        if !self.tables.is_handing_over() || self.shutdown.is_some() {
+        if !self.run.is_handing_over() || self.shutdown.is_some() {
             return;
         }
 
@@ -133,9 +133,8 @@ impl Replica {
     /// Returns whether a private map must first finish [work on its tables](crate::replica::tables), which its next
     /// run would otherwise begin again. It does not wait if a lack of disk space or descriptors blocks the work.
     fn must_finish_work(&self) -> bool {
-        let must_finish_snapshot = self.snapshot.is_writing() && self.tables.awaits_next_snapshot();
-        self.private_time.is_some()
-            && (must_finish_snapshot || self.tables.has_work_to_finish(&self.map))
+        self.run.private().is_some()
+            && self.tables.has_work_to_finish(&self.map, self.view(), self.run.hands_over_at())
             && !self.is_disk_full()
             && !self.descriptors.has_timed_out()
     }

@@ -66,11 +66,11 @@ impl Replica {
         // A private map (one without a network) does no background work until its first write since it was opened,
         // unless it cannot go on without a snapshot, or other maps need its descriptors. It does write the snapshot of a
         // compaction.
-        if self.tables.is_deferring_work() {
+        if self.run.is_deferring_work() {
             let is_compacting = self.compaction.awaited_snapshot_index().is_some();
             let awaits_merge = is_compacting && self.tables.flush_awaits_merges(&self.map, self.view());
             if self.is_blocked_on_snapshot() || awaits_merge || self.tables.must_free_descriptors(&self.map) {
-                self.tables.allow_work();
+                self.run.allow_work();
             } else if !is_compacting {
                 return;
             }
@@ -185,7 +185,7 @@ impl Replica {
             snapshot_bytes: self.snapshot.latest_bytes(),
             snapshot_lacked_space: self.snapshot.lacked_space(),
             // The log of a read-only map is written to memory.
-            disk_bytes: self.disk.size().filter(|_| self.tables.sizes().merges_enabled),
+            disk_bytes: self.disk.size().filter(|_| !self.tables.sizes().is_read_only),
         }
     }
 

@@ -100,6 +100,7 @@ impl Replica {
             is_outrun: self.raft.is_outrun(),
             has_replayed_log: self.has_replayed_log(),
             is_disk_full: self.is_disk_full(),
+            is_deferring_work: self.run.is_deferring_work(),
             disk: self.disk.space(self.node_files()),
         }
     }

@@ -169,7 +169,7 @@ impl Replica {
         match self.membership.why_not_serving(&self.raft) {
             Some(NotServing::NoClusterId) => Err(Refusal::Busy),
             Some(NotServing::Initializing | NotServing::Restored) => Err(self.not_leader_refusal()),
-            None => self.check_startup_cleanup_finished(),
+            None => self.run.check_cleanup_finished(self.is_disk_full()),
         }
     }
 
@@ -274,7 +274,7 @@ impl Replica {
         }
 
         // A private map (one without a network) puts off snapshots and merges until its first write.
-        self.tables.allow_work();
+        self.run.allow_work();
 
         self.check_resources_for_write()?;
         // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
@@ -340,7 +340,7 @@ impl Replica {
     /// The entry is sure to open the session if all earlier entries are applied, and they have left room for it. Only a
     /// crash can lose the entry, and the client that knows the session's id must not outlive that crash.
     fn may_promise_session(&self, position: Position) -> bool {
-        self.clients_end_with_node()
+        self.run.clients_end_with_node()
             && position.index == self.map.applied_index().next()
             && self.map.sessions_len() < self.map.limits().sessions as usize
     }

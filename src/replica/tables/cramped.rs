@@ -48,7 +48,7 @@ pub enum ChangeOutlook {
 impl Tables {
     /// Returns whether the map has tables, and its disk is full or has no space for the smallest merge of them all.
     pub(super) fn is_cramped(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        if !map.has_tables() || !self.sizes().merges_enabled {
+        if !map.has_tables() || self.sizes().is_read_only {
             return false;
         }
         view.is_disk_full || !self.smallest_merge_fits(map, view)
@@ -103,7 +103,7 @@ impl Tables {
         let is_busy =
             self.frees_space_soon() || self.sweeps.has_unlisted_tables() || view.is_writing_snapshot;
         // A repair need not wait for the pause after the merge that has found the damage.
-        let is_allowed = self.may_merge() || (repairs && !self.merges.keep_failing());
+        let is_allowed = self.may_merge(view) || (repairs && !self.merges.keep_failing());
         if !has_changes || is_busy || !is_allowed {
             return false;
         }

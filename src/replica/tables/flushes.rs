@@ -172,14 +172,7 @@ impl Tables {
     /// Returns whether the disk holds all pairs twice: in tables, and in the snapshot file from which a table was
     /// built. The next snapshot frees that file. A read-only map takes no snapshot, and returns `false`.
     pub fn has_pairs_twice(&self) -> bool {
-        // Merges are disabled only for a read-only map.
-        self.snapshots.is_latest_whole && self.sizes().merges_enabled
-    }
-
-    /// Returns whether a snapshot may be slowed in favour of writes. A flush may not, because applying entries would
-    /// soon have to wait for that flush. Nor may the snapshot of a process that is closing a shared map.
-    pub fn may_throttle_snapshot(&self, map: &StateMachine) -> bool {
-        !map.has_tables() && !self.is_handing_over()
+        self.snapshots.is_latest_whole && !self.sizes().is_read_only
     }
 
     /// Returns the *log bound* of a map with tables, the size in bytes that its log should stay below, or `None` if the

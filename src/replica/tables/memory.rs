@@ -338,12 +338,11 @@ impl Tables {
     fn unflushable_bytes(&self, map: &StateMachine) -> u64 {
         if !map.has_tables() {
             map.footprint()
-        // Merges are enabled for every map that is not read-only.
-        } else if self.sizes().merges_enabled {
-            map.ttl_bytes()
-        } else {
+        } else if self.sizes().is_read_only {
             // A read-only map cannot flush its changes.
             map.ttl_bytes() + tree_bytes(map)
+        } else {
+            map.ttl_bytes()
         }
     }
 
@@ -356,7 +355,7 @@ impl Tables {
         MapUsage {
             bytes,
             has_tables: map.has_tables(),
-            mergeable_tables: if self.sizes().merges_enabled { map.tables().len() } else { 0 },
+            mergeable_tables: if self.sizes().is_read_only { 0 } else { map.tables().len() },
             map_bytes: size,
             peak_bytes: if is_in_memory { peak_bytes.max(size) } else { peak_bytes },
             memory_bytes: self.config.sizes.memory_bytes,
@@ -392,13 +391,13 @@ impl Tables {
     ) -> Result<(), MemoryShortage> {
         // Find the reason why a move to tables cannot save memory:
         //
-        // - The map is read-only, which is the only case in which merges are disabled.
+        // - The map is read-only.
         // - The map has moved already, and its TTLs stay in memory.
         // - The settings and the cluster version allow tables (`are_allowed`), but the disk is too small for the first
         //   table and a merge of it (`holds_first_table`).
         //
         // In any other case there is nothing to check here.
-        let need = if !self.sizes().merges_enabled {
+        let need = if self.sizes().is_read_only {
             MemoryNeed::ReadOnly
         } else if map.has_tables() {
             MemoryNeed::Ttls

@@ -57,8 +57,6 @@ const SECOND_CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
 const LIGHT_WRITE_LOAD_BYTES: usize = 4 << 10;
 /// Tables count as bloated at this many times the size of the map. Regular merges keep them well below that.
 const BLOATED_TABLES_TO_MAP_RATIO: u64 = 3;
-/// The bytes that are tolerated besides in a private map. Even a small one has tables, and must shrink when it is emptied.
-const PRIVATE_BLOAT_SLACK_BYTES: u64 = 16 << 10;
 /// Beside a running full merge, this many times the usual slack is allowed before flushes wait.
 const RUNNING_MERGE_SLACK_RATIO: u64 = 4;
 /// While no merge is running, the map may have this many times its usual limit of tables.
@@ -180,8 +178,7 @@ impl Tables {
     /// short again and again, as in a program that runs only briefly.
     pub fn are_bloated(&self, map: &StateMachine, map_bytes: u64) -> bool {
         let sizes = self.sizes();
-        let slack_bytes =
-            if sizes.quick_open.is_some() { PRIVATE_BLOAT_SLACK_BYTES } else { sizes.slack_bytes };
+        let slack_bytes = sizes.quick_open.map_or(sizes.slack_bytes, |limits| limits.bloat_slack_bytes);
         let is_mergeable = self.damage().is_none_or(|damage| damage.is_missing);
         is_mergeable && unpacked_bytes(map.tables()) > BLOATED_TABLES_TO_MAP_RATIO * map_bytes + slack_bytes
     }
@@ -290,13 +287,13 @@ impl Tables {
 
     /// Returns whether the map has more tables than it may keep file descriptors for, and is able to merge them.
     pub fn must_free_descriptors(&self, map: &StateMachine) -> bool {
-        map.tables().len() >= self.process_share.tables_max && self.sizes().merges_enabled
+        map.tables().len() >= self.process_share.tables_max && !self.sizes().is_read_only
     }
 
     /// Returns whether a running merge frees descriptors that the tables of earlier runs take beyond the map's share.
     pub fn is_freeing_inherited_descriptors(&self, map: &StateMachine) -> bool {
         map.tables().len() > self.process_share.tables_max
-            && self.merges.running.iter().any(|merge| self.run.has_inherited(merge.name.through))
+            && self.merges.running.iter().any(|merge| self.has_inherited(merge.name.through))
     }
 
     /// Returns whether so many tables lie below a damaged one that the newer tables have no place to be merged in.
@@ -307,9 +304,9 @@ impl Tables {
 
     /// Returns whether a merge may begin. None does in a read-only map, in one that awaits repair, or in a private map that has
     /// not been written to since it was opened.
-    pub(super) fn may_merge(&self) -> bool {
+    pub(super) fn may_merge(&self, view: ReplicaView) -> bool {
         let is_paused = self.merges.has_retry_pending() || self.merges.merging_flush_bytes.is_some();
-        self.sizes().merges_enabled && !self.awaits_repair() && !self.is_deferring_work() && !is_paused
+        !self.sizes().is_read_only && !self.awaits_repair() && !view.is_deferring_work && !is_paused
     }
 
     /// Returns whether the writes have outrun `merge`, a running full merge, so that they must wait for its end.
@@ -329,7 +326,7 @@ impl Tables {
         // A program that is killed again and again never finishes the merge, yet may add less than half a map between
         // two kills. So if all inputs were written before this start of the node (`has_inherited`), limit the
         // superseded records in all tables as well.
-        self.run.has_inherited(merge.name.through) && self.contents(map).superseded > live_bytes + slack_bytes
+        self.has_inherited(merge.name.through) && self.contents(map).superseded > live_bytes + slack_bytes
     }
 
     /// Notes that a flush waits for merges. The growth of the changes in memory alone may have made a merge due, so the
@@ -341,12 +338,10 @@ impl Tables {
     /// Returns whether the running merges should be slowed, given the entries that were just `applied`.
     ///
     /// Under a light load, each write waits for its own sync of the log, which would queue behind the merge's writes.
-    /// Such a load is also too slow to outrun a slowed merge. A merge runs at full speed if it was requested, or if the
-    /// process is closing a shared map.
+    /// Such a load is also too slow to outrun a slowed merge. A merge runs at full speed if it was requested.
     pub fn should_throttle_merges(&self, applied: &[Entry]) -> bool {
         self.merges.is_running()
             && self.merges.full_merge_through.is_none()
-            && !self.is_handing_over()
             && applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_WRITE_LOAD_BYTES
     }
 
@@ -357,7 +352,7 @@ impl Tables {
     /// 3. Merges by size begin.
     /// 4. If a merge has to wait for the disk or for another member, a later check is scheduled.
     pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
-        if self.merges.is_plan_current || !self.may_merge() {
+        if self.merges.is_plan_current || !self.may_merge(view) {
             return Vec::new();
         }
         self.merges.is_plan_current = true;

@@ -41,7 +41,7 @@
 //! | `cramped` | how a map gets out of a disk that has no space for a merge       |
 //! | `sizes`   | how the node's memory is divided                                 |
 //! | `memory`  | how several maps divide the memory of one process                |
-//! | `runs`    | which work a short-lived program begins and finishes             |
+//! | `runs`    | which work a short-lived program finishes                        |
 //! | `residence` | how a private map opens at once, and when it is copied to memory |
 //! | `scrub`   | which bytes are read next in search of damage                    |
 //! | `intake`  | how space is freed for a leader's snapshot                       |
@@ -87,7 +87,6 @@ use self::merges::Merges;
 use self::repair::Repair;
 pub use self::residence::QuickOpenLimits;
 use self::residence::{GrowthMark, Residence};
-use self::runs::Run;
 use self::scrub::Scrub;
 pub use self::scrub::{ScrubFinding, ScrubProgress};
 use self::sizes::TableSizeLimits;
@@ -98,6 +97,7 @@ use self::sweeps::Sweeps;
 use crate::kv::StateMachine;
 use crate::replica::disk::own::MeasurementPlan;
 use crate::replica::disk::space::DiskSpace;
+use raftmap_storage::types::Index;
 
 /// The settings of a node's tables.
 #[derive(Clone, Copy, Debug)]
@@ -137,6 +137,8 @@ pub struct ReplicaView {
     pub has_replayed_log: bool,
     /// The disk has no space for more log, or for a snapshot.
     pub is_disk_full: bool,
+    /// A private map has not been written to since it was opened, and so begins no merge and no measurement.
+    pub is_deferring_work: bool,
     /// What the disk has for the map.
     pub disk: DiskSpace,
 }
@@ -159,7 +161,8 @@ pub struct Tables {
     merges: Merges,
     sweeps: Sweeps,
     intake: Intake,
-    run: Run,
+    /// The index up to which earlier runs of a private map have written the tables. 0 for a member.
+    inherited_through: Index,
     residence: Residence,
     growth: GrowthMark,
     scrub: Scrub,
@@ -181,7 +184,7 @@ impl Tables {
             merges: Merges::default(),
             sweeps: Sweeps::default(),
             intake: Intake::default(),
-            run: Run::default(),
+            inherited_through: Index(0),
             residence: Residence::default(),
             growth: GrowthMark::default(),
             scrub: Scrub::default(),
@@ -208,9 +211,9 @@ impl Tables {
     fn update_sizes(&mut self) {
         let sizes = self.config.sizes.within_process(self.process_share);
 
-        // A map without merges is read-only. It writes nothing, so the disk does not limit its sizes.
+        // A read-only map writes nothing, so the disk does not limit its sizes.
         self.sizes = match self.disk_capacity {
-            Some(capacity) if sizes.merges_enabled => sizes.within_disk(capacity),
+            Some(capacity) if !sizes.is_read_only => sizes.within_disk(capacity),
             _ => sizes,
         };
     }

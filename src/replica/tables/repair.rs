@@ -156,12 +156,12 @@ impl Tables {
     /// Returns whether a table is damaged, and the map has an intact copy in memory from which a sole member can rewrite it.
     #[inline]
     pub fn may_rewrite_from_copy(&self, map: &StateMachine) -> bool {
-        self.is_damaged() && map.has_resident_copy() && self.sizes().merges_enabled
+        self.is_damaged() && map.has_resident_copy() && !self.sizes().is_read_only
     }
 
     /// Returns whether the next open may need a damaged block for the unflushed writes, which may have found it in a cache.
     pub fn may_replay_meet_damage(&self, map: &StateMachine) -> bool {
-        self.is_damaged() && self.sizes().merges_enabled && map.active_tree_memory_bytes() > 0
+        self.is_damaged() && !self.sizes().is_read_only && map.active_tree_memory_bytes() > 0
     }
 
     /// Returns whether the node serves nothing and applies nothing until a leader has replaced its map.

@@ -48,12 +48,19 @@ pub struct QuickOpenLimits {
     pub log_bytes: u64,
     /// The fewest reads from the tables after which the resident copy is loaded.
     pub reads_min: u64,
+    /// The bytes by which the tables may be bloated. Even a small map has tables, and must shrink when it is emptied.
+    pub bloat_slack_bytes: u64,
 }
 
 impl QuickOpenLimits {
     /// The limits of a private map. Loading such a map or replaying such a log takes a few milliseconds.
-    pub const PRIVATE_MAP: Self =
-        Self { map_bytes: 4 << 20, disk_bytes: 1 << 30, log_bytes: 128 << 10, reads_min: 1_024 };
+    pub const PRIVATE_MAP: Self = Self {
+        map_bytes: 4 << 20,
+        disk_bytes: 1 << 30,
+        log_bytes: 128 << 10,
+        reads_min: 1_024,
+        bloat_slack_bytes: 16 << 10,
+    };
 }
 
 /// How far the loading of the resident copy has come.
@@ -160,7 +167,7 @@ impl Tables {
     /// cache, which shrinks as further maps are opened.
     fn copy_bytes_max(&self) -> u64 {
         let sizes = self.sizes();
-        if sizes.merges_enabled { sizes.map_bytes } else { sizes.cache_bytes }
+        if sizes.is_read_only { sizes.cache_bytes } else { sizes.map_bytes }
     }
 
     /// Returns whether the map's tables are sound, and its copy would fit into the memory of the block cache.

@@ -163,8 +163,8 @@ pub struct TableSizeLimits {
     pub scrub_bytes: u64,
     /// Whether the sizes follow the node's memory when its limit changes.
     pub follows_memory: bool,
-    /// Whether tables are merged. This is false only for a read-only map.
-    pub merges_enabled: bool,
+    /// Whether the map is read-only, and so neither flushes nor merges.
+    pub is_read_only: bool,
     /// The limits that keep an open short. `None` for a member of a cluster, which moves to tables only for memory.
     pub quick_open: Option<QuickOpenLimits>,
 }
@@ -209,7 +209,7 @@ impl TableSizeLimits {
             amplifying_writes: amplifying_writes.clamp(AMPLIFYING_WRITES_MIN, AMPLIFYING_WRITES_MAX) as usize,
             scrub_bytes: SCRUB_STEP_BYTES,
             follows_memory: memory.is_some(),
-            merges_enabled: true,
+            is_read_only: false,
             quick_open: None,
         }
     }
@@ -233,7 +233,7 @@ impl TableSizeLimits {
 
         // A read-only map cannot flush, so only its cache can shrink.
         let cache_bytes = self.cache_bytes.min(equal_part.cache_bytes);
-        if !self.merges_enabled {
+        if self.is_read_only {
             return Self { cache_bytes, ..with_table_limit };
         }
 
@@ -291,7 +291,7 @@ impl TableSizeLimits {
             lookups_max: NO_LIMIT,
             log_bytes: NO_LIMIT,
             slack_bytes: NO_LIMIT,
-            merges_enabled: false,
+            is_read_only: true,
             ..self.without_moving_to_tables()
         }
     }

@@ -18,7 +18,7 @@ impl Tables {
         let merges = self.merges.promised_sizes().map(|(_, bytes)| bytes);
         MapNeeds {
             has_tables: map.has_tables(),
-            is_rewritten: self.sizes().merges_enabled
+            is_rewritten: !self.sizes().is_read_only
                 && (map.has_tables() || self.config.max_raft_state.is_some()),
             footprint: map.footprint(),
             live,
@@ -67,8 +67,8 @@ impl Tables {
     }
 
     /// Requests a sweep to measure the disk, unless one is running.
-    pub fn request_measurement(&mut self) {
-        if !self.sweeps.is_running() && self.sizes().merges_enabled && !self.is_deferring_work() {
+    pub fn request_measurement(&mut self, view: ReplicaView) {
+        if !self.sweeps.is_running() && !self.sizes().is_read_only && !view.is_deferring_work {
             self.sweeps.request();
         }
     }

@@ -180,7 +180,7 @@ impl Member {
         let finding = self.survey().finding(|| self.tables.relief(&self.map, self.view));
         self.disk.judge(self.now, finding, || None);
         if self.disk.awaits_confirmation() {
-            self.tables.request_measurement();
+            self.tables.request_measurement(self.view);
         }
     }
 
@@ -486,12 +486,13 @@ fn tables_are_not_dropped_for_a_map_that_could_never_be_merged_on_this_disk() {
 fn a_run_begins_no_merge_before_it_writes_and_finishes_the_merge_that_it_has_begun() {
     let mut member = Member::new();
     member.put_table(0..40);
-    member.tables.defer_work();
+    member.tables.inherit_tables();
+    member.view.is_deferring_work = true;
     assert_eq!(member.run_jobs(), [0; 0]);
-    assert!(!member.tables.has_work_to_finish(&member.map));
-    member.tables.allow_work();
+    assert!(!member.tables.has_work_to_finish(&member.map, member.view, None));
+    member.view.is_deferring_work = false;
     assert_eq!(member.due_merges().len(), 1);
-    assert!(member.tables.has_work_to_finish(&member.map));
+    assert!(member.tables.has_work_to_finish(&member.map, member.view, None));
 }
 
 #[test]
@@ -499,9 +500,9 @@ fn a_host_that_hands_over_finishes_a_merge_only_if_it_has_no_later_entries() {
     for (later_entries, is_awaited) in [(0, true), (1, false)] {
         let mut member = Member::new();
         member.put_table(0..40);
-        member.tables.begin_hand_over(Index(member.map.applied_index().0 - later_entries));
+        let hands_over_at = Some(Index(member.map.applied_index().0 - later_entries));
         assert_eq!(member.due_merges().len(), 1);
-        assert_eq!(member.tables.has_work_to_finish(&member.map), is_awaited);
+        assert_eq!(member.tables.has_work_to_finish(&member.map, member.view, hands_over_at), is_awaited);
     }
 }
 
@@ -510,8 +511,7 @@ fn a_flush_waits_for_a_merge_that_earlier_runs_have_left_with_more_superseded_th
     let mut member = Member::new();
     member.put_table(0..40);
     member.put_table(0..10);
-    member.tables.defer_work();
-    member.tables.allow_work();
+    member.tables.inherit_tables();
     assert_eq!(member.due_merges().len(), 1);
     assert!(member.tables.flush_awaits_merges(&member.map, member.view));
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::kv::{Transact, Transaction};
+use crate::replica::machine::PrivateRun;
 use crate::replica::machine::{BootId, ClockReading, WallClockMapping};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -39,12 +40,18 @@ impl TestCluster {
 
     /// Begins a run in a boot of its own, whose replica has not run yet.
     fn open_at(&mut self, wall_ms: u64) {
+        self.open_with(wall_ms, |_| {});
+    }
+
+    fn open_with(&mut self, wall_ms: u64, configure: impl FnOnce(&mut PrivateRun)) {
         let (replica, effects) = &mut self.nodes[0];
         effects.wall_ms = Some(wall_ms);
         let (status, boot) = (replica.raft().status(), BootId(u128::from(wall_ms).to_le_bytes()));
         let (stored, reading) = (effects.anchors.last().cloned(), ClockReading::new(wall_ms, effects.uptime));
         let log = (status.term, status.last.index);
-        replica.start_as_private_map(WallClockMapping::begin_run(stored, log, Some(boot), reading));
+        let mut run = PrivateRun::new(WallClockMapping::begin_run(stored, log, Some(boot), reading));
+        configure(&mut run);
+        replica.start_as_private_map(run);
     }
 
     pub(super) fn map(&self) -> &StateMachine {
@@ -129,13 +136,13 @@ fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
         let lock = |cluster: &TestCluster| cluster.map().get(b"lock").unwrap();
         let (before, end) = (lock(&cluster), cluster.map().next_key_expiry());
 
-        cluster.open_at(WALL_MS);
-        let replica = &mut cluster.nodes[0].0;
-        if is_shared {
-            replica.share_private_map(true);
-        }
-        replica.spare_earlier_leases();
-        assert!(replica.has_leases_to_spare());
+        cluster.open_with(WALL_MS, |run| {
+            if is_shared {
+                run.share(true);
+            }
+            run.spare_earlier_leases();
+        });
+        assert!(cluster.nodes[0].0.has_leases_to_spare());
         cluster.run_ticks(1);
         assert!(!cluster.nodes[0].0.has_leases_to_spare());
 
@@ -358,7 +365,7 @@ fn a_private_maps_session_shares_the_sync_of_its_first_write() {
 #[test]
 fn no_session_is_promised_to_a_client_that_may_outlive_the_node() {
     let mut shared = private_map();
-    shared.nodes[0].0.share_private_map(true);
+    shared.open_with(WALL_MS, |run| run.share(true));
     shared.run_ticks(1);
     for mut cluster in [shared, sole_voter(Limits::default())] {
         let open = cluster.send_request(0, RequestBody::Open);

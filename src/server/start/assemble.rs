@@ -127,7 +127,7 @@ pub(crate) fn start_node<F: Fs>(
     opened: OpenedNode<F>,
 ) -> Result<RunningNode, StartError> {
     let usable_memory = opened.memory;
-    if options.private.is_none() {
+    if options.kind.is_member() {
         memory::warn_if_low(usable_memory);
     }
 
@@ -148,7 +148,7 @@ pub(crate) fn start_node<F: Fs>(
     }
     if let Some(tenure) = tenure.clone().filter(Tenure::can_lapse) {
         shared.shelf.tenure.get_or_init(|| tenure);
-    } else if options.private.as_ref().is_some_and(|private| private.is_shared) {
+    } else if options.kind.is_host() {
         shared.views.get_or_init(|| Views::new(shared.shelf.clone(), usable_memory));
     }
     let tokenless = tenure.filter(|tenure| !tenure.can_lapse() && network.is_some());
@@ -202,8 +202,9 @@ fn assemble_node<F: Fs>(
     // 5. The supervisor. The node also stops if the caller's runtime ends.
     let peers = connectivity.network.as_ref().map(|network| network.peers.clone());
     let runtime = connectivity.runtime.clone();
-    let has_stopped = supervise_threads(threads, peers, shared.clone(), runtime, options.thread_policy())
-        .map_err(|source| StartError::Io { path: options.config.dir.clone(), source })?;
+    let has_stopped =
+        supervise_threads(threads, peers, shared.clone(), runtime, options.kind.thread_policy())
+            .map_err(|source| StartError::Io { path: options.config.dir.clone(), source })?;
     tokio::spawn(boxed(stop_node_with_runtime(shared.clone(), has_stopped.clone())));
 
     let node = gather_handles(options, connectivity, views, has_stopped, shared);
@@ -242,7 +243,7 @@ fn start_connectivity<F: Fs>(
     let snapshot_receiver = SnapshotReceiver::new(fs.clone(), dir.clone(), cluster_name.clone())
         .with_guard(dir_guard.clone())
         .with_tables_above(tables.clone(), table_sizes.map_bytes);
-    let runtime = NodeRuntime::start(options.private.is_none()).map_err(io_error)?;
+    let runtime = NodeRuntime::start(options.kind.is_member()).map_err(io_error)?;
     let (soft_state_sender, soft_state) = watch::channel(replica.soft_state());
     let network = match (network, &client.endpoint) {
         (Some(network), Some(endpoint)) => {
@@ -282,17 +283,17 @@ fn start_replica<F: Fs>(
     let OpenedNode { wal, replica, hello, files, memory, tables, table_sizes, registration } = opened;
     let Connectivity { network, runtime, client: OwnClient { clerk, .. }, .. } = connectivity;
     let peers = network.as_ref().map(|network| &network.peers);
-    let threading = options.thread_policy();
+    let threading = options.kind.thread_policy();
     let io_error = |source| StartError::Io { path: options.config.dir.clone(), source };
     let receive_progress = links.snapshot_receiver.progress();
 
     // 3. The threads for the log and for slow jobs.
     let mut log =
-        if options.private.is_some() { LogWriter::for_private_map(wal) } else { LogWriter::new(wal) };
+        if options.kind.is_private() { LogWriter::for_private_map(wal) } else { LogWriter::new(wal) };
     let members = replica.raft().configuration().members_and_leaving_voters();
     let is_settled =
         replica.raft().newest_irrevocable_configuration().members_and_leaving_voters().count() == 1;
-    if members.map(|(id, _)| *id).eq([NodeId(options.config.id)]) && (is_settled || options.private.is_some())
+    if members.map(|(id, _)| *id).eq([NodeId(options.config.id)]) && (is_settled || options.kind.is_private())
     {
         log.start_alone();
     }
@@ -322,7 +323,7 @@ fn start_replica<F: Fs>(
         jobs,
         soft_state: links.soft_state_sender,
         views: view_sender,
-        copies_on_write: options.private.is_none() && copies_on_write(&options.config.dir),
+        copies_on_write: options.kind.is_member() && copies_on_write(&options.config.dir),
         files,
         leader_requests,
         reachability: network.as_ref().map(|network| network.prober.clone()),
@@ -413,7 +414,7 @@ fn spawn_replica<F: Fs>(
     let driver = Arc::new(ReplicaDriver::new(replica, replica_effects, shared.clone()));
 
     // A blocking caller of a private map may run the replica on its own thread.
-    if options.private.is_some() {
+    if options.kind.is_private() {
         clerk.set_inline_replica(Arc::downgrade(&driver) as _);
         let _set_once = shared.inline_replica.set(Arc::downgrade(&driver) as _);
     }
@@ -433,9 +434,10 @@ fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, gate
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
 
     let connector = endpoint.map_or_else(Connector::offline, Connector::new);
-    let clerk = match options.private {
-        Some(_) => Clerk::for_private_map(connector),
-        None => Clerk::new(std::iter::once(own).chain(others).collect(), connector),
+    let clerk = if options.kind.is_member() {
+        Clerk::new(std::iter::once(own).chain(others).collect(), connector)
+    } else {
+        Clerk::for_private_map(connector)
     };
 
     clerk.attach_local_node(|events| gateway.open_in_process_connection(events));

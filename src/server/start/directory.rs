@@ -15,6 +15,7 @@ use raftmap_storage::{PathKind, find_conflicting_foreign_file, stored_bytes};
 
 use super::state;
 use crate::server::error::StartError;
+use crate::server::kind::NodeKind;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
 
@@ -42,16 +43,16 @@ where
     config.identity = config.identity.as_deref().map(absolute_path_if_accessible);
 
     let mut dir = PinnedDirFs::new(&config.dir);
-    if let Some(timeout) = options.private.as_ref().and_then(|private| private.lock_timeout) {
+    if let Some(timeout) = options.kind.opener().and_then(|opener| opener.lock_timeout) {
         dir = dir.lock_timeout(timeout);
     }
 
     // A read-only map recovers like any other map, but its writes to files stay in memory.
-    if options.is_read_only() {
+    if let NodeKind::Reader(opener) = options.kind {
         dir = dir.read_only_with_memory_overlay();
 
         // The `raftmap` command reads without a lock, so that it never keeps a program out of its directory.
-        if options.private.as_ref().is_some_and(|private| private.command_timeout.is_some()) {
+        if opener.is_command {
             dir = dir.unlocked();
         }
     }
@@ -106,7 +107,7 @@ fn is_plausible_data_directory(kind: &PathKind, options: &NodeOptions) -> bool {
     match kind {
         PathKind::DataDirectories(_) => false,
         // A private map may share its program's directory, and a member may keep its own certificates beside its log.
-        PathKind::Certificates => options.private.is_some() || config.identity.as_ref().is_some_and(is_own),
+        PathKind::Certificates => options.kind.is_private() || config.identity.as_ref().is_some_and(is_own),
         kind => kind.is_directory(),
     }
 }

@@ -29,6 +29,7 @@ use crate::server::config::NodeConfig;
 use crate::server::directory_use::PRIVATE_NODE_ID;
 use crate::server::error::StartError;
 use crate::server::io::process;
+use crate::server::kind::NodeKind;
 use crate::server::open_options::OpenOptions;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
@@ -48,9 +49,7 @@ impl RunningNode {
     /// the map, so that this reader sees what those processes see.
     async fn open_read_only(fs: PinnedDirFs, mut options: NodeOptions) -> Result<Self, StartError> {
         let path = options.config.dir.clone();
-        if let Some(private) = &mut options.private {
-            private.keeps_clients = SharedDir::new(&path).may_have_clients();
-        }
+        options.kind.set_keeps_clients(SharedDir::new(&path).may_have_clients());
 
         // The `raftmap` command reads without a lock, so a program may start and change the files during the open. Any
         // error then means that the directory is in use.
@@ -107,8 +106,7 @@ impl RunningNode {
         }
 
         // The host of a shared map compacts later, so that it can serve the other processes meanwhile.
-        let is_shared = self.options.private.as_ref().is_some_and(|private| private.is_shared);
-        if !is_shared {
+        if !self.options.kind.is_host() {
             self.compact_if_wasteful().await;
         }
         Ok(())
@@ -158,6 +156,6 @@ pub(crate) fn private_map_node_options(dir: PathBuf, private: OpenOptions) -> No
     options.log_growth =
         if private.max_raft_state.is_some() { LogGrowthPolicy::Fixed } else { LogGrowthPolicy::Long };
     options.memory = private.memory;
-    options.private = Some(private);
+    options.kind = NodeKind::of_private_map(&private);
     options
 }

@@ -112,7 +112,7 @@ pub fn open_node<F: Fs>(
     // `expected_cluster` is the name for the first attempt. For a member it is `cluster`. For a private map, `cluster`
     // is only a random name for a new log, so the name in an existing directory takes precedence.
     let mut expected_cluster = cluster;
-    if options.private.is_some()
+    if options.kind.is_private()
         && let Ok(stored) = raftmap_storage::read_data_dir_identity(fs, &config.dir)
     {
         expected_cluster = stored.cluster;
@@ -130,7 +130,7 @@ pub fn open_node<F: Fs>(
     // id or a wrong secret. If that start never joined a cluster, reassign the directory and try again.
     let is_of_other_node = found_node.0 != config.id;
     let contradicts_options = is_of_other_node || config.identity.is_some();
-    if contradicts_options && options.private.is_none() {
+    if contradicts_options && options.kind.is_member() {
         let is_reassigned = rebind_if_unused(fs, options, cluster)?;
         if is_reassigned {
             return open_registered(fs, options, cluster, &sizes);
@@ -161,7 +161,7 @@ pub(crate) fn open_and_note<F: Fs>(
     cluster: ClusterId,
 ) -> Result<OpenedNode<F>, StartError> {
     let opened = open_node(fs, options, cluster)?;
-    if options.private.is_none() {
+    if options.kind.is_member() {
         let identity = options.config.identity.clone();
         opened.files.store_member_note(&MemberNote { servers: options.servers_for_own_machine(), identity });
     } else if !options.is_read_only() {
@@ -178,7 +178,7 @@ fn choose_sizes<F: Fs>(fs: &F, options: &NodeOptions) -> NodeSizeLimits {
         .limited_to_disk(raftmap_storage::disk_capacity(fs, &config.dir))
         .limited_to_memory(memory::usable_memory(options.memory));
 
-    if options.private.is_some() {
+    if options.kind.is_private() {
         sizes = sizes.with_growing_segments();
         sizes.tables.quick_open = Some(QuickOpenLimits::PRIVATE_MAP);
     }
@@ -200,8 +200,7 @@ fn open_registered<F: Fs>(
     sizes: &NodeSizeLimits,
 ) -> Result<OpenedNode<F>, StartError> {
     let source = memory_source(options);
-    let has_socket = options.private.as_ref().is_none_or(|private| private.is_shared);
-    let registration = ProcessRegistration::new(source, has_socket);
+    let registration = ProcessRegistration::new(source, options.kind.has_socket());
     if source == MemorySource::Shared {
         let fits = registration.check_maps_fit(sizes.tables.memory_bytes);
         fits.map_err(|shortage| StartError::Memory(shortage.to_string()))?;
@@ -236,10 +235,10 @@ fn rebind_if_unused<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) ->
 /// Returns where the node's memory comes from. A node with the option `memory` has its own. Without the option, a
 /// private map shares the memory of its process with other maps, whereas a member gives up none of it.
 fn memory_source(options: &NodeOptions) -> MemorySource {
-    match (options.memory, &options.private) {
-        (Some(_), _) => MemorySource::Own,
-        (None, Some(_)) => MemorySource::Shared,
-        (None, None) => MemorySource::Promised,
+    match options.memory {
+        Some(_) => MemorySource::Own,
+        None if options.kind.is_member() => MemorySource::Promised,
+        None => MemorySource::Shared,
     }
 }
 
@@ -416,7 +415,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         let dir = &self.options.config.dir;
 
         // A private map has no peers, so it saves the write.
-        if self.options.private.is_some()
+        if self.options.kind.is_private()
             && let Some(count) = boots::read_current_boot_count(self.fs, dir)
         {
             return Ok(boots::Boot { count, is_stored: false, is_suspect: false });
@@ -511,7 +510,7 @@ impl<F: Fs> NodeOpener<'_, F> {
 
         // Only a restored cluster with a network can meet siblings. The era counts the restores in its history.
         let Some((_, newest)) = recovered.configurations.last() else { return Ok(FilesVerdict::Keep) };
-        if newest.era == 0 || options.private.is_some() {
+        if newest.era == 0 || options.kind.is_private() {
             return Ok(FilesVerdict::Keep);
         }
 

@@ -16,7 +16,6 @@ use super::bootstrap::{bootstrap_error, describe_settings};
 use super::sizes::NodeSizeLimits;
 use crate::clerk::KeptList;
 use crate::kv::Limits;
-use crate::kv::ReadSnapshotLimits;
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{NodeRunId, RaftConfig, Version};
@@ -58,12 +57,7 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         history_bytes: sizes.history_bytes,
         tail_bytes: sizes.tail_bytes,
         uncommitted_bytes: sizes.uncommitted_bytes,
-        read_snapshots: match &options.private {
-            // The only client of an unshared private map is in the same process, and decides how long it holds them.
-            Some(private) if !private.is_shared => sizes.read_snapshots.without_expiry(),
-            Some(_) => ReadSnapshotLimits { limits_kept_bytes: false, ..sizes.read_snapshots },
-            None => sizes.read_snapshots,
-        },
+        read_snapshots: options.kind.read_snapshot_limits(sizes.read_snapshots),
         kept_states: Some(Arc::new(KeptList::default())),
         tables: sizes.tables,
         no_lead: options.no_lead,
@@ -150,7 +144,7 @@ pub(super) fn membership_settings(
 
     MembershipSettings {
         local: LocalHandshake { hello, process, peers: options.members(), join: options.seed_addresses() },
-        listen: options.private.is_none().then_some(config.listen),
+        listen: options.kind.is_member().then_some(config.listen),
         listed: options.listed_members.iter().map(|(id, _)| NodeId(*id)).collect(),
         dir: config.dir.display().to_string(),
         wanted_role: options.wanted_role,

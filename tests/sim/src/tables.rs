@@ -118,7 +118,7 @@ pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizeLimits {
         amplifying_writes: 16,
         scrub_bytes: rng.pick(&[700, 1 << 20]),
         follows_memory: false,
-        merges_enabled: true,
+        is_read_only: false,
         quick_open: None,
     }
 }
@@ -130,6 +130,7 @@ pub fn with_resident_copy(sizes: TableSizeLimits, rng: &mut SimRng) -> TableSize
         disk_bytes: 0,
         log_bytes: 0,
         reads_min: rng.pick(&[1, 8, 64]),
+        ..QuickOpenLimits::PRIVATE_MAP
     };
     let share = rng.pick(&[4_000, 20_000, 1 << 20, 1 << 20]);
     TableSizeLimits { map_bytes: share, cache_bytes: share, quick_open: Some(limits), ..sizes }

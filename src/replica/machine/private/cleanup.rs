@@ -1,8 +1,7 @@
 //! The cleanup with which a private map starts.
 //!
-//! A *private map* has no network, and its clients live in its own process. No client outlives a *run*, the time from
-//! opening the map to closing it. So before the map serves requests, it closes all sessions, and deletes the
-//! [leased](crate::kv::LeasedKeyExpiry) keys, such as locks, that earlier clients held. It also removes the keys that
+//! No client of a private map outlives a [run](super). So before the map serves requests, it closes all sessions, and
+//! deletes the [leased](crate::kv::LeasedKeyExpiry) keys, such as locks, that earlier clients held. It also removes the keys that
 //! have expired.
 //!
 //! In two cases the clients are still alive, so the cleanup removes only the expired keys:
@@ -28,13 +27,12 @@ use std::time::Duration;
 
 use raftmap_storage::types::Position;
 
-use super::time::PrivateMapClocks;
+use super::{NodeRun, PrivateRun};
 use crate::kv::{
     Command, LeaseKind, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine,
     Transact, Transaction, Write,
 };
 use crate::replica::machine::{Replica, ReplicaEnvironment};
-use crate::replica::wall_clock::WallClockMapping;
 use crate::wire::client::Refusal;
 
 /// The maximum number of sessions, and also of leased keys, that one round removes.
@@ -47,16 +45,16 @@ const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a cleanup that is under way.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::replica::machine) struct StartupCleanup {
+pub(super) struct StartupCleanup {
     /// When the first round began, by the monotonic clock and in log time, the clock by which keys expire. All entries
     /// of the cleanup carry that log time, so that keys which expire meanwhile do not prolong it.
     started_at: Option<(Duration, LogTime)>,
     /// Whether the log refuses the cleanup's entries. Reads are then served without waiting for the cleanup.
     is_stalled: bool,
     /// Whether sessions and leased keys are kept, so that only expired keys are removed.
-    keeps_clients: bool,
+    pub(super) keeps_clients: bool,
     /// Whether the leased keys become ordinary keys with a TTL, because their holders may run on another mount.
-    spares_leases: bool,
+    pub(super) spares_leases: bool,
     /// Whether the map has already served requests in this run, and is only catching up after a pause.
     is_mid_run: bool,
     /// Whether a leased key lies in a damaged block. The leased keys that remain are then left to their TTLs.
@@ -64,86 +62,142 @@ pub(in crate::replica::machine) struct StartupCleanup {
 }
 
 impl StartupCleanup {
-    /// Returns whether the sessions in the map belong to clients that still run.
-    pub(in crate::replica::machine) fn keeps_clients(&self) -> bool {
-        self.keeps_clients
+    /// Hands the requests of one round to `append`, and stops at the first that is refused. `at` is their log time.
+    fn propose_round(
+        &mut self,
+        map: &StateMachine,
+        at: LogTime,
+        mut append: impl FnMut(Request) -> Result<Position, Refusal>,
+    ) -> Result<(), Refusal> {
+        let has_leased_keys = !self.has_met_damage && map.leased_keys(LeaseKind::Private).next().is_some();
+        let writes_leased_keys = has_leased_keys && (self.spares_leases || !self.keeps_clients);
+
+        // The writes to leased keys need a session, which must fit within the limit on sessions.
+        let is_at_limit = map.sessions_len() >= map.limits().sessions as usize;
+        let closed_max = if self.keeps_clients {
+            usize::from(writes_leased_keys && is_at_limit)
+        } else {
+            STARTUP_REMOVALS_PER_ROUND_MAX
+        };
+        for (session, owner) in map.session_owners().take(closed_max) {
+            append(Request::Close { owner, session })?;
+        }
+
+        let has_closed_enough = self.keeps_clients || map.sessions_len() <= closed_max;
+        if writes_leased_keys && has_closed_enough {
+            self.propose_writes_to_leased_keys(map, at, &mut append)?;
+        }
+
+        // Each `Tick` entry removes a batch of expired keys.
+        for _ in 0..map.expiry_ticks_needed(at, EXPIRY_ENTRIES_PER_ROUND_MAX) {
+            append(Request::Tick)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes or spares one round's worth of the leased keys in `map`, in a session that is opened and closed for the
+    /// purpose.
+    fn propose_writes_to_leased_keys(
+        &mut self,
+        map: &StateMachine,
+        at: LogTime,
+        mut append: impl FnMut(Request) -> Result<Position, Refusal>,
+    ) -> Result<(), Refusal> {
+        // A session's id is the index of the entry that opens it.
+        let owner = SessionOwner::default();
+        let opened = append(Request::Open { owner })?;
+        let session = SessionId(opened.index.0);
+
+        for (sequence, (key, end)) in
+            (1..).zip(map.leased_keys(LeaseKind::Private).take(STARTUP_REMOVALS_PER_ROUND_MAX))
+        {
+            let id = RequestId { session, sequence, acked_below: sequence };
+            let request = if self.spares_leases {
+                let left = Duration::from_millis(end.0.saturating_sub(at.0));
+                let transaction = Transaction::new().touch(key, left);
+                Request::Transact { owner, transact: Transact { id, transaction } }
+            } else {
+                Request::Write { owner, write: Write { id, command: Command::Delete { key } } }
+            };
+            match append(request) {
+                Err(refusal) if refusal.damage().is_some() => self.has_met_damage = true,
+                result => _ = result?,
+            }
+        }
+
+        append(Request::Close { owner, session })?;
+        Ok(())
     }
 }
 
-impl Replica {
-    /// Makes this the replica of a private map. Must be called before the first input.
-    pub fn start_as_private_map(&mut self, wall_clock: WallClockMapping) {
-        self.private_time = Some(PrivateMapClocks::new(wall_clock, &mut self.expiry));
-        self.cleanup = Some(StartupCleanup::default());
-        // A program that only reads should begin no snapshot and no merge.
-        self.tables.defer_work();
-    }
-
-    /// Makes this private map a shared map. Its sessions then expire, because a guest process may die while the host
-    /// goes on.
-    ///
-    /// `keeps_clients` says that the sessions and leases in the map may belong to processes that still run.
-    pub fn share_private_map(&mut self, keeps_clients: bool) {
-        self.expiry.policy.expires_sessions = true;
-        self.cleanup = Some(StartupCleanup { keeps_clients, ..StartupCleanup::default() });
-    }
-
-    /// Makes the cleanup leave every leased key to its TTL, for this run and all later ones. Must be called before the
-    /// first input, and after the two methods above.
-    pub(crate) fn spare_earlier_leases(&mut self) {
-        if let Some(cleanup) = &mut self.cleanup {
-            cleanup.spares_leases = true;
-        }
-    }
-
-    /// Returns whether the log may still have leases that [`Self::spare_earlier_leases`] is to spare.
-    pub(crate) fn has_leases_to_spare(&self) -> bool {
-        if self.private_time.is_some() {
-            return self.cleanup.is_some_and(|cleanup| cleanup.spares_leases);
-        }
-
-        // A node with a network has no cleanup. The leases stay until their TTLs end, or a later private map spares them.
-        self.map.applied_index() < self.raft.last_index()
-            || self.map.leased_keys(LeaseKind::Private).next().is_some()
-    }
-
-    /// Returns whether no client can outlive this node: the map is private, and not shared. Only such a map's sessions
-    /// need not expire.
-    pub(in crate::replica::machine) fn clients_end_with_node(&self) -> bool {
-        !self.expiry.policy.expires_sessions
-    }
-
+impl PrivateRun {
     /// Begins to remove the keys that have expired by now, before any further request is served. A cleanup that is
     /// under way starts over with the new log time.
-    pub(in crate::replica::machine) fn begin_cleanup_of_expired_keys(&mut self) {
+    pub(super) fn begin_cleanup_of_expired_keys(&mut self) {
         self.cleanup = Some(match self.cleanup {
             Some(running) => StartupCleanup { started_at: None, is_stalled: false, ..running },
             None => StartupCleanup { keeps_clients: true, is_mid_run: true, ..StartupCleanup::default() },
         });
     }
+}
+
+impl NodeRun {
+    #[inline]
+    fn cleanup(&self) -> Option<&StartupCleanup> {
+        self.private()?.cleanup.as_ref()
+    }
+
+    fn set_cleanup(&mut self, cleanup: Option<StartupCleanup>) {
+        if let Self::Private(run) = self {
+            run.cleanup = cleanup;
+        }
+    }
+
+    /// Returns whether a cleanup is under way.
+    #[inline]
+    pub(in crate::replica::machine) fn is_cleaning_up(&self) -> bool {
+        self.cleanup().is_some()
+    }
+
+    /// Refuses a write while a cleanup is under way, because the cleanup would take the write's session or leased key
+    /// for a leftover.
+    pub(in crate::replica::machine) fn check_cleanup_finished(
+        &self,
+        is_disk_full: bool,
+    ) -> Result<(), Refusal> {
+        match self.cleanup() {
+            None => Ok(()),
+            // On a full disk the cleanup may never end. Let the write through to the usual rules for a full disk, which
+            // tell its client the outcome of an earlier attempt.
+            Some(StartupCleanup { is_mid_run: true, .. }) if is_disk_full => Ok(()),
+            Some(_) if is_disk_full => Err(Refusal::NoSpace),
+            Some(_) => Err(Refusal::Busy),
+        }
+    }
+}
+
+impl Replica {
+    /// Returns whether the log may still have leases that [`PrivateRun::spare_earlier_leases`] is to spare.
+    pub(crate) fn has_leases_to_spare(&self) -> bool {
+        match &self.run {
+            NodeRun::Private(run) => run.cleanup.is_some_and(|cleanup| cleanup.spares_leases),
+            // A member has no cleanup. The leases stay until their TTLs end, or a later private map spares them.
+            NodeRun::Member(_) => {
+                self.map.applied_index() < self.raft.last_index()
+                    || self.map.leased_keys(LeaseKind::Private).next().is_some()
+            }
+        }
+    }
 
     /// Returns whether reads must wait for the cleanup. They do not wait if the cleanup is stalled or the disk is full.
     pub fn awaits_cleanup(&self) -> bool {
-        self.cleanup.as_ref().is_some_and(|cleanup| !cleanup.is_stalled) && !self.is_disk_full()
+        self.run.cleanup().is_some_and(|cleanup| !cleanup.is_stalled) && !self.is_disk_full()
     }
 
     /// Returns whether reads must wait, for the cleanup or because the leader does not know which keys have expired.
     #[inline]
     pub(in crate::replica::machine) fn holds_back_reads(&self) -> bool {
         self.awaits_cleanup() || self.awaits_time()
-    }
-
-    /// Refuses a write while a cleanup is under way, because the cleanup would take the write's session or leased key
-    /// for a leftover.
-    pub(in crate::replica::machine) fn check_startup_cleanup_finished(&self) -> Result<(), Refusal> {
-        match self.cleanup {
-            None => Ok(()),
-            // On a full disk the cleanup may never end. Let the write through to the usual rules for a full disk, which
-            // tell its client the outcome of an earlier attempt.
-            Some(StartupCleanup { is_mid_run: true, .. }) if self.is_disk_full() => Ok(()),
-            Some(_) if self.is_disk_full() => Err(Refusal::NoSpace),
-            Some(_) => Err(Refusal::Busy),
-        }
     }
 
     /// Proposes the next round of the cleanup once the previous round is applied. Returns whether the replica has more
@@ -155,25 +209,23 @@ impl Replica {
     ) -> bool {
         let last_before = self.raft.last_index();
         let may_begin_round =
-            self.cleanup.is_some() && self.is_leader() && self.map.applied_index() >= last_before;
+            self.run.is_cleaning_up() && self.is_leader() && self.map.applied_index() >= last_before;
         if !may_begin_round {
             return false;
         }
 
         // Updating the time may restart the cleanup, so read its state afterwards.
         self.update_time(now, effects);
-        let Some(cleanup) = self.cleanup else { return false };
-        let (began_at, log_time) = match cleanup.started_at {
-            Some(started_at) => started_at,
-            None => (now, self.expiry.log_time_at(now)),
-        };
+        let Some(mut cleanup) = self.run.cleanup().copied() else { return false };
+        let (began_at, log_time) =
+            *cleanup.started_at.get_or_insert_with(|| (now, self.expiry.log_time_at(now)));
 
         // A round that finds nothing to remove ends the cleanup.
-        let result = self.propose_cleanup_round(now, log_time, cleanup);
+        let result = self.propose_cleanup_round(now, log_time, &mut cleanup);
         let has_proposed = self.raft.last_index() > last_before;
         // So does damage that keeps all entries out of the log. Reads then hide the expired keys.
         if (result.is_ok() && !has_proposed) || self.trials.expiry_refusal().is_some() {
-            self.cleanup = None;
+            self.run.set_cleanup(None);
             return true;
         }
 
@@ -181,100 +233,31 @@ impl Replica {
         // first, in which a snapshot may shorten it.
         let is_stalled = !has_proposed
             && (self.raft.can_hold_more_entries() || now >= began_at + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
-        let has_met_damage = self.cleanup.is_some_and(|cleanup| cleanup.has_met_damage);
-        self.cleanup = Some(StartupCleanup {
-            started_at: Some((began_at, log_time)),
-            is_stalled,
-            has_met_damage,
-            ..cleanup
-        });
+        self.run.set_cleanup(Some(StartupCleanup { is_stalled, ..cleanup }));
 
         // A new stall is work too, because the waiting reads can now be answered.
         let has_just_stalled = is_stalled && !cleanup.is_stalled;
         has_proposed || has_just_stalled
     }
 
-    /// Proposes the entries of one round, all with the log time `at`. Stops at the first entry that is refused.
+    /// Proposes the entries of one round, all with the log time `at`. A full disk refuses them.
     fn propose_cleanup_round(
         &mut self,
         now: Duration,
         at: LogTime,
-        cleanup: StartupCleanup,
+        cleanup: &mut StartupCleanup,
     ) -> Result<(), Refusal> {
         // Keep the sessions of living clients from expiring at the log time of these entries.
         if !self.raft.is_disk_full() {
             self.renew_private_map_sessions(now)?;
         }
 
-        // Iterate over a clone, because proposing borrows the whole replica.
-        let map = self.map.clone();
-        let has_leased_keys = !cleanup.has_met_damage && map.leased_keys(LeaseKind::Private).next().is_some();
-        let writes_leased_keys = has_leased_keys && (cleanup.spares_leases || !cleanup.keeps_clients);
-
-        // The writes to leased keys need a session, which must fit within the limit on sessions.
-        let is_at_limit = map.sessions_len() >= map.limits().sessions as usize;
-        let closed_max = if cleanup.keeps_clients {
-            usize::from(writes_leased_keys && is_at_limit)
-        } else {
-            STARTUP_REMOVALS_PER_ROUND_MAX
-        };
-        for (session, owner) in map.session_owners().take(closed_max) {
-            self.propose_cleanup_entry(at, Request::Close { owner, session })?;
-        }
-
-        let has_closed_enough = cleanup.keeps_clients || map.sessions_len() <= closed_max;
-        if writes_leased_keys && has_closed_enough {
-            self.propose_writes_to_leased_keys(at, &map, cleanup)?;
-        }
-
-        // Each `Tick` entry removes a batch of expired keys.
-        for _ in 0..map.expiry_ticks_needed(at, EXPIRY_ENTRIES_PER_ROUND_MAX) {
-            self.propose_cleanup_entry(at, Request::Tick)?;
-        }
-        Ok(())
-    }
-
-    /// Deletes or spares one round's worth of the leased keys in `map`, in a session that is opened and closed for the
-    /// purpose.
-    fn propose_writes_to_leased_keys(
-        &mut self,
-        at: LogTime,
-        map: &StateMachine,
-        cleanup: StartupCleanup,
-    ) -> Result<(), Refusal> {
-        // A session's id is the index of the entry that opens it.
-        let owner = SessionOwner::default();
-        let opened = self.propose_cleanup_entry(at, Request::Open { owner })?;
-        let session = SessionId(opened.index.0);
-
-        for (sequence, (key, end)) in
-            (1..).zip(map.leased_keys(LeaseKind::Private).take(STARTUP_REMOVALS_PER_ROUND_MAX))
-        {
-            let id = RequestId { session, sequence, acked_below: sequence };
-            let request = if cleanup.spares_leases {
-                let left = Duration::from_millis(end.0.saturating_sub(at.0));
-                let transaction = Transaction::new().touch(key, left);
-                Request::Transact { owner, transact: Transact { id, transaction } }
-            } else {
-                Request::Write { owner, write: Write { id, command: Command::Delete { key } } }
-            };
-            match self.propose_cleanup_entry(at, request) {
-                Err(refusal) if refusal.damage().is_some() => {
-                    self.cleanup = Some(StartupCleanup { has_met_damage: true, ..cleanup });
-                }
-                result => _ = result?,
+        // Read from a clone, because proposing borrows the whole replica.
+        cleanup.propose_round(&self.map.clone(), at, |request| {
+            if self.raft.is_disk_full() {
+                return Err(Refusal::NoSpace);
             }
-        }
-
-        self.propose_cleanup_entry(at, Request::Close { owner, session })?;
-        Ok(())
-    }
-
-    /// Appends one entry of the cleanup, unless the disk is full.
-    fn propose_cleanup_entry(&mut self, at: LogTime, request: Request) -> Result<Position, Refusal> {
-        if self.raft.is_disk_full() {
-            return Err(Refusal::NoSpace);
-        }
-        self.append_proposal(Proposal { at, request })
+            self.append_proposal(Proposal { at, request })
+        })
     }
 }

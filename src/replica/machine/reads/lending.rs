@@ -23,15 +23,12 @@
 //! that has happened, the loan is *contended* for a while. It then outlasts the applying of a few writes, whose copies
 //! cost little beside their sync.
 
-use std::time::Duration;
-
 use raftmap_storage::table::DiskWaitPolicy;
 use raftmap_storage::types::Index;
 
 use crate::kv::StateMachine;
 use crate::kv::{LentClock, LentMap};
 use crate::raft::RoleKind;
-use crate::replica::machine::expiry::LOG_CLOCK_STEP_MAX;
 use crate::replica::machine::{Replica, ReplicaEnvironment};
 
 /// The most writes that are applied together while a contended loan goes on.
@@ -109,7 +106,10 @@ impl Replica {
 
     /// Brings the loan up to date: lends the current map, or withdraws the loan if the map must not be lent.
     pub(in crate::replica::machine) fn lend_map(&mut self, effects: &mut impl ReplicaEnvironment) {
-        let clock = self.clock_for_loan();
+        // Only a leader's clock runs between entries, and only TTLs need it.
+        let needs_clock = self.is_leader() && self.map.keys_with_ttl_count() > 0;
+        let clock =
+            needs_clock.then(|| self.run.clock_for_loan(&self.expiry, &self.map, self.present_log_time()));
         let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {
             conditions,
@@ -129,30 +129,6 @@ impl Replica {
             clock,
             counts_table_reads: loan.counts_table_reads,
         }));
-    }
-
-    /// Returns the clock by which readers compute remaining TTLs, or `None` if they need none or this node does not
-    /// lead.
-    #[inline]
-    fn clock_for_loan(&self) -> Option<LentClock> {
-        if !self.is_leader() || self.map.keys_with_ttl_count() == 0 {
-            return None;
-        }
-
-        // Only a private map, which has no network, has `private_time`. Its replica may sleep until the next key
-        // expires, and does not renew the loan meanwhile.
-        let sleep = match self.private_time {
-            Some(_) => self.time_until_expiry_check().unwrap_or_default(),
-            None => Duration::ZERO,
-        };
-
-        // Readers add the time since the loan to `log_time`, but at most `runs_for`. After the system uptime
-        // `deadline`, they must ask the replica, because the lent map may hold expired keys.
-        Some(LentClock {
-            log_time: self.present_log_time(),
-            runs_for: sleep + LOG_CLOCK_STEP_MAX,
-            deadline: self.loan_deadline(),
-        })
     }
 
     /// Returns the clone to lend. Its reads may try the operating system's page cache, because blocking a caller's

@@ -205,7 +205,7 @@ impl Replica {
             self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
             // A map without a network puts off merges until its first write. End that delay if space is to be freed.
             if is_forced || is_worthwhile {
-                self.tables.allow_work();
+                self.run.allow_work();
             }
             (CompactionStage::Rotating, SpaceReclaimStep::Rotate)
         } else if !self.compaction.queued_requests.is_empty() {
@@ -216,7 +216,7 @@ impl Replica {
 
         // Decide whether stage 3 merges the tables: if they are far larger than the map, or if a request is
         // unconditional.
-        self.compaction.merges_all_tables = !self.tables.is_deferring_work()
+        self.compaction.merges_all_tables = !self.run.is_deferring_work()
             && self.tables.compaction_merges(&self.map, is_forced, self.estimated_snapshot_bytes());
         self.compaction.current_requesters =
             self.compaction.queued_requests.drain(..).map(|(requester, _)| requester).collect();

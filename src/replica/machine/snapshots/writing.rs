@@ -65,7 +65,8 @@ impl Replica {
         &self,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        if !self.snapshot.next.has_running_job() || !self.tables.may_throttle_snapshot(&self.map) {
+        // Applying entries would soon have to wait for a slowed flush, and guests for a host that hands over.
+        if !self.snapshot.next.has_running_job() || self.map.has_tables() || self.run.is_handing_over() {
             return;
         }
 
@@ -104,7 +105,7 @@ impl Replica {
                 self.snapshot.pause_before_retry();
                 self.tables.on_snapshot_failed();
                 // The next attempt must not wait for a write.
-                self.tables.allow_work();
+                self.run.allow_work();
                 self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, effects);
             }
         }

@@ -88,7 +88,7 @@ impl Replica {
             cluster_allows_tables: view.cluster_allows_tables,
             has_operator_quota: configuration.quota.is_some(),
             is_sole_member: view.is_sole_member,
-            is_private_map: self.private_time.is_some(),
+            is_private_map: self.run.private().is_some(),
         };
         self.bounds.set_resources(&self.map, &resources);
 
@@ -101,8 +101,7 @@ impl Replica {
     fn voter(&self, id: NodeId, memory: u64) -> Voter {
         if id == self.membership.node_id() {
             let size = self.disk.size();
-            let writes_snapshots =
-                self.config.max_raft_state.is_some() || !self.tables.sizes().merges_enabled;
+            let writes_snapshots = self.config.max_raft_state.is_some() || self.tables.sizes().is_read_only;
             return Voter {
                 id,
                 memory,

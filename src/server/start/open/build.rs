@@ -26,6 +26,7 @@ use super::{NodeOpener, OpenedNode, RecoveredDirectory};
 use crate::kv::Limits;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
+use crate::replica::machine::PrivateRun;
 use crate::replica::machine::Replica;
 use crate::replica::membership::Membership;
 use crate::replica::stop::chain;
@@ -38,7 +39,7 @@ use crate::server::start::settings::{
     RunEntropy, initial_hello, membership_settings, raft_config, replica_config,
 };
 use crate::server::start::snapshot::LoadedSnapshot;
-use crate::server::{NodeOptions, OpenOptions, StartError};
+use crate::server::{NodeOptions, StartError};
 
 /// The smallest disk on which a map at its default quota is sure to fit beside the log's files, in bytes.
 const SUPPORTED_DISK_BYTES_MIN: u64 = 64 << 20;
@@ -90,9 +91,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         let mut raft = restore_raft(raft_config, log, first_voters, configurations, leaderships)?;
 
         // A map stays open to the last release while that may still run: beside a takeover, or after the command.
-        let shares_old_map =
-            |private: &OpenOptions| private.keeps_clients || private.command_timeout.is_some();
-        if has_log && options.private.as_ref().is_some_and(shares_old_map) {
+        if has_log && options.kind.opener().is_some_and(|opener| opener.keeps_clients || opener.is_command) {
             raft.allow_version(Version::OLDEST_RUNNING);
         }
 
@@ -118,10 +117,8 @@ impl<F: Fs> NodeOpener<'_, F> {
         if let Some(summary) = files.read_changed_keys() {
             replica.resume_watches(summary);
         }
-        start_clocks(&mut replica, options, &files).map_err(|error| self.io_error(error))?;
-        if self.fs.tenure().is_some_and(|tenure| !tenure.is_settled()) {
-            replica.spare_earlier_leases();
-        }
+        let spares_leases = self.fs.tenure().is_some_and(|tenure| !tenure.is_settled());
+        begin_run(&mut replica, options, &files, spares_leases).map_err(|error| self.io_error(error))?;
 
         Ok(OpenedNode {
             wal,
@@ -160,28 +157,34 @@ fn restore_raft(
 }
 
 /// Ties the replica's log time to the machine's clocks, and tells a private map whether other processes may be its clients.
-fn start_clocks<F: Fs>(
+/// `spares_leases` says that such clients may run on another mount.
+fn begin_run<F: Fs>(
     replica: &mut Replica,
     options: &NodeOptions,
     files: &StateFiles<F>,
+    spares_leases: bool,
 ) -> io::Result<()> {
     let status = replica.raft().status();
     let version = replica.raft().configuration().cluster_version;
     let (boot, reading) = options.clocks_at_open.unwrap_or_else(read_machine_clocks);
 
-    let Some(private) = &options.private else {
+    let Some(opener) = options.kind.opener() else {
         let stored = files.read_clock_anchor(status.last.term, version);
         let term = stored.as_ref().map_or(Term(0), |anchor| anchor.term);
         replica.keep_own_time(WallClockMapping::begin_run(stored, (term, status.last.index), boot, reading));
         return Ok(());
     };
     let mapping = files.load_wall_clock((status.last, version), status.term.next(), boot, reading);
-    replica.start_as_private_map(mapping.map_err(io::Error::other)?);
+    let mut run = PrivateRun::new(mapping.map_err(io::Error::other)?);
 
     // A shared map also serves other processes. `keeps_clients` says that such processes may still be running from
     // before this open, so the sessions and leases in the map must stay.
-    if private.is_shared || private.keeps_clients {
-        replica.share_private_map(private.keeps_clients);
+    if options.kind.is_host() || opener.keeps_clients {
+        run.share(opener.keeps_clients);
     }
+    if spares_leases {
+        run.spare_earlier_leases();
+    }
+    replica.start_as_private_map(run);
     Ok(())
 }
