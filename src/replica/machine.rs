@@ -74,12 +74,14 @@ use self::private::NodeRun;
 pub use self::private::PrivateRun;
 use self::process_share::ProcessShareState;
 use self::reads::cold_reads::ColdReads;
-use self::reads::lending::LentMapState;
+use self::reads::lending::Loan;
+use self::reads::stamps::PublishedStamp;
 use self::reads::watches::Watches;
 pub use self::ready::ReplicaAdvanceOutcome;
 use self::removals::RemovalPace;
 use self::snapshots::SnapshotState;
 use self::snapshots::compaction::CompactionState;
+use self::snapshots::install::ReceivedSnapshots;
 use self::stall::StallWatch;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
@@ -87,7 +89,7 @@ use self::writes::rounds::Rounds;
 use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
 use crate::kv::{KeptStates, ReadSnapshotLimits, ReadSnapshots, StateMachine};
-use crate::raft::{FollowerLogRegression, Leadership, Raft, ReadStamp, RoleKind, SoftState};
+use crate::raft::{FollowerLogRegression, Leadership, Raft, RoleKind, SoftState};
 use crate::replica::bounds::WriteBounds;
 use crate::replica::disk::own::OwnDisk;
 use crate::replica::disk::shortage::Shortage;
@@ -198,12 +200,10 @@ pub struct Replica {
     read_snapshots: ReadSnapshots,
     /// The leaderships that clients are told, which cover every applied entry.
     reported_leaderships: Arc<[Leadership]>,
-    /// `Some` while the in-process client holds a clone of the map, which it reads directly.
-    map_loan: Option<LentMapState>,
-    /// The log index up to which the map stays lent while a few writes are applied.
-    loan_contended_through: Index,
+    /// The clone of the map that the in-process client reads directly.
+    loan: Loan,
     /// The stamp last given to the in-process client. A read that carries it spares the leader a round of heartbeats.
-    read_stamp: Option<ReadStamp>,
+    read_stamp: PublishedStamp,
     /// The requests for the member list that wait for the voters to respond.
     member_requests: MemberListRequests,
     /// Decides whether a write may grow the map, by the quota and the other bounds.
@@ -226,9 +226,8 @@ pub struct Replica {
     snapshot: SnapshotState,
     /// The progress of a compaction that returns disk space early.
     compaction: CompactionState,
-    /// The snapshots that have arrived since the last `advance`, or while there was no leader. The Raft core installs
-    /// at most one of them.
-    received_snapshots: Vec<ReceivedSnapshot>,
+    /// The snapshots that have arrived from leaders, and are neither installed nor discarded.
+    received_snapshots: ReceivedSnapshots,
     /// The log writer's latest figures.
     log_stats: LogDiskStats,
     /// The time that writes spend in each stage, for metrics.
@@ -249,8 +248,6 @@ pub struct Replica {
     shutdown: Option<ShutdownTimers>,
     /// The number of write cancellations that this node has appended since its disk filled up.
     cancellations_on_full_disk: u32,
-    /// How often a follower was found to have lost acknowledged entries since the start, and the latest case.
-    regressions: (u64, Option<FollowerLogRegression>),
 }
 
 /// The figures that the log writer has last reported.
@@ -263,6 +260,15 @@ struct LogDiskStats {
     disk_bytes: u64,
     /// The bytes of log that a restart would read.
     log_bytes: u64,
+}
+
+impl LogDiskStats {
+    /// Records the sizes that the log writer has reported.
+    fn record_sizes(&mut self, durable: &LogSyncReport) {
+        self.counters = durable.counters;
+        self.disk_bytes = durable.disk_bytes;
+        self.log_bytes = durable.log_bytes;
+    }
 }
 
 /// How many requests and snapshots a replica currently holds.
@@ -311,9 +317,8 @@ impl Replica {
             watches,
             read_snapshots: ReadSnapshots::new(config.read_snapshots, config.kept_states.clone()),
             reported_leaderships: Arc::default(),
-            map_loan: None,
-            loan_contended_through: Index(0),
-            read_stamp: None,
+            loan: Loan::default(),
+            read_stamp: PublishedStamp::default(),
 
             // These parts watch the members, the process and the disk.
             member_requests: MemberListRequests::default(),
@@ -340,7 +345,7 @@ impl Replica {
             run: NodeRun::Member(None),
             snapshot: SnapshotState::new(latest),
             compaction: CompactionState::default(),
-            received_snapshots: Vec::new(),
+            received_snapshots: ReceivedSnapshots::default(),
             log_stats: LogDiskStats::default(),
             write_latencies: WriteLatencies::default(),
             counters: ReplicaCounters::default(),
@@ -350,11 +355,10 @@ impl Replica {
             recovered_last_index,
             shutdown: None,
             cancellations_on_full_disk: 0,
-            regressions: (0, None),
         };
 
         replica.recompute_log_retention();
-        replica.update_peak_map_size();
+        replica.compaction.update_peak(&replica.map);
         replica
     }
 
@@ -394,7 +398,7 @@ impl Replica {
 
     /// Returns a redirect to the leader. While this node waits for a repair or for disk space, the refusal says so.
     fn not_serving_refusal(&self) -> Refusal {
-        match self.tables_wait_message() {
+        match self.tables.wait_message(&self.map, self.view()) {
             Some(why) => Refusal::NotServing {
                 leader: self.other_leader(),
                 why: format!("node {}: {why}", self.membership.node_id()),
@@ -413,7 +417,8 @@ impl Replica {
 
     /// Looks up the leader's address again, after the leader or the known addresses have changed.
     fn refresh_leader_address(&mut self) {
-        self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
+        self.leader_address =
+            self.soft_state.leader.and_then(|id| self.known_members().redirect_socket_of(id));
     }
 
     /// Returns whether this node is the only member of its cluster.
@@ -433,13 +438,13 @@ impl Replica {
         HeldCounts {
             pending_requests: self.pending.count() + self.rounds.queued_writes() + self.cold_reads.count(),
             turns: self.turns.entry_count(),
-            received_snapshots: self.received_snapshots.len(),
+            received_snapshots: self.received_snapshots.count(),
         }
     }
 
     /// Returns how often a member reported a shorter log than it had acknowledged to this leader, and the latest case.
     pub fn follower_regressions(&self) -> (u64, Option<FollowerLogRegression>) {
-        self.regressions
+        (self.counters.regressions, self.counters.latest_regression)
     }
 
     /// Returns the role, term and leader, as far as this node knows.

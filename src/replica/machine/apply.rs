@@ -322,7 +322,7 @@ impl Replica {
             self.watches.on_key_changed(index, key, effect);
             effects.announce_change(index, key, effect);
         }
-        self.count_span_transactions(applied.span_transactions);
+        self.counters.count_span_transactions(applied.span_transactions);
         self.lend_map(effects);
 
         // Respond first and drop the old map afterwards, because freeing its memory takes time.
@@ -348,7 +348,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<(), StopReason> {
         let Some(last) = entries.last() else { return Ok(()) };
-        self.withdraw_loan_unless_contended(last.position.index, effects);
+        self.loan.withdraw_unless_contended(self.map.applied_index(), last.position.index, effects);
         self.read_snapshots.prepare_for_writes(&mut self.map);
 
         self.membership.mark_acknowledged(entries, &self.raft, effects);
@@ -359,7 +359,7 @@ impl Replica {
             // Lend the map before responding, so that a caller who reads next finds it.
             self.lend_map(effects);
         } else {
-            self.withdraw_lent_map(effects);
+            self.loan.withdraw(effects);
         }
         unsent.send(&mut self.write_latencies, effects);
 
@@ -429,21 +429,13 @@ impl Replica {
                 let mut dispatcher =
                     WriteResultDispatcher { now, watches, pending, write_latencies, unsent, effects };
                 match apply_commands(map, entry, &mut dispatcher) {
-                    Ok(transactions) => self.count_span_transactions(transactions),
+                    Ok(transactions) => self.counters.count_span_transactions(transactions),
                     Err(ApplyBatchError::Entry(fault)) => return Err(fault),
                     Err(ApplyBatchError::Table(error)) => return Err(storage_stop_reason(&error)),
                 }
             }
         }
         Ok(())
-    }
-
-    /// Counts transactions that were applied from spans, which are entries with several writes.
-    fn count_span_transactions(&mut self, transactions: usize) {
-        if transactions > 0 {
-            sometimes!("a transaction was applied from a span");
-            self.counters.span_transactions += transactions as u64;
-        }
     }
 }
 

@@ -22,6 +22,8 @@ use raftmap_storage::types::{NodeId, Term};
 use super::private::NodeRun;
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{LogTime, Proposal};
+use crate::raft::Raft;
+use crate::replica::membership::Membership;
 use crate::replica::membership::files::StateFileWrite;
 use crate::replica::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use crate::wire::client::Refusal;
@@ -71,6 +73,15 @@ struct Poll {
     answers: BTreeMap<NodeId, (Term, i64)>,
 }
 
+/// A leader's times at one reading of its clocks.
+#[derive(Clone, Copy, Debug)]
+struct LeaderTimes {
+    term: Term,
+    own: LogTime,
+    /// The log time, plus the outage that no entry has recorded yet.
+    present: LogTime,
+}
+
 impl Poll {
     /// Returns by how much `voter` is ahead of the leader, if it has answered.
     ///
@@ -98,6 +109,78 @@ impl ClusterTime {
 
     pub(super) fn uptime(&self) -> Duration {
         Duration::from_millis(self.reading.uptime_ms)
+    }
+
+    /// Ends an unsure leader's poll if the answers allow it, and otherwise asks the voters again from time to time.
+    fn advance_poll(
+        &mut self,
+        now: Duration,
+        times: LeaderTimes,
+        raft: &Raft,
+        membership: &Membership,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        let Certainty::Asking(poll) = &self.certainty else { return };
+        let LeaderTimes { term, own, present } = times;
+        let is_alone = is_own_quorum(raft, membership);
+
+        let configuration = raft.configuration();
+        let answered = || poll.answers.keys().filter_map(|voter| poll.ahead_ms(*voter));
+        let is_reached = |least: &i64| {
+            configuration.is_quorum(|voter| poll.ahead_ms(voter.id).is_some_and(|ahead| ahead >= *least))
+        };
+        let is_final = |agreed: &i64| {
+            answered().all(|ahead| ahead.saturating_sub(*agreed) <= AGREEMENT_MS as i64)
+                || configuration.voters().all(|voter| poll.answers.contains_key(&voter.id))
+                || self.reading.uptime_ms.abs_diff(poll.since_ms) >= DISAGREEMENT_WAIT.as_millis() as u64
+        };
+
+        let agreed = if is_alone || configuration.cluster_version.has_deadlines() {
+            let ahead_ms = answered().filter(is_reached).max().filter(is_final);
+            ahead_ms.map(|ahead_ms| LogTime(own.0.saturating_add_signed(ahead_ms)).max(present))
+        } else {
+            // Members of 0.8.0 keep no time of their own.
+            Some(present)
+        };
+
+        let Some(agreed) = agreed else {
+            if now >= self.ask_at {
+                self.ask_at = now + REPEAT_AFTER;
+                ask_for_time(raft, membership, |_| true, effects);
+            }
+            return;
+        };
+
+        if agreed.0 - present.0 > AGREEMENT_MS {
+            sometimes!("a leader counted an outage");
+        }
+        self.outage += Duration::from_millis(agreed.0 - present.0);
+        self.certainty = Certainty::Sure;
+        if !is_alone {
+            self.own.set_log_time(agreed, term, self.reading);
+        }
+    }
+
+    /// Makes a follower ask its `leader` for the time, if that is due. Called at each tick.
+    pub(super) fn follow_leader(
+        &mut self,
+        now: Duration,
+        leader: NodeId,
+        raft: &Raft,
+        membership: &Membership,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if now >= self.ask_at {
+            self.ask_at = now + REPEAT_AFTER;
+            ask_for_time(raft, membership, |peer| peer == leader, effects);
+        }
+    }
+
+    /// Stores the own time if its relation to the machine's clocks has changed. A lost write only shortens an outage.
+    fn store_if_due(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
+        let _only_expires_later_if_lost = self.own.store_if_due(now, |anchor| {
+            effects.store_state_file(StateFileWrite::Clock(anchor.clone())).map(|()| true)
+        });
     }
 }
 
@@ -156,7 +239,8 @@ impl Replica {
         }
 
         let Some(own) = self.read_own_time(effects) else { return };
-        let is_behind = own.0 > self.present_log_time().0.saturating_add(AGREEMENT_MS);
+        let times = LeaderTimes { term: self.soft_state.term, own, present: self.present_log_time() };
+        let is_behind = own.0 > times.present.0.saturating_add(AGREEMENT_MS);
         let Some(time) = self.run.cluster_time_mut() else { return };
         if matches!((&time.certainty, is_behind), (Certainty::Unknown, _) | (Certainty::Sure, true)) {
             let answers = [(self.membership.node_id(), (time.own.term(), 0))].into();
@@ -164,56 +248,12 @@ impl Replica {
             time.ask_at = now;
         }
 
-        self.advance_poll(now, own, effects);
+        time.advance_poll(now, times, &self.raft, &self.membership, effects);
         if may_expire_keys {
             let _retried_at_the_next_call = self.record_outage(now, effects);
         }
-        self.store_own_time(now, effects);
-    }
-
-    /// Ends an unsure leader's poll if the answers allow it, and otherwise asks the voters again from time to time.
-    fn advance_poll(&mut self, now: Duration, own: LogTime, effects: &mut impl ReplicaEnvironment) {
-        if !self.is_unsure_of_time() {
-            return;
-        }
-        let (present, is_alone) = (self.present_log_time(), self.is_own_quorum());
-        let Some(time) = self.run.cluster_time_mut() else { return };
-        let Certainty::Asking(poll) = &time.certainty else { return };
-
-        let configuration = self.raft.configuration();
-        let answered = || poll.answers.keys().filter_map(|voter| poll.ahead_ms(*voter));
-        let is_reached = |least: &i64| {
-            configuration.is_quorum(|voter| poll.ahead_ms(voter.id).is_some_and(|ahead| ahead >= *least))
-        };
-        let is_final = |agreed: &i64| {
-            answered().all(|ahead| ahead.saturating_sub(*agreed) <= AGREEMENT_MS as i64)
-                || configuration.voters().all(|voter| poll.answers.contains_key(&voter.id))
-                || time.reading.uptime_ms.abs_diff(poll.since_ms) >= DISAGREEMENT_WAIT.as_millis() as u64
-        };
-
-        let agreed = if is_alone || configuration.cluster_version.has_deadlines() {
-            let ahead_ms = answered().filter(is_reached).max().filter(is_final);
-            ahead_ms.map(|ahead_ms| LogTime(own.0.saturating_add_signed(ahead_ms)).max(present))
-        } else {
-            // Members of 0.8.0 keep no time of their own.
-            Some(present)
-        };
-
-        let Some(agreed) = agreed else {
-            if now >= time.ask_at {
-                time.ask_at = now + REPEAT_AFTER;
-                self.ask_for_time(|_| true, effects);
-            }
-            return;
-        };
-
-        if agreed.0 - present.0 > AGREEMENT_MS {
-            sometimes!("a leader counted an outage");
-        }
-        time.outage += Duration::from_millis(agreed.0 - present.0);
-        time.certainty = Certainty::Sure;
-        if !is_alone {
-            time.own.set_log_time(agreed, self.soft_state.term, time.reading);
+        if let Some(time) = self.run.cluster_time_mut() {
+            time.store_if_due(now, effects);
         }
     }
 
@@ -263,27 +303,6 @@ impl Replica {
         Ok(self.expiry.latest())
     }
 
-    /// Makes a follower ask its leader for the time, if that is due. Called at each tick.
-    pub(super) fn follow_leaders_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
-        let Some(leader) = self.soft_state.leader.filter(|_| !self.is_leader()) else { return };
-        if let Some(time) = self.run.cluster_time_mut()
-            && now >= time.ask_at
-        {
-            time.ask_at = now + REPEAT_AFTER;
-            self.ask_for_time(|peer| peer == leader, effects);
-        }
-    }
-
-    fn ask_for_time(&self, is_asked: impl Fn(NodeId) -> bool, effects: &mut impl ReplicaEnvironment) {
-        let Some(uptime) = effects.uptime() else { return };
-        let question = TimeNote::Question { asked_at_ms: uptime.as_millis() as u64 };
-        for (peer, protocol) in self.membership.known_peer_protocols(&self.raft) {
-            if is_asked(peer) && protocol.has_deadlines() && self.membership.is_connected_peer(peer) {
-                effects.send_peer_control_message(peer, PeerNote::Time(question));
-            }
-        }
-    }
-
     /// Handles another member's question for the time, or its answer.
     pub(super) fn on_time_note(
         &mut self,
@@ -322,11 +341,7 @@ impl Replica {
                 }
             }
         }
-        self.store_own_time(now, effects);
-    }
-
-    fn is_own_quorum(&self) -> bool {
-        self.raft.configuration().is_quorum(|voter| voter.id == self.membership.node_id())
+        time.store_if_due(now, effects);
     }
 
     /// Returns this node's term, and the uptime and the present at its latest reading, if it leads and is sure of the time.
@@ -339,18 +354,35 @@ impl Replica {
     /// Reads the machine's clocks, and returns this node's own time.
     pub(super) fn read_own_time(&mut self, effects: &impl ReplicaEnvironment) -> Option<LogTime> {
         // The own time keeps the term in which it was last set. A node that leads alone sets it by itself.
-        let term = if self.is_leader() && self.is_own_quorum() { self.soft_state.term } else { Term(0) };
+        let term = if self.is_leader() && is_own_quorum(&self.raft, &self.membership) {
+            self.soft_state.term
+        } else {
+            Term(0)
+        };
         let log = LogProgress { term, ..self.log_progress(self.log_time_for_ttls()) };
         let time = self.run.cluster_time_mut()?;
         time.reading = ClockReading::new(effects.wall_clock_ms()?, effects.uptime()?);
         Some(time.own.read_log_time(time.reading, log))
     }
+}
 
-    /// Stores the own time if its relation to the machine's clocks has changed. A lost write only shortens an outage.
-    fn store_own_time(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
-        let Some(time) = self.run.cluster_time_mut() else { return };
-        let _only_expires_later_if_lost = time.own.store_if_due(now, |anchor| {
-            effects.store_state_file(StateFileWrite::Clock(anchor.clone())).map(|()| true)
-        });
+/// Returns whether this node is a quorum by itself.
+fn is_own_quorum(raft: &Raft, membership: &Membership) -> bool {
+    raft.configuration().is_quorum(|voter| voter.id == membership.node_id())
+}
+
+/// Sends a question for the time to each connected peer that `is_asked` selects, and that keeps a time of its own.
+fn ask_for_time(
+    raft: &Raft,
+    membership: &Membership,
+    is_asked: impl Fn(NodeId) -> bool,
+    effects: &mut impl ReplicaEnvironment,
+) {
+    let Some(uptime) = effects.uptime() else { return };
+    let question = TimeNote::Question { asked_at_ms: uptime.as_millis() as u64 };
+    for (peer, protocol) in membership.known_peer_protocols(raft) {
+        if is_asked(peer) && protocol.has_deadlines() && membership.is_connected_peer(peer) {
+            effects.send_peer_control_message(peer, PeerNote::Time(question));
+        }
     }
 }

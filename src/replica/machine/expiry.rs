@@ -183,6 +183,11 @@ impl LogClock {
         };
         true
     }
+
+    /// Returns whether an entry with the current log time would make a key expire.
+    pub(super) fn is_key_expiry_due(&self, map: &StateMachine) -> bool {
+        map.next_key_expiry().is_some_and(|end| end <= self.latest)
+    }
 }
 
 #[cfg(test)]

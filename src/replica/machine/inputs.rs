@@ -61,7 +61,7 @@ impl Replica {
                 self.handle_client_request(now, client, owner, request, effects)
             }
             ReplicaInput::Compact { requester, condition } => {
-                self.queue_compaction_request(requester, condition, effects)
+                self.compaction.queue_request(requester, condition, effects)
             }
 
             // From the log.
@@ -107,8 +107,8 @@ impl Replica {
 
     /// Takes back what lets the in-process client read by itself, and responds to every request that still waits.
     fn stop(&mut self, effects: &mut impl ReplicaEnvironment) {
-        self.withdraw_lent_map(effects);
-        self.withdraw_read_stamp(effects);
+        self.loan.withdraw(effects);
+        self.read_stamp.withdraw(effects);
 
         // Save the commit mark for the next run.
         self.membership.sync_commit_mark(&mut self.raft, effects);
@@ -120,7 +120,7 @@ impl Replica {
                 requester.reply(Err(Refusal::Stopping), effects);
             }
         }
-        self.refuse_transaction_turn_waiters(&Refusal::Stopping, effects);
+        self.turns.refuse_all(&Refusal::Stopping, effects);
         self.cold_reads.refuse_all(&Refusal::Stopping, effects);
 
         // Pending writes get `Lost`: they are in the log and may still be committed, so their outcome is unknown.
@@ -176,7 +176,7 @@ impl Replica {
 
         // A full disk keeps the log from recording the snapshot that a compaction waits for.
         if report.through.is_none() && self.raft.is_disk_full() {
-            self.abort_compaction(Refusal::NoSpace, effects);
+            self.compaction.abort(Refusal::NoSpace, effects);
         }
 
         // The *base* is the index up to which this node's tables would survive a restart.
@@ -197,7 +197,7 @@ impl Replica {
         if let Some(through) = durable.through {
             self.write_latencies.on_durable(through, now);
         }
-        self.record_disk_usage(&durable);
+        self.log_stats.record_sizes(&durable);
 
         match durable.through {
             Some(through) => {
@@ -216,13 +216,6 @@ impl Replica {
             self.evicted.add_segment(segment);
         }
         self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
-    }
-
-    /// Records the sizes that the log writer has reported.
-    pub(super) fn record_disk_usage(&mut self, durable: &LogSyncReport) {
-        self.log_stats.counters = durable.counters;
-        self.log_stats.disk_bytes = durable.disk_bytes;
-        self.log_stats.log_bytes = durable.log_bytes;
     }
 
     /// Handles the result of reading back entries that the Raft core had dropped from memory.
@@ -310,7 +303,12 @@ impl Replica {
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
 
         // Propose the entry that makes keys and sessions expire. The clock must be up to date first.
-        self.follow_leaders_time(now, effects);
+        if !self.is_leader()
+            && let Some(leader) = self.soft_state.leader
+            && let Some(time) = self.run.cluster_time_mut()
+        {
+            time.follow_leader(now, leader, &self.raft, &self.membership, effects);
+        }
         self.update_time(now, effects);
         self.maybe_propose_time_entry(now);
 

@@ -16,8 +16,8 @@ use raftmap_storage::types::NodeId;
 
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::ChangedKeys;
-use crate::raft::RoleKind;
 use crate::raft::membership::request::AdminRequest;
+use crate::raft::{Raft, RoleKind};
 use crate::replica::disk::DiskState;
 
 /// The most ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
@@ -44,6 +44,11 @@ impl ShutdownTimers {
     pub(super) fn tick(self) -> Self {
         let transfer_ticks = self.transfer_ticks.map(|ticks| ticks.saturating_sub(1));
         Self { membership_change_ticks: self.membership_change_ticks.saturating_sub(1), transfer_ticks }
+    }
+
+    /// Returns whether a membership change is in progress and the time to wait for it has not run out.
+    fn awaits_membership_change(self, raft: &Raft) -> bool {
+        self.membership_change_ticks > 0 && raft.is_changing_members()
     }
 }
 
@@ -82,7 +87,7 @@ impl Replica {
     pub(super) fn transfer_leadership_if_stopping(&mut self, now: Duration) {
         let Some(timers) = self.shutdown else { return };
         let has_begun = timers.transfer_ticks.is_some();
-        if has_begun || self.awaits_membership_change(timers) {
+        if has_begun || timers.awaits_membership_change(&self.raft) {
             return;
         }
 
@@ -91,11 +96,6 @@ impl Replica {
         let is_transferring = self.raft.transfer_leadership();
         let ticks = if is_transferring { SHUTDOWN_LEADER_TRANSFER_TICKS } else { 0 };
         self.shutdown = Some(ShutdownTimers { transfer_ticks: Some(ticks), ..timers });
-    }
-
-    /// Returns whether a membership change is in progress and the time to wait for it has not run out.
-    fn awaits_membership_change(&self, timers: ShutdownTimers) -> bool {
-        timers.membership_change_ticks > 0 && self.raft.is_changing_members()
     }
 
     /// Returns whether this node was asked to stop and has nothing left to wait for.
@@ -114,8 +114,9 @@ impl Replica {
             return false;
         }
 
-        let must_wait =
-            self.awaits_membership_change(timers) || self.must_finish_writes() || self.must_finish_work();
+        let must_wait = timers.awaits_membership_change(&self.raft)
+            || self.must_finish_writes()
+            || self.must_finish_work();
         !must_wait
     }
 

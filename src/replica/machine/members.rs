@@ -2,20 +2,21 @@
 //!
 //! A follower answers at once. A leader also reports how many more voters may fail before the cluster loses its quorum.
 //! To find that out, it runs a *liveness check*: it sends heartbeats, and counts the voters that respond
-//! ([`Raft::start_voter_liveness_check`](crate::raft::Raft::start_voter_liveness_check)).
+//! ([`Raft::start_voter_liveness_check`]).
 //!
 //! A request never joins a check that began before it arrived, so its answer is fresh. At most one check begins per
 //! tick, so the number of heartbeats does not grow with the number of clients.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId};
 
 use super::{Replica, ReplicaEnvironment, Requester};
 use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
-use crate::raft::{Incarnation, RaftStatus, RoleKind, ToleratedVoterFailures, VoterLivenessCheck};
+use crate::raft::{Incarnation, Raft, RaftStatus, RoleKind, ToleratedVoterFailures, VoterLivenessCheck};
 use crate::replica::cluster_view::ClusterView;
+use crate::replica::membership::Membership;
 use crate::wire::client::{Refusal, ResponseBody};
 use crate::wire::health::MemberHealth;
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
@@ -46,107 +47,39 @@ impl MemberListRequests {
             requester.reply(Err(refusal.clone()), effects);
         }
     }
+
+    /// Begins a check for the queued requests, unless one has already begun in this tick. Returns the requests that get no
+    /// check, because this node no longer leads.
+    fn begin_check(&mut self, raft: &mut Raft) -> Option<Vec<Requester>> {
+        if self.queued.is_empty()
+            || self.latest_check.is_some_and(|latest| raft.is_check_from_this_tick(&latest))
+        {
+            return None;
+        }
+
+        let requesters = std::mem::take(&mut self.queued);
+        self.latest_check = raft.start_voter_liveness_check();
+        let Some(check) = self.latest_check else { return Some(requesters) };
+        self.running.push_back((check, requesters));
+        None
+    }
 }
 
-impl Replica {
-    /// Answers a request for the member list, or queues it for the next liveness check if this node leads.
-    pub(super) fn handle_members_request(
-        &mut self,
-        requester: Requester,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        if self.raft.soft_state().role != RoleKind::Leader {
-            self.reply_members(&[requester], None, effects);
-        } else if self.member_requests.len() >= self.config.pending_max {
-            requester.reply(Err(Refusal::Busy), effects);
-        } else {
-            self.member_requests.queued.push(requester);
-        }
-    }
+/// What a node knows of the members, their addresses and their progress.
+pub(super) struct KnownMembers<'a> {
+    raft: &'a Raft,
+    membership: &'a Membership,
+    /// The addresses in the node's options.
+    configured: &'a BTreeMap<NodeId, SocketAddr>,
+}
 
-    /// Begins a check for the queued requests, and answers the requests whose check has ended. The heartbeats of a new
-    /// check are sent with the next `Ready`.
-    pub(super) fn answer_members_requests(&mut self, effects: &mut impl ReplicaEnvironment) {
-        if !self.member_requests.queued.is_empty() {
-            self.begin_liveness_check(effects);
-        }
-
-        // A later check requires at least as much as an earlier one, so the oldest check always ends first.
-        while let Some((check, _)) = self.member_requests.running.front() {
-            let failed = self.impaired_members(effects);
-            let tolerates = match self.raft.tolerance_without(check, &failed) {
-                ToleratedVoterFailures::Pending => return,
-                ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
-                ToleratedVoterFailures::NotLeader => None,
-            };
-
-            let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
-            self.reply_members(&requesters, tolerates, effects);
-        }
-    }
-
-    /// Begins a check for the queued requests, unless one has already begun in this tick.
-    fn begin_liveness_check(&mut self, effects: &mut impl ReplicaEnvironment) {
-        let requests = &mut self.member_requests;
-        if let Some(latest) = &requests.latest_check
-            && self.raft.is_check_from_this_tick(latest)
-        {
-            return;
-        }
-
-        let requesters = std::mem::take(&mut requests.queued);
-        requests.latest_check = self.raft.start_voter_liveness_check();
-        match requests.latest_check {
-            Some(check) => requests.running.push_back((check, requesters)),
-            // This node no longer leads.
-            None => self.reply_members(&requesters, None, effects),
-        }
-    }
-
-    /// Returns the members, including this node, that count as failed even if they respond: those that cannot keep up
-    /// with writes, and those that await the repair of a damaged table, whose logs fill up meanwhile.
-    pub(super) fn impaired_members(&self, effects: &impl ReplicaEnvironment) -> Vec<NodeId> {
-        let damaged = self.transfers.damaged_peers().map(|(id, _)| id);
-        let mut impaired = Vec::from_iter(damaged.chain(self.health_notes.impaired()));
-        if self.tables.awaits_repair() || self.health(effects) != MemberHealth::Sound {
-            impaired.push(self.membership.node_id());
-        }
-        impaired
-    }
-
-    /// Sends the member list to `requesters`. `tolerates` is the number of further voter failures that the cluster
-    /// survives, if known.
-    fn reply_members(
-        &self,
-        requesters: &[Requester],
-        tolerates: Option<u32>,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
-        let knows_commit = self.is_leader() && self.has_applied_current_term();
-        let in_force = if knows_commit {
-            self.raft.newest_irrevocable_configuration()
-        } else {
-            self.raft.configuration()
-        };
-
-        let members = self.member_list(tolerates, in_force);
-        for requester in requesters {
-            requester.reply(Ok(ResponseBody::Members(Box::new(members.clone()))), effects);
-        }
-    }
-
-    /// Returns the leader and the members, without their replication progress.
-    pub fn cluster_view(&self) -> ClusterView {
-        ClusterView::of(self.member_list(None, self.raft.configuration()))
-    }
-
+impl KnownMembers<'_> {
     /// Returns the members of the newest configuration. Only a leader knows their progress.
     ///
     /// `tolerates` is the number of further voter failures that the cluster survives, if known. `in_force` is the
     /// configuration that a next leader may still use. A new voter is listed as joining while either configuration
     /// needs a quorum of the old voters.
-    fn member_list(&self, tolerates: Option<u32>, in_force: &Configuration) -> Members {
+    fn list(&self, tolerates: Option<u32>, in_force: &Configuration) -> Members {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
 
@@ -183,7 +116,7 @@ impl Replica {
     /// one.
     fn client_address_of(&self, id: NodeId, member: Option<&Member>) -> Option<Address> {
         let incarnation = Incarnation { id, disk: member.map_or(WILDCARD_DISK_ID, |member| member.disk) };
-        let configured = self.config.addresses.get(&id).copied().map(Address::from);
+        let configured = self.configured.get(&id).copied().map(Address::from);
         let listed = member.and_then(|member| member.address.as_ref());
         self.membership.address_for_clients(incarnation, listed, configured.as_ref())
     }
@@ -212,6 +145,86 @@ impl Replica {
             heard_ms,
             matched: matched.0,
         }
+    }
+}
+
+impl Replica {
+    pub(super) fn known_members(&self) -> KnownMembers<'_> {
+        KnownMembers { raft: &self.raft, membership: &self.membership, configured: &self.config.addresses }
+    }
+
+    /// Answers a request for the member list, or queues it for the next liveness check if this node leads.
+    pub(super) fn handle_members_request(
+        &mut self,
+        requester: Requester,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if self.raft.soft_state().role != RoleKind::Leader {
+            self.reply_members(&[requester], None, effects);
+        } else if self.member_requests.len() >= self.config.pending_max {
+            requester.reply(Err(Refusal::Busy), effects);
+        } else {
+            self.member_requests.queued.push(requester);
+        }
+    }
+
+    /// Begins a check for the queued requests, and answers the requests whose check has ended. The heartbeats of a new
+    /// check are sent with the next `Ready`.
+    pub(super) fn answer_members_requests(&mut self, effects: &mut impl ReplicaEnvironment) {
+        if let Some(unchecked) = self.member_requests.begin_check(&mut self.raft) {
+            self.reply_members(&unchecked, None, effects);
+        }
+
+        // A later check requires at least as much as an earlier one, so the oldest check always ends first.
+        while let Some((check, _)) = self.member_requests.running.front() {
+            let failed = self.impaired_members(effects);
+            let tolerates = match self.raft.tolerance_without(check, &failed) {
+                ToleratedVoterFailures::Pending => return,
+                ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
+                ToleratedVoterFailures::NotLeader => None,
+            };
+
+            let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
+            self.reply_members(&requesters, tolerates, effects);
+        }
+    }
+
+    /// Returns the members, including this node, that count as failed even if they respond: those that cannot keep up
+    /// with writes, and those that await the repair of a damaged table, whose logs fill up meanwhile.
+    pub(super) fn impaired_members(&self, effects: &impl ReplicaEnvironment) -> Vec<NodeId> {
+        let damaged = self.transfers.damaged_peers().map(|(id, _)| id);
+        let mut impaired = Vec::from_iter(damaged.chain(self.health_notes.impaired()));
+        if self.tables.awaits_repair() || self.health(effects) != MemberHealth::Sound {
+            impaired.push(self.membership.node_id());
+        }
+        impaired
+    }
+
+    /// Sends the member list to `requesters`. `tolerates` is the number of further voter failures that the cluster
+    /// survives, if known.
+    fn reply_members(
+        &self,
+        requesters: &[Requester],
+        tolerates: Option<u32>,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
+        let knows_commit = self.is_leader() && self.has_applied_current_term();
+        let in_force = if knows_commit {
+            self.raft.newest_irrevocable_configuration()
+        } else {
+            self.raft.configuration()
+        };
+
+        let members = self.known_members().list(tolerates, in_force);
+        for requester in requesters {
+            requester.reply(Ok(ResponseBody::Members(Box::new(members.clone()))), effects);
+        }
+    }
+
+    /// Returns the leader and the members, without their replication progress.
+    pub fn cluster_view(&self) -> ClusterView {
+        ClusterView::of(self.known_members().list(None, self.raft.configuration()))
     }
 }
 

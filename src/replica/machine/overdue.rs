@@ -15,7 +15,8 @@ use raftmap_storage::table::Direction;
 
 use super::Replica;
 use crate::kv::{
-    Condition, HiddenKeys, LogTime, MirrorLoadProgress, ReadSnapshotRequest, SelectTarget, WriteOperation,
+    Condition, HiddenKeys, LogTime, MirrorLoadProgress, ReadSnapshotRequest, SelectTarget, StateMachine,
+    WriteOperation,
 };
 use crate::wire::client::{Query, Refusal};
 
@@ -71,56 +72,61 @@ impl Replica {
 
     /// Refuses a read that must wait for the removal of overdue keys.
     pub(super) fn check_read_of_overdue_keys(&mut self, query: &Query) -> Result<(), Refusal> {
-        if self.may_expire_keys() && self.must_wait_for_removal(query) {
+        if self.may_expire_keys()
+            && must_wait_for_removal(query, &self.map, self.hidden_keys(), self.log_time_for_ttls())
+        {
             sometimes!("a read waited for the removal of an overdue key");
             self.removals.hurry();
             return Err(Refusal::Busy);
         }
         Ok(())
     }
+}
 
-    fn must_wait_for_removal(&self, query: &Query) -> bool {
-        let map = &self.map;
-        let hidden = self.hidden_keys().map_or(LogTime(0), |hidden| hidden.through);
-        let expired = before(self.log_time_for_ttls(), READABLE_FOR_MS);
-        let through = expired.max(hidden);
-        if !map.may_have_overdue_keys(through) {
-            return false;
-        }
+/// Returns whether `query` may meet an overdue key that is not among the `hidden` ones. `present` is the log time.
+fn must_wait_for_removal(
+    query: &Query,
+    map: &StateMachine,
+    hidden: Option<HiddenKeys>,
+    present: LogTime,
+) -> bool {
+    let hidden = hidden.map_or(LogTime(0), |hidden| hidden.through);
+    let expired = before(present, READABLE_FOR_MS);
+    let through = expired.max(hidden);
+    if !map.may_have_overdue_keys(through) {
+        return false;
+    }
 
-        let hides_all = expired <= hidden;
-        let meets_key = |key: &[u8]| !hides_all && map.may_be_overdue(key, through);
-        match query {
-            Query::Get { key } => meets_key(key),
-            Query::Len => !hides_all,
-            Query::Scan(scan) => map.may_scan_overdue(scan, Direction::Ascending, through),
-            Query::Select(select) => {
-                let is_tested = |condition: &Condition| {
-                    (!hides_all || matches!(condition, Condition::Count { .. }))
-                        && map.may_test_overdue(condition, through)
-                };
-                select.conditions.iter().any(is_tested)
-                    || match &select.wanted {
-                        SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
-                            keys.iter().any(|key| meets_key(&key.0))
-                        }
-                        SelectTarget::Page(scan)
-                        | SelectTarget::KeyPage(scan)
-                        | SelectTarget::Outlines(scan) => {
-                            map.may_scan_overdue(scan, Direction::Ascending, through)
-                        }
-                        SelectTarget::PageBack(scan) => {
-                            map.may_scan_overdue(scan, Direction::Descending, through)
-                        }
+    let hides_all = expired <= hidden;
+    let meets_key = |key: &[u8]| !hides_all && map.may_be_overdue(key, through);
+    match query {
+        Query::Get { key } => meets_key(key),
+        Query::Len => !hides_all,
+        Query::Scan(scan) => map.may_scan_overdue(scan, Direction::Ascending, through),
+        Query::Select(select) => {
+            let is_tested = |condition: &Condition| {
+                (!hides_all || matches!(condition, Condition::Count { .. }))
+                    && map.may_test_overdue(condition, through)
+            };
+            select.conditions.iter().any(is_tested)
+                || match &select.wanted {
+                    SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
+                        keys.iter().any(|key| meets_key(&key.0))
                     }
-            }
-            Query::Snapshot(request) => matches!(**request, ReadSnapshotRequest::Open { .. }),
-            // A mirror must not load an overdue key. A watch reports a key's removal when it happens.
-            Query::WatchRequest(watch) => {
-                watch.through != MirrorLoadProgress::All && map.may_have_overdue_in(&watch.keys, through)
-            }
-            Query::Entry { .. } => false,
+                    SelectTarget::Page(scan) | SelectTarget::KeyPage(scan) | SelectTarget::Outlines(scan) => {
+                        map.may_scan_overdue(scan, Direction::Ascending, through)
+                    }
+                    SelectTarget::PageBack(scan) => {
+                        map.may_scan_overdue(scan, Direction::Descending, through)
+                    }
+                }
         }
+        Query::Snapshot(request) => matches!(**request, ReadSnapshotRequest::Open { .. }),
+        // A mirror must not load an overdue key. A watch reports a key's removal when it happens.
+        Query::WatchRequest(watch) => {
+            watch.through != MirrorLoadProgress::All && map.may_have_overdue_in(&watch.keys, through)
+        }
+        Query::Entry { .. } => false,
     }
 }
 

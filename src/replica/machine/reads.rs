@@ -29,7 +29,7 @@
 pub(super) mod cold_reads;
 pub(super) mod lending;
 mod parked;
-mod stamps;
+pub(super) mod stamps;
 pub(super) mod watches;
 
 use std::time::Duration;
@@ -81,7 +81,9 @@ impl Replica {
         read: ReadWaiter,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        self.note_read_request();
+        if self.pending.write_count() + self.rounds.queued_writes() > 0 {
+            self.loan.on_read_beside_writes(self.map.applied_index());
+        }
 
         let may_skip_round = !self.backlog.is_empty()
             && self.applied_state_is_linearizable()
@@ -256,8 +258,10 @@ impl Replica {
             }
 
             // A cold read that waits for a reader thread goes first, if a thread can take it now.
-            let can_start_cold_read =
-                self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
+            let can_start_cold_read = self
+                .pending
+                .first_cold_query()
+                .is_some_and(|query| self.cold_reads.has_reader_for(query, self.tables.sizes().readers));
             let Some(read) = self.pending.next_ready_read(can_start_cold_read) else { break };
             cost += self.answer_read(now, read, effects, &mut responses);
         }

@@ -28,8 +28,8 @@ use raftmap_storage::types::{Batch, Index};
 use super::Replica;
 use super::removals::RemovalPace;
 use crate::raft::{
-    BatchNumber, FollowerLogRegression, LeaderLacksEntries, OtherHistory, Outbound, Ready, RoleKind,
-    SoftState, StaleDirectoryReport, entry,
+    BatchNumber, LeaderLacksEntries, OtherHistory, Outbound, Ready, RoleKind, SoftState,
+    StaleDirectoryReport, entry,
 };
 use crate::replica::effects::{BackgroundJob, ReplicaEnvironment};
 use crate::replica::stop::{StopReason, chain};
@@ -64,11 +64,11 @@ impl Replica {
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
         let outcome = self.process_ready_work(now, effects);
         if outcome.is_ok() {
-            self.update_read_stamp(effects);
+            self.read_stamp.update(&self.raft, &self.membership, effects);
         } else {
             // A node that stops must not serve or confirm any further in-process read.
-            self.withdraw_lent_map(effects);
-            self.withdraw_read_stamp(effects);
+            self.loan.withdraw(effects);
+            self.read_stamp.withdraw(effects);
         }
         outcome
     }
@@ -123,7 +123,7 @@ impl Replica {
 
         // A private map, which has no network, removes what its earlier runs have left.
         let has_cleaned = self.advance_startup_cleanup(now, effects);
-        self.discard_late_received_snapshots(effects);
+        self.received_snapshots.discard_late(&self.raft, &mut self.tables, effects);
         self.start_jobs_and_answer_reads(now, effects);
 
         let has_more = has_applied || has_cleaned || self.has_work_left();
@@ -158,16 +158,15 @@ impl Replica {
     fn has_work_left(&self) -> bool {
         // A *cold* query needs the disk, and can go on only if a reader thread is idle.
         let has_reads = self.pending.has_ready_reads()
-            || (self.pending.first_cold_query().is_some() && self.has_idle_disk_reader());
+            || (self.pending.first_cold_query().is_some()
+                && self.cold_reads.has_idle_reader(self.tables.sizes().readers));
 
-        // In this order: entries can be applied; a compaction can leave its merging stage; reads can be answered; a
-        // watch has changes to report; a compaction's snapshot can be recorded in the log; a new leader can ask for
-        // the time; damage has led to a no-op.
+        // In this order: entries can be applied; a compaction can go on; reads can be answered; a watch has changes
+        // to report; a new leader can ask for the time; damage has led to a no-op.
         self.raft.has_entries_to_apply()
-            || self.has_merged_for_compaction()
+            || self.compaction.has_work_left(&self.tables, &self.raft)
             || (has_reads && !self.holds_back_reads())
             || self.watches.has_woken()
-            || self.is_compaction_snapshot_unrecorded()
             || self.may_ask_for_time()
             || (self.tables.damage().is_some() && self.is_sole_member() && self.raft.has_ready())
     }
@@ -188,7 +187,7 @@ impl Replica {
     ) -> Result<(), StopReason> {
         // Step 1. In-process reads must stop relying on the old role before any peer hears of the new one.
         self.withdraw_outdated_loan(effects);
-        self.update_read_stamp(effects);
+        self.read_stamp.update(&self.raft, &self.membership, effects);
 
         // Step 2. If the directory contradicts the leader's log, the node is *fenced*: it stops, and refuses to start
         // again.
@@ -234,7 +233,7 @@ impl Replica {
         if let Some(snapshot) = ready.restore {
             // Take back the clone that is lent to in-process readers first. Otherwise it would be the last owner of the
             // old map, and would free it on this thread.
-            self.withdraw_lent_map(effects);
+            self.loan.withdraw(effects);
             self.install_snapshot(snapshot, effects)?;
             // The new map replaces any damaged tables, which ends the wait for a repair.
             self.update_repair(effects);
@@ -270,7 +269,7 @@ impl Replica {
             self.send_snapshot(peer, effects);
         }
         for regression in ready.regressions {
-            self.record_regression(regression);
+            self.counters.count_regression(regression);
         }
         Ok(())
     }
@@ -308,17 +307,6 @@ impl Replica {
         if let Some(last) = last {
             self.write_latencies.on_submitted(number, last, now);
         }
-    }
-
-    /// Counts and logs that a follower has lost entries which it had acknowledged.
-    fn record_regression(&mut self, regression: FollowerLogRegression) {
-        // `regressions` is the number of cases since the start, and the latest case.
-        self.regressions = (self.regressions.0 + 1, Some(regression));
-        tracing::error!(
-            target: "raftmap::node::core::replica::ready",
-            node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
-            "a member's log is shorter than it acknowledged: it lost data, and does not count for commits until it is rebuilt"
-        );
     }
 
     /// Returns whether the replica may sync `batch` on its own thread, which saves two thread switches but blocks it.
@@ -364,12 +352,12 @@ impl Replica {
             // outcome is unknown. Reads are redirected, and so are the transactions that wait for their *turn*, the
             // exclusive use of some keys.
             self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), effects);
-            self.refuse_transaction_turn_waiters(&self.not_leader_refusal(), effects);
+            self.turns.refuse_all(&self.not_leader_refusal(), effects);
             self.transfers.drop_streams();
         }
 
         if state.leader.is_some() {
-            self.offer_received_snapshots();
+            self.received_snapshots.offer(&self.map, &mut self.raft);
         }
 
         effects.publish_soft_state(state);

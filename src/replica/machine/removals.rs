@@ -16,7 +16,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::Replica;
-use crate::kv::Request;
+use crate::kv::{Request, StateMachine};
 use crate::replica::tables::ChangeOutlook;
 use crate::replica::ticks::RAFT_TICK;
 
@@ -80,16 +80,28 @@ impl RemovalPace {
         }
     }
 
-    /// Returns whether the next entry must wait for the latest removal. `has_left_keys` says that the map still has
-    /// expired keys.
-    fn must_wait(&self, now: Duration, has_left_keys: bool) -> bool {
-        self.unapplied.is_some() || (has_left_keys && now < self.paused_until)
-    }
-
     /// Returns how many keys a short tick should remove now, or `None` if the leader is idle.
     fn keys_due(&self, now: Duration) -> Option<usize> {
         let keys = now.saturating_sub(self.proposed_at).as_micros() / TIME_PER_KEY.as_micros();
         (now < self.idle_from).then_some(keys.min(SHORT_TICK_KEYS_MAX as u128) as usize)
+    }
+
+    /// Returns whether the next entry must wait: the latest removal is still unapplied, or the pause after it goes on.
+    fn must_wait(&mut self, now: Duration, map: &StateMachine) -> bool {
+        self.note_applied(now, map.applied_index());
+        self.is_pausing(now, map.has_expired_keys())
+    }
+
+    /// Returns the same, as of the last note. `has_left_keys` says that the map still has expired keys.
+    fn is_pausing(&self, now: Duration, has_left_keys: bool) -> bool {
+        self.unapplied.is_some() || (has_left_keys && now < self.paused_until)
+    }
+
+    /// Returns how many keys a short tick should remove now. Returns `None` unless earlier entries have left expired keys
+    /// behind, and clients are writing.
+    fn short_tick_keys(&self, now: Duration, map: &StateMachine) -> Option<usize> {
+        let is_wanted = map.has_expired_keys() && Request::short_tick_fits(SHORT_TICK_KEYS_MAX, map.limits());
+        if is_wanted { self.keys_due(now) } else { None }
     }
 }
 
@@ -105,18 +117,18 @@ impl Replica {
 
         // A leader must read its clock at each tick.
         self.expiry.log_time_at(now);
-        if self.awaits_removal(now) || !self.expiry.poll_time_entry(&self.map) {
+        if self.removals.must_wait(now, &self.map) || !self.expiry.poll_time_entry(&self.map) {
             return;
         }
         sometimes!("a leader proposed an entry only to advance log time");
 
-        let request = match self.short_tick_keys(now) {
+        let request = match self.removals.short_tick_keys(now, &self.map) {
             // The rounds of writes are doing the work.
             Some(..KEYS_WITHOUT_WRITES_MIN) => return,
             Some(keys) => Request::short_tick(keys),
             None => Request::Tick,
         };
-        let removes_keys = self.is_key_expiry_due();
+        let removes_keys = self.expiry.is_key_expiry_due(&self.map);
 
         // If the entry is refused, it is proposed again after the usual pause.
         let Ok(position) = self.append_at_current_time(now, request) else { return };
@@ -134,7 +146,10 @@ impl Replica {
 
         // The first expiry may be only a lower bound, which an entry raises.
         let at = self.expiry.log_time_at(now);
-        let ticks = self.map.expiry_ticks_needed(at, HURRIED_TICKS_MAX).max(self.is_key_expiry_due().into());
+        let ticks = self
+            .map
+            .expiry_ticks_needed(at, HURRIED_TICKS_MAX)
+            .max(self.expiry.is_key_expiry_due(&self.map).into());
         self.removals.is_hurried = false;
         if self.raft.is_disk_full() {
             return;
@@ -148,8 +163,10 @@ impl Replica {
 
     /// Adds a short tick to the round of writes that has just been proposed, if enough keys are due.
     pub(super) fn add_removal_to_round(&mut self, now: Duration) {
-        let Some(keys @ KEYS_WITH_WRITES_MIN..) = self.short_tick_keys(now) else { return };
-        if !self.may_expire_keys() || self.awaits_removal(now) {
+        let Some(keys @ KEYS_WITH_WRITES_MIN..) = self.removals.short_tick_keys(now, &self.map) else {
+            return;
+        };
+        if !self.may_expire_keys() || self.removals.must_wait(now, &self.map) {
             return;
         }
 
@@ -158,11 +175,6 @@ impl Replica {
             sometimes!("a short tick joined a round of writes");
             self.removals.on_proposed(now, position.index);
         }
-    }
-
-    /// Returns whether an entry with the current log time would make a key expire.
-    pub(super) fn is_key_expiry_due(&self) -> bool {
-        self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest())
     }
 
     /// Returns whether this node may propose time entries. While a full disk refuses all writes, no client can use a
@@ -177,20 +189,6 @@ impl Replica {
         let is_log_stuck = self.snapshot.lacked_space() && !self.raft.can_hold_more_entries();
         !is_log_stuck && self.change_outlook() != ChangeOutlook::Refused
     }
-
-    /// Returns whether the latest removal is still unapplied, or the pause after it goes on.
-    fn awaits_removal(&mut self, now: Duration) -> bool {
-        self.removals.note_applied(now, self.map.applied_index());
-        self.removals.must_wait(now, self.map.has_expired_keys())
-    }
-
-    /// Returns how many keys a short tick should remove now. Returns `None` unless earlier entries have left expired keys
-    /// behind, and clients are writing.
-    fn short_tick_keys(&self, now: Duration) -> Option<usize> {
-        let is_wanted =
-            self.map.has_expired_keys() && Request::short_tick_fits(SHORT_TICK_KEYS_MAX, self.map.limits());
-        if is_wanted { self.removals.keys_due(now) } else { None }
-    }
 }
 
 #[cfg(test)]
@@ -203,9 +201,9 @@ mod tests {
         let millis = Duration::from_millis;
         pace.on_proposed(millis(100), Index(7));
         pace.note_applied(millis(150), Index(6));
-        assert!(pace.must_wait(millis(9_000), true));
+        assert!(pace.is_pausing(millis(9_000), true));
         pace.note_applied(millis(160), Index(7));
-        assert!(pace.must_wait(millis(200), true));
-        assert!(!pace.must_wait(millis(210), true));
+        assert!(pace.is_pausing(millis(200), true));
+        assert!(!pace.is_pausing(millis(210), true));
     }
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::pending::{ReadWaiter, WriteOrigin};
+use super::snapshots::configuration_for_image;
 use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
@@ -105,10 +106,15 @@ impl Replica {
 
         match request.body {
             // Writes.
-            Open => self.queue_session_change(origin, kv::Request::Open { owner }, bytes, effects),
-            Close { session } => {
-                self.queue_session_change(origin, kv::Request::Close { owner, session }, bytes, effects)
+            Open => {
+                self.queue_writes(origin, QueuedWrites::Session(kv::Request::Open { owner }), bytes, effects)
             }
+            Close { session } => self.queue_writes(
+                origin,
+                QueuedWrites::Session(kv::Request::Close { owner, session }),
+                bytes,
+                effects,
+            ),
             Write(write) => self.queue_writes(origin, QueuedWrites::Command(owner, write), bytes, effects),
             WriteBatch(batch) => self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, effects),
             Transact(transact) => self.queue_transaction(origin, owner, &transact, bytes, effects),
@@ -126,17 +132,22 @@ impl Replica {
             Part { image, offset } => {
                 effects.start_job(BackgroundJob::SendImagePart { requester, image, offset })
             }
-            Digest => self.start_digest(requester, effects),
-            Compact => self.queue_compaction_request(requester, CompactCondition::Always, effects),
+            Digest => {
+                effects.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() })
+            }
+            Compact => self.compaction.queue_request(requester, CompactCondition::Always, effects),
 
             // Reports.
             Members => self.handle_members_request(requester, effects),
             Status => requester.reply(Ok(ResponseBody::Status(Box::new(self.status()))), effects),
             Metrics => requester.reply(Ok(ResponseBody::Metrics(self.metrics(effects))), effects),
             Quota => requester.reply(Ok(ResponseBody::Quota(self.quota())), effects),
-            NodeInfo => requester.reply(Ok(self.node_info_response(effects)), effects),
-            ClusterInfo => requester.reply(Ok(self.cluster_info_response()), effects),
-            Addresses => requester.reply(Ok(self.addresses_response()), effects),
+            NodeInfo => requester.reply(Ok(ResponseBody::NodeInfo(self.node_info(effects).into())), effects),
+            ClusterInfo => requester
+                .reply(Ok(ResponseBody::ClusterInfo(self.membership.cluster_info(&self.raft))), effects),
+            Addresses => {
+                requester.reply(Ok(ResponseBody::Addresses(self.membership.address_report().into())), effects)
+            }
 
             // Changes to the cluster.
             Init(init) => {
@@ -171,17 +182,6 @@ impl Replica {
             }
             _ => None,
         }
-    }
-
-    /// Queues the opening or closing of a session for the next replication round.
-    fn queue_session_change(
-        &mut self,
-        origin: WriteOrigin,
-        change: kv::Request,
-        bytes: usize,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        self.queue_writes(origin, QueuedWrites::Session(change), bytes, effects);
     }
 
     /// Queues the writes of a request of about `bytes` bytes for the next replication round. Begins that round at once
@@ -236,7 +236,7 @@ impl Replica {
         let own = if self.is_leader() { None } else { self.read_own_time(effects) };
         let present = own.unwrap_or(self.log_time_for_ttls());
 
-        let (_, mut configuration) = self.image_with_configuration();
+        let mut configuration = configuration_for_image(&self.raft, self.map.applied_index());
         let image = self.map.backup_image();
         if self.map.keys_with_ttl_count() > 0
             && let Some(wall_ms) = effects.wall_clock_ms()
@@ -244,12 +244,6 @@ impl Replica {
             add_clock_mark(Arc::make_mut(&mut configuration), wall_ms, present);
         }
         effects.start_job(BackgroundJob::HoldImage { requester, image, configuration });
-    }
-
-    /// Has a job hash a point-in-time image of the map, and respond to `requester`.
-    fn start_digest(&mut self, requester: Requester, effects: &mut impl ReplicaEnvironment) {
-        let Requester { client, id } = requester;
-        effects.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() });
     }
 
     /// Returns the leaderships by which clients compare this node's history with what they have seen.
@@ -266,18 +260,6 @@ impl Replica {
                 committed[committed.len().saturating_sub(REPORTED_LEADERSHIPS_MAX)..].into();
             effects.publish_leaderships(&self.reported_leaderships);
         }
-    }
-
-    fn node_info_response(&self, effects: &impl ReplicaEnvironment) -> ResponseBody {
-        ResponseBody::NodeInfo(Box::new(self.node_info(effects)))
-    }
-
-    fn cluster_info_response(&self) -> ResponseBody {
-        ResponseBody::ClusterInfo(self.membership.cluster_info(&self.raft))
-    }
-
-    fn addresses_response(&self) -> ResponseBody {
-        ResponseBody::Addresses(Box::new(self.membership.address_report()))
     }
 
     /// Checks an admin request against what only the replica knows, and passes it on to membership.

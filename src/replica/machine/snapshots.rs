@@ -41,14 +41,20 @@
 //! The trailing log only saves work, so a node that lacks disk space gives it up.
 
 pub(super) mod compaction;
-mod install;
+pub(super) mod install;
 mod next;
 mod state;
 mod transfers;
 mod writing;
 
+use std::sync::Arc;
+
+use raftmap_storage::types::Index;
+
 pub(super) use self::state::SnapshotState;
 use super::{Replica, ReplicaEnvironment};
+use crate::raft::Raft;
+use crate::raft::membership::configuration::Configuration;
 use crate::replica::disk::{DiskState, finding};
 use crate::replica::log_bound::{LogBoundView, LogFill, ThresholdShift};
 
@@ -97,7 +103,22 @@ impl Replica {
         if self.snapshot.next.has_running_job() || self.snapshot.has_retry_pending() {
             return false;
         }
-        self.lagging_member_needs_snapshot() || self.repair_needs_snapshot() || self.is_own_snapshot_due()
+
+        // A lagging member waits for a snapshot, and could start from one that is taken now.
+        let applied = self.map.applied_index();
+        if self.transfers.has_waiting()
+            && transfers::can_seed(&self.raft, &self.transfers, &self.map, applied)
+        {
+            return true;
+        }
+
+        // The repair of a damaged member needs a snapshot beyond some index, and only a new snapshot would be.
+        if let Some(index) = self.transfers.repair_index()
+            && (self.snapshot.latest_index()..applied).contains(&index)
+        {
+            return true;
+        }
+        self.is_own_snapshot_due()
     }
 
     /// Returns whether a running compaction waits for a snapshot that can be taken now. A compaction does not wait for
@@ -110,21 +131,6 @@ impl Replica {
 
         // The snapshot must cover `through`. The latest does not, but a new one would.
         self.snapshot.latest_index() < through && through <= self.map.applied_index()
-    }
-
-    /// Returns whether a lagging member waits for a snapshot, and could start from one that is taken now. A snapshot
-    /// cannot *seed* (start) a member if it predates an upgrade of the cluster that the member depends on.
-    #[inline]
-    fn lagging_member_needs_snapshot(&self) -> bool {
-        self.transfers.has_waiting() && self.snapshot_can_seed(self.map.applied().index)
-    }
-
-    /// Returns whether the repair of a damaged member needs a snapshot beyond some index, and only a new snapshot would
-    /// be beyond that index.
-    #[inline]
-    fn repair_needs_snapshot(&self) -> bool {
-        let Some(index) = self.transfers.repair_index() else { return false };
-        self.snapshot.latest_index() <= index && index < self.map.applied_index()
     }
 
     /// Returns whether a snapshot is due for the sake of this node's own log or memory.
@@ -227,4 +233,15 @@ impl Replica {
         let last_unneeded = self.raft.release_unneeded_evicted_entries();
         self.evicted.drop_segments_through(last_unneeded);
     }
+}
+
+/// Returns the configuration at `index`, or the newest one if the Raft core knows none for that index.
+fn configuration_at(raft: &Raft, index: Index) -> Arc<Configuration> {
+    raft.configuration_at(index).unwrap_or_else(|| raft.configuration()).clone()
+}
+
+/// Returns the configuration and the leaderships for an image of the map at `index`. A later configuration may still be
+/// truncated.
+pub(super) fn configuration_for_image(raft: &Raft, index: Index) -> Arc<Configuration> {
+    raft.with_leaderships(&configuration_at(raft, index), index)
 }

@@ -18,6 +18,7 @@ use raftmap_storage::types::Index;
 
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::FrozenTree;
+use crate::raft::Raft;
 use crate::replica::disk::DiskState;
 use crate::replica::tables::ChangeOutlook;
 use crate::replica::ticks::RAFT_TICK;
@@ -81,12 +82,37 @@ impl StallWatch {
     fn cause(&self) -> Option<StallCause> {
         if self.is_log_hanging { Some(StallCause::Disk) } else { self.cause }
     }
+
+    /// Returns whether entries, or a write to the log, have waited for [`STALL_TICKS`].
+    pub(super) fn is_stalled(&self) -> bool {
+        self.cause().is_some()
+    }
+
+    /// Notes whether the log hangs, and logs when that begins and ends.
+    fn watch_log(&mut self, raft: &Raft, effects: &impl ReplicaEnvironment) {
+        let is_overdue = raft.has_awaited_sync_for(STALL_TICKS);
+        // A write also waits for a segment file that cannot be created, which has another remedy.
+        let is_hanging = is_overdue && !raft.is_disk_full() && !effects.lacks_descriptors();
+
+        match (self.is_log_hanging, is_hanging) {
+            (false, true) => tracing::warn!(
+                target: "raftmap::node::core::replica::stall",
+                "{HANGING_LOG_MESSAGE}"
+            ),
+            (true, false) => tracing::info!(
+                target: "raftmap::node::core::replica::stall",
+                "{ANSWERING_LOG_MESSAGE}"
+            ),
+            (false, false) | (true, true) => {}
+        }
+        self.is_log_hanging = is_hanging;
+    }
 }
 
 impl Replica {
     /// Counts a tick without progress, or resets the count. Logs a warning when the node has just stalled.
     pub(super) fn watch_for_stall(&mut self, effects: &impl ReplicaEnvironment) {
-        self.watch_for_hanging_log(effects);
+        self.stall_watch.watch_log(&self.raft, effects);
 
         let applied = self.map.applied_index();
         if !self.has_waiting_entries(effects) || applied != self.stall_watch.applied {
@@ -105,26 +131,6 @@ impl Replica {
                 self.stall_message().unwrap_or_default()
             );
         }
-    }
-
-    /// Notes whether the log hangs, and logs when that begins and ends.
-    fn watch_for_hanging_log(&mut self, effects: &impl ReplicaEnvironment) {
-        let is_overdue = self.raft.has_awaited_sync_for(STALL_TICKS);
-        // A write also waits for a segment file that cannot be created, which has another remedy.
-        let is_hanging = is_overdue && !self.raft.is_disk_full() && !effects.lacks_descriptors();
-
-        match (self.stall_watch.is_log_hanging, is_hanging) {
-            (false, true) => tracing::warn!(
-                target: "raftmap::node::core::replica::stall",
-                "{HANGING_LOG_MESSAGE}"
-            ),
-            (true, false) => tracing::info!(
-                target: "raftmap::node::core::replica::stall",
-                "{ANSWERING_LOG_MESSAGE}"
-            ),
-            (false, false) | (true, true) => {}
-        }
-        self.stall_watch.is_log_hanging = is_hanging;
     }
 
     /// Refuses the waiting requests if a lack of descriptors has blocked them for too long. Called at each tick.
@@ -161,11 +167,6 @@ impl Replica {
         !self.raft.can_hold_more_entries() && applied > self.raft.snapshot_index()
     }
 
-    /// Returns whether entries, or a write to the log, have waited for [`STALL_TICKS`].
-    pub(super) fn is_stalled(&self) -> bool {
-        self.stall_watch.cause().is_some()
-    }
-
     /// Returns whether this node can keep up with writes.
     pub(super) fn health(&self, effects: &impl ReplicaEnvironment) -> MemberHealth {
         let disk = &self.disk;
@@ -175,7 +176,7 @@ impl Replica {
 
         let may_not_vote = disk.free_bytes().is_some_and(|free| effects.may_lack_space_to_vote(free));
         let lacks_space = disk.state() == DiskState::Short || may_not_vote;
-        let is_stuck = self.is_stalled() || lacks_space || self.descriptors.has_timed_out();
+        let is_stuck = self.stall_watch.is_stalled() || lacks_space || self.descriptors.has_timed_out();
         match self.tables.change_outlook(&self.map, self.view()) {
             ChangeOutlook::Held | ChangeOutlook::Refused => MemberHealth::Impaired,
             ChangeOutlook::Flushed if is_stuck => MemberHealth::Impaired,
@@ -198,22 +199,10 @@ impl Replica {
         }
     }
 
-    /// Describes the repair or the disk space that this node's tables wait for. Returns `None` if they wait for
-    /// neither.
-    pub(super) fn tables_wait_message(&self) -> Option<String> {
-        let damage = if self.tables.awaits_repair() { self.tables.damage_message(self.view()) } else { None };
-        let disk_wait = self.tables.disk_wait_message(&self.map, self.view());
-
-        match (damage, disk_wait) {
-            (Some(damage), Some(disk_wait)) => Some(format!("{damage}; {disk_wait}")),
-            (damage, disk_wait) => damage.or(disk_wait),
-        }
-    }
-
     /// Describes why this node applies no entries, with the figures and the remedy. Returns `None` if it has not
     /// stalled.
     pub(super) fn stall_message(&self) -> Option<String> {
-        if let Some(message) = self.tables_wait_message() {
+        if let Some(message) = self.tables.wait_message(&self.map, self.view()) {
             return Some(message);
         }
         if self.stall_watch.is_log_hanging {
@@ -265,7 +254,7 @@ impl Replica {
     pub(super) fn stall_gauges(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let cause = if self.tables.awaits_repair() && self.tables.is_damaged() {
             Some(StallCause::Damage)
-        } else if self.tables_wait_message().is_some() {
+        } else if self.tables.wait_message(&self.map, self.view()).is_some() {
             Some(StallCause::Space)
         } else {
             self.stall_watch.cause()

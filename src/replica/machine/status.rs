@@ -9,8 +9,9 @@
 //! Nothing in this module affects the replica's decisions.
 
 use super::{ReceivedSnapshot, Replica, ReplicaEnvironment};
-use crate::raft::RoleKind;
+use crate::raft::{FollowerLogRegression, Raft, RoleKind};
 use crate::replica::disk::DiskState;
+use crate::replica::membership::Membership;
 use crate::replica::tables;
 use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
 use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody, SETTLED_CLUSTER_VERSION_COUNTER};
@@ -28,7 +29,10 @@ pub(super) struct ReplicaCounters {
     pub(super) leader_changes: u64,
     pub(super) snapshots_written: u64,
     /// Transactions that were applied from spans, which are entries with several writes.
-    pub(super) span_transactions: u64,
+    span_transactions: u64,
+    /// How often a follower was found to have lost acknowledged entries.
+    pub(super) regressions: u64,
+    pub(super) latest_regression: Option<FollowerLogRegression>,
     /// Commits that were proposed or refused for good within their turn, while they had exclusive use of their keys.
     pub(super) turn_commits: u64,
     /// Queries that a background job has read from tables.
@@ -91,6 +95,25 @@ impl ReplicaCounters {
             _ => self.other_requests += 1,
         }
     }
+
+    /// Counts transactions that were applied from spans, which are entries with several writes.
+    pub(super) fn count_span_transactions(&mut self, transactions: usize) {
+        if transactions > 0 {
+            sometimes!("a transaction was applied from a span");
+            self.span_transactions += transactions as u64;
+        }
+    }
+
+    /// Counts and logs that a follower has lost entries which it had acknowledged.
+    pub(super) fn count_regression(&mut self, regression: FollowerLogRegression) {
+        self.regressions += 1;
+        self.latest_regression = Some(regression);
+        tracing::error!(
+            target: "raftmap::node::core::replica::ready",
+            node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
+            "a member's log is shorter than it acknowledged: it lost data, and does not count for commits until it is rebuilt"
+        );
+    }
 }
 
 impl Replica {
@@ -152,7 +175,7 @@ impl Replica {
 
         // Failed handshakes matter only to a node that is cut off from its cluster.
         if let Some(failures) = effects.failed_handshakes()
-            && self.is_cut_off()
+            && is_cut_off(&self.raft, &self.membership)
         {
             return Some(failures);
         }
@@ -195,23 +218,11 @@ impl Replica {
 
             // The startup check ends by itself, but that brings no quorum back.
             let has_restarted = self.raft.is_in_startup_check() || !self.has_replayed_log();
-            if has_restarted && self.is_cut_off() && !self.membership.is_joining() {
+            if has_restarted && is_cut_off(&self.raft, &self.membership) && !self.membership.is_joining() {
                 return Some(self.membership.describe_start_without_quorum(&self.raft));
             }
         }
         self.describe_wait(effects)
-    }
-
-    /// Returns whether this node has no leader, and reaches too few voters to elect one.
-    fn is_cut_off(&self) -> bool {
-        let configuration = self.raft.configuration();
-        let own_id = self.membership.node_id();
-        let has_voters = configuration.voters().next().is_some();
-        let reaches_quorum = has_voters
-            && configuration
-                .is_quorum(|voter| voter.id == own_id || self.membership.is_connected_peer(voter.id));
-
-        self.raft.soft_state().leader.is_none() && !reaches_quorum
     }
 
     /// Returns this node's metrics. A new counter of the replica is added here. Other components have their own lists.
@@ -250,7 +261,7 @@ impl Replica {
             ("node_asked_watch", self.counters.watches),
             ("node_asked_other", self.counters.other_requests),
             (WRONG_ADDRESSES_GAUGE, self.membership.wrong_addresses().len() as u64),
-            ("raft_regressions", self.regressions.0),
+            ("raft_regressions", self.counters.regressions),
             ("map_followers_now", self.watches.len() as u64),
             ("map_lives_now", self.map.keys_with_ttl_count() as u64),
             ("map_read_snapshots_now", self.read_snapshots.count() as u64),
@@ -282,6 +293,17 @@ impl Replica {
         metrics.counters.extend(roster.counters());
         metrics
     }
+}
+
+/// Returns whether this node has no leader, and reaches too few voters to elect one.
+fn is_cut_off(raft: &Raft, membership: &Membership) -> bool {
+    let configuration = raft.configuration();
+    let own_id = membership.node_id();
+    let has_voters = configuration.voters().next().is_some();
+    let reaches_quorum = has_voters
+        && configuration.is_quorum(|voter| voter.id == own_id || membership.is_connected_peer(voter.id));
+
+    raft.soft_state().leader.is_none() && !reaches_quorum
 }
 
 fn role_name(role: RoleKind) -> &'static str {

@@ -143,7 +143,7 @@ impl Replica {
         // 100, a sweep would take those two for replaced, and delete them. So the map must switch to the late table
         // first.
         while let Some(table) = self.tables.take_late_table() {
-            self.withdraw_lent_map(effects);
+            self.loan.withdraw(effects);
             self.tables.adopt(&mut self.map, table);
         }
 
@@ -170,7 +170,7 @@ impl Replica {
             return;
         }
 
-        self.withdraw_lent_map(effects);
+        self.loan.withdraw(effects);
         if let Some(job) = self.tables.advance_residence(&mut self.map) {
             effects.start_job(BackgroundJob::Tables(job));
         }
@@ -243,7 +243,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         if merged.is_some() {
-            self.withdraw_lent_map(effects);
+            self.loan.withdraw(effects);
         }
         self.tables.on_merged(&mut self.map, inputs, merged.clone());
 
@@ -271,7 +271,7 @@ impl Replica {
 
         let only_dropping_helps = self.tables.on_snapshot_refused(&self.map, self.view(), refused);
         if only_dropping_helps && is_dispensable {
-            self.withdraw_lent_map(effects);
+            self.loan.withdraw(effects);
             self.tables.drop_all(&mut self.map);
             self.snapshot.on_tables_dropped();
             self.update_repair(effects);
@@ -288,7 +288,7 @@ impl Replica {
     fn on_flushed(&mut self, table: Table, effects: &mut impl ReplicaEnvironment) {
         // End the loan first. Otherwise the lent clone would be the last owner of the tree, and would free it on this
         // thread.
-        self.withdraw_lent_map(effects);
+        self.loan.withdraw(effects);
         let Some(frozen) = self.tables.on_flushed(&mut self.map, table) else { return };
 
         self.snapshot.on_memtable_flushed();
@@ -377,10 +377,10 @@ impl Replica {
     /// Sends all waiting clients to another member, and ends the loan and the read snapshots of the damaged map.
     fn redirect_all_clients(&mut self, effects: &mut impl ReplicaEnvironment) {
         let redirect = self.not_leader_refusal();
-        self.withdraw_lent_map(effects);
+        self.loan.withdraw(effects);
         self.read_snapshots.clear();
 
-        self.refuse_transaction_turn_waiters(&redirect, effects);
+        self.turns.refuse_all(&redirect, effects);
         self.pending.fail_all(&Refusal::Lost, &redirect, effects);
         self.watches.refuse_all(self.map.applied().index.0, &redirect, effects);
     }

@@ -29,6 +29,7 @@ use bytes::Bytes;
 pub(super) use self::queue::TransactionTurnQueue;
 use self::queue::{HeldWrite, KeySet};
 use super::pending::{ReadWaiter, WriteOrigin};
+use super::reads::cold_reads::ColdReads;
 use super::{ClientId, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{
     self, ConditionalSelect, RequestId, SelectTarget, SessionOwner, Transact, Transaction,
@@ -36,6 +37,54 @@ use crate::kv::{
 };
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
+
+// The queue's changes that answer clients.
+impl TransactionTurnQueue {
+    /// Ends a turn, or the wait for it.
+    fn end_and_reply(
+        &mut self,
+        owner: SessionOwner,
+        turn_id: TransactionTurnId,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if let Some(requester) = self.end((owner, turn_id)) {
+            requester.reply(Ok(ResponseBody::Queued), effects);
+        }
+    }
+
+    /// Refuses the held writes that are far behind `newest`, the latest write of their session.
+    ///
+    /// A session caches the replies to a limited window of sequence numbers, and a held write keeps that window from
+    /// moving. After the refusal, the client retries the write with a new number.
+    fn refuse_lagging_writes(
+        &mut self,
+        owner: SessionOwner,
+        newest: RequestId,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        let is_far_behind =
+            |sequence: u64| newest.sequence.saturating_sub(sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX;
+        // The client has the outcome of all writes below `acked_below`, so no held write is older than that.
+        if !is_far_behind(newest.acked_below) {
+            return;
+        }
+
+        let lagging = self.take_writes(|held| {
+            let Some(id) = held.request.body.first_write_id() else { return false };
+            held.owner == owner && id.session == newest.session && is_far_behind(id.sequence)
+        });
+        for held in lagging {
+            Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), effects);
+        }
+    }
+
+    /// Forgets all turns, and refuses the requests that wait for or behind them.
+    pub(super) fn refuse_all(&mut self, refusal: &Refusal, effects: &mut impl ReplicaEnvironment) {
+        for requester in self.clear() {
+            requester.reply(Err(refusal.clone()), effects);
+        }
+    }
+}
 
 impl Replica {
     /// Handles a client's request to take a turn, to commit in it, or to end it.
@@ -68,12 +117,12 @@ impl Replica {
                     self.begin_write_round(now, effects);
                 } else {
                     sometimes!("a transaction arrived after its turn had ended");
-                    self.end_transaction_turn(owner, turn_id, effects);
+                    self.turns.end_and_reply(owner, turn_id, effects);
                     self.dispatch_unless_locked(now, client, owner, request, effects);
                 }
             }
             TransactionTurnRequest::End(turn_id) => {
-                self.end_transaction_turn(owner, turn_id, effects);
+                self.turns.end_and_reply(owner, turn_id, effects);
                 requester.reply(Ok(ResponseBody::Granted), effects);
             }
         }
@@ -90,19 +139,7 @@ impl Replica {
         {
             sometimes!("a transaction was committed in its turn");
             self.counters.turn_commits += 1;
-            self.end_transaction_turn(owner, turn_id, effects);
-        }
-    }
-
-    /// Ends a turn, or the wait for it.
-    fn end_transaction_turn(
-        &mut self,
-        owner: SessionOwner,
-        turn_id: TransactionTurnId,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        if let Some(requester) = self.turns.end((owner, turn_id)) {
-            requester.reply(Ok(ResponseBody::Queued), effects);
+            self.turns.end_and_reply(owner, turn_id, effects);
         }
     }
 
@@ -134,7 +171,7 @@ impl Replica {
         effects: &mut impl ReplicaEnvironment,
     ) {
         if let Some(newest) = request.body.first_write_id() {
-            self.refuse_lagging_held_writes(owner, newest, effects);
+            self.turns.refuse_lagging_writes(owner, newest, effects);
         }
 
         // Split a batch that touches a locked key, so that its other writes need not wait.
@@ -184,32 +221,6 @@ impl Replica {
         self.bounds.conditions_must_fail(&self.bounds_view(&self.map), state)
     }
 
-    /// Refuses the held writes that are far behind `newest`, the latest write of their session.
-    ///
-    /// A session caches the replies to a limited window of sequence numbers, and a held write keeps that window from
-    /// moving. After the refusal, the client retries the write with a new number.
-    fn refuse_lagging_held_writes(
-        &mut self,
-        owner: SessionOwner,
-        newest: RequestId,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        let is_far_behind =
-            |sequence: u64| newest.sequence.saturating_sub(sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX;
-        // The client has the outcome of all writes below `acked_below`, so no held write is older than that.
-        if !is_far_behind(newest.acked_below) {
-            return;
-        }
-
-        let lagging = self.turns.take_writes(|held| {
-            let Some(id) = held.request.body.first_write_id() else { return false };
-            held.owner == owner && id.session == newest.session && is_far_behind(id.sequence)
-        });
-        for held in lagging {
-            Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), effects);
-        }
-    }
-
     /// Ends the turns whose time is over, proposes the writes that waited for them, and begins the next turns.
     pub(super) fn advance_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         if self.turns.entry_count() == 0 {
@@ -231,26 +242,10 @@ impl Replica {
             self.begin_write_round(now, effects);
         }
         if self.turns.needs_drain_index() {
-            let unproposed = self.keys_being_measured();
+            let unproposed = keys_being_measured(&self.cold_reads);
             self.turns.set_drain_index(self.raft.last_index(), &unproposed);
         }
         self.grant_transaction_turns(now, effects);
-    }
-
-    /// Returns the keys of the writes that enter the log only after a job has measured them against the quota.
-    fn keys_being_measured(&self) -> KeySet {
-        let mut keys = KeySet::default();
-        for request in self.cold_reads.writes_being_measured() {
-            match request {
-                kv::Request::Write { write, .. } => keys.add_key(Bytes::copy_from_slice(write.command.key())),
-                kv::Request::Transact { transact, .. } => add_changed_keys(&mut keys, &transact.transaction),
-                kv::Request::Open { .. }
-                | kv::Request::Close { .. }
-                | kv::Request::Tick
-                | kv::Request::Resume { .. } => {}
-            }
-        }
-        keys
     }
 
     /// Begins the turns whose earlier writes are applied, and sends each client the values of its keys.
@@ -272,17 +267,22 @@ impl Replica {
             }
         }
     }
+}
 
-    /// Forgets all turns, and refuses the requests that wait for or behind them.
-    pub(super) fn refuse_transaction_turn_waiters(
-        &mut self,
-        refusal: &Refusal,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        for requester in self.turns.clear() {
-            requester.reply(Err(refusal.clone()), effects);
+/// Returns the keys of the writes that enter the log only after a job has measured them against the quota.
+fn keys_being_measured(cold_reads: &ColdReads) -> KeySet {
+    let mut keys = KeySet::default();
+    for request in cold_reads.writes_being_measured() {
+        match request {
+            kv::Request::Write { write, .. } => keys.add_key(Bytes::copy_from_slice(write.command.key())),
+            kv::Request::Transact { transact, .. } => add_changed_keys(&mut keys, &transact.transaction),
+            kv::Request::Open { .. }
+            | kv::Request::Close { .. }
+            | kv::Request::Tick
+            | kv::Request::Resume { .. } => {}
         }
     }
+    keys
 }
 
 /// Returns the keys whose versions a request may change.

@@ -34,10 +34,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Position;
 
+use self::bounds::reply_from_session_cache;
 use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaEnvironment};
-use crate::kv::{self, FootprintGrowth, LogTime, Proposal, SessionId, WriteBatch, WriteRef};
+use crate::kv::{self, FootprintGrowth, Limits, LogTime, Proposal, SessionId, WriteBatch, WriteRef};
 use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::replica::bounds::Verdict;
@@ -198,7 +199,7 @@ impl Replica {
         // `raft.is_disk_full` means that the log cannot grow. `self.is_disk_full` also holds if only a snapshot or its
         // table does not fit. In that case writes go on until the node has *stalled*, which means that its entries have
         // long made no progress. A further write would then only wait in the log until its deadline.
-        if self.raft.is_disk_full() || (self.is_stalled() && self.is_disk_full()) {
+        if self.raft.is_disk_full() || (self.stall_watch.is_stalled() && self.is_disk_full()) {
             sometimes!("a write was refused for a full disk");
             return Err(Refusal::NoSpace);
         }
@@ -257,7 +258,7 @@ impl Replica {
 
         // On a full disk, clients can still learn the outcome of their earlier attempts.
         if self.is_disk_full() {
-            let is_answered = self.reply_from_session_cache(origin.requester, &write.into(), effects);
+            let is_answered = reply_from_session_cache(&self.map, origin.requester, &write.into(), effects);
             if is_answered {
                 sometimes!("a retry on a full disk was answered from its session");
                 return Ok(());
@@ -283,10 +284,11 @@ impl Replica {
             Ok(Verdict::Fits(reservation)) => Some(reservation),
             Ok(Verdict::ChangesNothing) => None,
             Ok(Verdict::NeedsMeasurement) => {
-                return self.start_cold_quota_check(origin, write.into(), effects);
+                let readers = self.tables.sizes().readers;
+                return self.cold_reads.start_quota_check(&self.map, readers, origin, write.into(), effects);
             }
             // If an earlier attempt was applied, its client is in doubt until it gets that reply.
-            Err(_) if self.reply_from_session_cache(origin.requester, &write.into(), effects) => {
+            Err(_) if reply_from_session_cache(&self.map, origin.requester, &write.into(), effects) => {
                 sometimes!("a retry that a bound would refuse was answered from its session");
                 self.end_turn_of_commit(origin, effects);
                 return Ok(());
@@ -319,7 +321,7 @@ impl Replica {
         if self.shortage.is_quorum_full() && !self.is_sole_member() {
             return Err(Refusal::NoSpace);
         }
-        let position = self.append_entry(self.encode_proposal(&proposal)?, effects)?;
+        let position = self.append_entry(encode_proposal(&proposal, self.map.limits())?, effects)?;
 
         // A session's id is the index of the entry that opens it.
         if matches!(proposal.request, kv::Request::Open { .. }) && self.may_promise_session(position) {
@@ -358,16 +360,7 @@ impl Replica {
 
     /// Appends an entry for a request whose log time is already chosen.
     pub(super) fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
-        self.append_payload(self.encode_proposal(&proposal)?)
-    }
-
-    /// Encodes a proposal as the payload of an entry. Refuses it if it exceeds the map's limits.
-    fn encode_proposal(&self, proposal: &Proposal) -> Result<Bytes, Refusal> {
-        let mut payload = vec![COMMAND_ENTRY_TAG];
-        match proposal.encode_into(&mut payload, self.map.limits()) {
-            Ok(()) => Ok(payload.into()),
-            Err(error) => Err(Refusal::TooLarge { what: error.to_string() }),
-        }
+        self.append_payload(encode_proposal(&proposal, self.map.limits())?)
     }
 
     /// Appends an encoded entry, unless it needs a [damaged](super::damage) block.
@@ -403,5 +396,14 @@ impl Replica {
             // the last log time that was written.
             let _ignored_refusal = self.append_at_current_time(now, kv::Request::Tick);
         }
+    }
+}
+
+/// Encodes a proposal as the payload of an entry. Refuses it if it exceeds the map's limits.
+fn encode_proposal(proposal: &Proposal, limits: &Limits) -> Result<Bytes, Refusal> {
+    let mut payload = vec![COMMAND_ENTRY_TAG];
+    match proposal.encode_into(&mut payload, limits) {
+        Ok(()) => Ok(payload.into()),
+        Err(error) => Err(Refusal::TooLarge { what: error.to_string() }),
     }
 }

@@ -137,4 +137,16 @@ impl Tables {
             ..counted
         }
     }
+
+    /// Describes the repair or the disk space that this node's tables wait for. Returns `None` if they wait for
+    /// neither.
+    pub fn wait_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
+        let damage = if self.awaits_repair() { self.damage_message(view) } else { None };
+        let disk_wait = self.disk_wait_message(map, view);
+
+        match (damage, disk_wait) {
+            (Some(damage), Some(disk_wait)) => Some(format!("{damage}; {disk_wait}")),
+            (damage, disk_wait) => damage.or(disk_wait),
+        }
+    }
 }

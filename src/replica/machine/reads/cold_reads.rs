@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use raftmap_storage::table::TableError;
 
-use crate::kv::{self, FootprintGrowth, ReadResult, WatchResponse};
+use crate::kv::{self, FootprintGrowth, ReadResult, StateMachine, WatchResponse};
 use crate::kv::{LentClock, LentMap};
 use crate::replica::machine::pending::{ReadWaiter, WriteOrigin};
 use crate::replica::machine::{BackgroundJob, LatencyKind, Replica, ReplicaEnvironment, Requester};
@@ -87,6 +87,41 @@ impl ColdReads {
             pending.requester().reply(Err(refusal.clone()), effects);
         }
     }
+
+    /// Returns whether another job may be started, if `readers` may run at once.
+    pub(in crate::replica::machine) fn has_idle_reader(&self, readers: usize) -> bool {
+        self.job_count() < readers
+    }
+
+    /// Returns whether `query` can be read now, either by an idle reader or as part of the job that is being gathered.
+    pub(in crate::replica::machine) fn has_reader_for(&self, query: &Query, readers: usize) -> bool {
+        self.has_idle_reader(readers) || (!self.gathered.is_empty() && may_share_job(query))
+    }
+
+    /// Starts a job that measures how much a write near the quota would grow the map. The write is proposed or refused
+    /// when the job ends.
+    pub(in crate::replica::machine) fn start_quota_check(
+        &mut self,
+        map: &StateMachine,
+        readers: usize,
+        origin: WriteOrigin,
+        request: kv::Request,
+        effects: &mut impl ReplicaEnvironment,
+    ) -> Result<(), Refusal> {
+        if !self.has_idle_reader(readers) {
+            return Err(Refusal::Busy);
+        }
+
+        sometimes!("a write near the quota waited for a cold read");
+        let job_id = self.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
+        let map = map.clone_allowing_blocking_reads();
+        effects.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
+            job_id,
+            map: map.into(),
+            request,
+        }));
+        Ok(())
+    }
 }
 
 impl PendingColdRequest {
@@ -99,17 +134,6 @@ impl PendingColdRequest {
 }
 
 impl Replica {
-    /// Returns whether another job may be started.
-    pub(in crate::replica::machine) fn has_idle_disk_reader(&self) -> bool {
-        self.cold_reads.job_count() < self.tables.sizes().readers
-    }
-
-    /// Returns whether `query` can be read now, either by an idle reader or as part of the job that is being gathered.
-    pub(in crate::replica::machine) fn has_reader_for(&self, query: &Query) -> bool {
-        let is_gathering = !self.cold_reads.gathered.is_empty();
-        self.has_idle_disk_reader() || (is_gathering && may_share_job(query))
-    }
-
     /// Decides whether the replica itself tries the operating system's page cache before it starts a job.
     ///
     /// Only a node without peers does. On a hung disk even that call may block, which would stop the heartbeats.
@@ -127,7 +151,7 @@ impl Replica {
         read: ReadWaiter,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        if !self.has_reader_for(&read.query) {
+        if !self.cold_reads.has_reader_for(&read.query, self.tables.sizes().readers) {
             sometimes!("a cold read waited for a reader thread");
             return self.pending.queue_cold_read(read);
         }
@@ -242,29 +266,6 @@ impl Replica {
 
         self.counters.cold_reads += responses.len() as u64;
         effects.reply_all(responses);
-    }
-
-    /// Starts a job that measures how much a write near the quota would grow the map. The write is proposed or refused
-    /// when the job ends.
-    pub(in crate::replica::machine) fn start_cold_quota_check(
-        &mut self,
-        origin: WriteOrigin,
-        request: kv::Request,
-        effects: &mut impl ReplicaEnvironment,
-    ) -> Result<(), Refusal> {
-        if !self.has_idle_disk_reader() {
-            return Err(Refusal::Busy);
-        }
-
-        sometimes!("a write near the quota waited for a cold read");
-        let job_id = self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
-        let map = self.map.clone_allowing_blocking_reads();
-        effects.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
-            job_id,
-            map: map.into(),
-            request,
-        }));
-        Ok(())
     }
 
     /// Continues with a write whose growth a job has measured.

@@ -1,7 +1,7 @@
 //! Lends the map to the in-process client, so that reads can run directly on their callers' threads.
 //!
 //! The *lent map* is a cheap copy-on-write clone. The client receives it as a [`LentMap`]. The replica keeps only a
-//! description of that *loan*, a [`LentMapState`], whose [`LentMapConditions`] are the part that must stay true.
+//! description of that [`Loan`], whose [`LentMapConditions`] are the part that must stay true.
 //!
 //! A node lends its map whenever it would serve a stale read. A linearizable read normally needs a quorum to confirm
 //! that this node still leads. So the loan is *linearizable* only while no other node has a say, which is when this
@@ -36,9 +36,18 @@ pub(in crate::replica::machine) const WRITES_APPLIED_BESIDE_LOAN_MAX: u64 = 8;
 /// The number of writes for which a loan stays contended.
 const CONTENDED_WRITES: u64 = 65_536;
 
+/// The loan of the map to the in-process client.
+#[derive(Debug, Default)]
+pub(in crate::replica::machine) struct Loan {
+    /// `Some` while the client holds a clone of the map.
+    current: Option<LentMapState>,
+    /// The log index up to which the map stays lent while a few writes are applied.
+    contended_through: Index,
+}
+
 /// Describes the current loan. The map is lent anew whenever any of this changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::replica::machine) struct LentMapState {
+struct LentMapState {
     conditions: LentMapConditions,
     /// A counter that changes when a read snapshot is opened or released. The snapshots are lent with the map.
     read_snapshots_revision: u64,
@@ -55,6 +64,38 @@ struct LentMapConditions {
     applied: Index,
     /// Whether linearizable reads may use the lent map.
     is_linearizable: bool,
+}
+
+impl Loan {
+    /// Notes that a read has come as a request while writes were under way, with the map at the index `applied`. If the
+    /// loan could have served the read, it becomes contended.
+    #[inline]
+    pub(super) fn on_read_beside_writes(&mut self, applied: Index) {
+        if self.current.is_some_and(|loan| loan.conditions.is_linearizable) {
+            self.contended_through = Index(applied.0.saturating_add(CONTENDED_WRITES));
+        }
+    }
+
+    /// Withdraws the loan before the entries after `applied`, up to `last`, are applied to the map itself, unless it is
+    /// contended and they are few. The caller must renew or withdraw the loan before it responds to any of them.
+    pub(in crate::replica::machine) fn withdraw_unless_contended(
+        &mut self,
+        applied: Index,
+        last: Index,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        let writes = last.0.saturating_sub(applied.0);
+        if last > self.contended_through || writes > WRITES_APPLIED_BESIDE_LOAN_MAX {
+            self.withdraw(effects);
+        }
+    }
+
+    /// Ends the loan, if there is one.
+    pub(in crate::replica::machine) fn withdraw(&mut self, effects: &mut impl ReplicaEnvironment) {
+        if self.current.take().is_some() {
+            effects.lend_map(None);
+        }
+    }
 }
 
 impl Replica {
@@ -117,13 +158,13 @@ impl Replica {
             clock,
             counts_table_reads: self.tables.is_counting_reads(),
         });
-        if loan == self.map_loan {
+        if loan == self.loan.current {
             return;
         }
 
-        self.map_loan = loan;
+        self.loan.current = loan;
         effects.lend_map(loan.map(|loan| LentMap {
-            map: self.map_for_callers(),
+            map: map_for_callers(&self.map),
             snapshots: self.read_snapshots.clone_held_states(),
             is_linearizable: loan.conditions.is_linearizable,
             clock,
@@ -131,53 +172,22 @@ impl Replica {
         }));
     }
 
-    /// Returns the clone to lend. Its reads may try the operating system's page cache, because blocking a caller's
-    /// thread delays no heartbeat.
-    fn map_for_callers(&self) -> StateMachine {
-        let mut map = self.map.without_sessions();
-        map.set_disk_wait_policy(DiskWaitPolicy::PageCached);
-        map
-    }
-
-    /// Notes that a read has come as a request. If the loan could have served it, and writes are under way, the loan
-    /// becomes contended.
-    #[inline]
-    pub(super) fn note_read_request(&mut self) {
-        let is_linearizable = self.map_loan.is_some_and(|loan| loan.conditions.is_linearizable);
-        if is_linearizable && self.pending.write_count() + self.rounds.queued_writes() > 0 {
-            self.loan_contended_through = Index(self.map.applied_index().0.saturating_add(CONTENDED_WRITES));
-        }
-    }
-
-    /// Withdraws the loan before the entries up to `last` are applied to the map itself, unless it is contended and they
-    /// are few. The caller must renew or withdraw the loan before it responds to any of them.
-    pub(in crate::replica::machine) fn withdraw_loan_unless_contended(
-        &mut self,
-        last: Index,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        let writes = last.0.saturating_sub(self.map.applied_index().0);
-        if last > self.loan_contended_through || writes > WRITES_APPLIED_BESIDE_LOAN_MAX {
-            self.withdraw_lent_map(effects);
-        }
-    }
-
-    /// Ends the loan, if there is one.
-    pub(in crate::replica::machine) fn withdraw_lent_map(&mut self, effects: &mut impl ReplicaEnvironment) {
-        if self.map_loan.is_some() {
-            self.map_loan = None;
-            effects.lend_map(None);
-        }
-    }
-
     /// Ends the loan if its conditions no longer hold.
     pub(in crate::replica::machine) fn withdraw_outdated_loan(
         &mut self,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        let Some(loan) = self.map_loan else { return };
+        let Some(loan) = self.loan.current else { return };
         if Some(loan.conditions) != self.lent_map_conditions() {
-            self.withdraw_lent_map(effects);
+            self.loan.withdraw(effects);
         }
     }
+}
+
+/// Returns the clone to lend. Its reads may try the operating system's page cache, because blocking a caller's
+/// thread delays no heartbeat.
+fn map_for_callers(map: &StateMachine) -> StateMachine {
+    let mut map = map.without_sessions();
+    map.set_disk_wait_policy(DiskWaitPolicy::PageCached);
+    map
 }

@@ -7,34 +7,43 @@
 //!
 //! This module holds both sides: publishing the stamp, and serving a read that carries one.
 
-use crate::raft::ReadStamp;
+use crate::raft::{Raft, ReadStamp};
 use crate::replica::machine::pending::ReadWaiter;
 use crate::replica::machine::{Replica, ReplicaEnvironment};
+use crate::replica::membership::Membership;
 
-impl Replica {
-    /// Brings the published stamp up to date. Must be called before any message of a `Ready` is sent, so that the stamp
-    /// is gone before this node votes in a later term.
-    pub(in crate::replica::machine) fn update_read_stamp(&mut self, effects: &mut impl ReplicaEnvironment) {
-        let stamp = if self.hears_leader() { self.raft.read_stamp() } else { None };
-        if stamp != self.read_stamp {
-            self.read_stamp = stamp;
+/// The stamp last given to the in-process client.
+#[derive(Debug, Default)]
+pub(in crate::replica::machine) struct PublishedStamp(Option<ReadStamp>);
+
+impl PublishedStamp {
+    /// Brings the stamp up to date. Must be called before any message of a `Ready` is sent, so that the stamp is gone
+    /// before this node votes in a later term.
+    pub(in crate::replica::machine) fn update(
+        &mut self,
+        raft: &Raft,
+        membership: &Membership,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        // Membership must pass the leader's heartbeats on to the Raft core.
+        let hears_leader =
+            raft.soft_state().leader.is_some_and(|leader| membership.accepts_messages_from(leader));
+        let stamp = if hears_leader { raft.read_stamp() } else { None };
+        if stamp != self.0 {
+            self.0 = stamp;
             effects.publish_read_stamp(stamp);
         }
     }
 
-    /// Withdraws the published stamp, if there is one.
-    pub(in crate::replica::machine) fn withdraw_read_stamp(&mut self, effects: &mut impl ReplicaEnvironment) {
-        if self.read_stamp.is_some() {
-            self.read_stamp = None;
+    /// Withdraws the stamp, if there is one.
+    pub(in crate::replica::machine) fn withdraw(&mut self, effects: &mut impl ReplicaEnvironment) {
+        if self.0.take().is_some() {
             effects.publish_read_stamp(None);
         }
     }
+}
 
-    /// Returns whether there is a leader whose heartbeats membership would pass on to the Raft core.
-    fn hears_leader(&self) -> bool {
-        self.raft.soft_state().leader.is_some_and(|leader| self.membership.accepts_messages_from(leader))
-    }
-
+impl Replica {
     /// Handles a read that carries a stamp. If the stamp does not confirm the read, it waits for a round of heartbeats
     /// like any other linearizable read.
     pub(in crate::replica::machine) fn handle_stamped_read(

@@ -16,9 +16,12 @@
 use raftmap_storage::types::Index;
 use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
 
+use crate::kv::StateMachine;
+use crate::raft::Raft;
 use crate::replica::machine::{
     BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaEnvironment, Requester,
 };
+use crate::replica::tables::Tables;
 use crate::wire::client::{Refusal, ResponseBody};
 
 /// The maximum number of requests that wait for the next compaction. Further requests get [`Refusal::Busy`].
@@ -111,6 +114,77 @@ impl CompactionState {
         self.current_requesters.extend(self.queued_requests.drain(..).map(|(requester, _)| requester));
         self.finish(&Err(Refusal::Stopping), effects);
     }
+
+    /// Queues a request for the next compaction, or refuses it if too many are queued.
+    pub(in crate::replica::machine) fn queue_request(
+        &mut self,
+        requester: Requester,
+        condition: CompactCondition,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if self.queued_requests.len() >= QUEUED_COMPACTION_REQUESTS_MAX {
+            return requester.reply(Err(Refusal::Busy), effects);
+        }
+        self.queued_requests.push((requester, condition));
+    }
+
+    /// Records the map's current size if it is the largest since the last compaction began.
+    pub(in crate::replica::machine) fn update_peak(&mut self, map: &StateMachine) {
+        self.peak_map_bytes = self.peak_map_bytes.max(estimated_snapshot_bytes(map));
+    }
+
+    /// Returns whether the compaction is in its merging stage, and has no merge left to wait for.
+    fn has_merged(&self, tables: &Tables) -> bool {
+        self.stage == CompactionStage::Merging && (!self.merges_all_tables || tables.is_full_merge_over())
+    }
+
+    /// Returns whether the compaction can go on without a new input: its merges have ended, or the Raft core has work
+    /// ready that may record its snapshot in the log.
+    pub(in crate::replica::machine) fn has_work_left(&self, tables: &Tables, raft: &Raft) -> bool {
+        self.has_merged(tables) || (self.awaited_snapshot_index().is_some() && raft.has_ready())
+    }
+
+    /// Ends a compaction that waits for a snapshot, because the snapshot cannot be written or recorded.
+    pub(in crate::replica::machine) fn abort(
+        &mut self,
+        refusal: Refusal,
+        effects: &mut impl ReplicaEnvironment,
+    ) {
+        if self.awaited_snapshot_index().is_some() {
+            self.finish(&Err(unless_descriptors_lack(refusal, effects)), effects);
+        }
+    }
+
+    /// Returns whether the deleted pairs, the log or the log's files are out of proportion to the map. A restart
+    /// would read `log_bytes` of the log.
+    fn is_directory_wasteful(
+        &self,
+        map: &StateMachine,
+        tables: &Tables,
+        log_bytes: u64,
+        log_file_bytes: u64,
+    ) -> bool {
+        let map_bytes = estimated_snapshot_bytes(map);
+        // The tables are far larger than the map, or a snapshot file duplicates them.
+        if tables.are_bloated(map, map_bytes) || tables.has_pairs_twice() {
+            return true;
+        }
+
+        // Up to twice the size of the map is tolerated, both for its earlier size and for the log.
+        let tolerated = 2 * map_bytes + WASTED_BYTES_TO_COMPACT_MIN;
+        if self.peak_map_bytes > tolerated || log_bytes > tolerated {
+            return true;
+        }
+
+        // The log is short, but its files are mostly unused space. They are too large if they exceed what a growing log
+        // normally takes, plus the same tolerance.
+        log_file_bytes > LOG_FILES_RATIO_MAX * (log_bytes + WASTED_BYTES_TO_COMPACT_MIN) + tolerated
+    }
+}
+
+/// Returns the approximate size of a snapshot of the map.
+fn estimated_snapshot_bytes(map: &StateMachine) -> u64 {
+    map.footprint() + map.sessions_len() as u64 * SNAPSHOT_BYTES_PER_SESSION
 }
 
 /// Returns the refusal of a compaction that has failed: `usual`, unless the process has no free file descriptor.
@@ -119,27 +193,9 @@ fn unless_descriptors_lack(usual: Refusal, effects: &impl ReplicaEnvironment) ->
 }
 
 impl Replica {
-    /// Queues a request for the next compaction, or refuses it if too many are queued.
-    pub(in crate::replica::machine) fn queue_compaction_request(
-        &mut self,
-        requester: Requester,
-        condition: CompactCondition,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        if self.compaction.queued_requests.len() >= QUEUED_COMPACTION_REQUESTS_MAX {
-            return requester.reply(Err(Refusal::Busy), effects);
-        }
-        self.compaction.queued_requests.push((requester, condition));
-    }
-
-    /// Records the map's current size if it is the largest since the last compaction began.
-    pub(in crate::replica::machine) fn update_peak_map_size(&mut self) {
-        self.compaction.peak_map_bytes = self.compaction.peak_map_bytes.max(self.estimated_snapshot_bytes());
-    }
-
     /// Begins a compaction if one is due, or moves the running compaction to its next stage.
     pub(super) fn advance_space_reclaiming_compaction(&mut self, effects: &mut impl ReplicaEnvironment) {
-        self.update_peak_map_size();
+        self.compaction.update_peak(&self.map);
 
         match self.compaction.stage {
             CompactionStage::Idle => self.maybe_begin_compaction(effects),
@@ -158,7 +214,7 @@ impl Replica {
                 // There may be no merge to wait for, so check the new stage at once.
                 self.advance_space_reclaiming_compaction(effects);
             }
-            CompactionStage::Merging if self.has_merged_for_compaction() => {
+            CompactionStage::Merging if self.compaction.has_merged(&self.tables) => {
                 self.compaction.stage = CompactionStage::Purging;
                 effects.reclaim_log_space(SpaceReclaimStep::Purge);
             }
@@ -167,12 +223,6 @@ impl Replica {
             CompactionStage::Snapshotting(through) => self.compact_unbounded_log(through),
             CompactionStage::Rotating | CompactionStage::Merging | CompactionStage::Purging => {}
         }
-    }
-
-    /// Returns whether the compaction is in its merging stage, and has no merge left to wait for.
-    pub(in crate::replica::machine) fn has_merged_for_compaction(&self) -> bool {
-        self.compaction.stage == CompactionStage::Merging
-            && (!self.compaction.merges_all_tables || self.tables.is_full_merge_over())
     }
 
     /// Begins a compaction if a request wants one or the map has shrunk. If the requests find nothing wasted, only
@@ -186,13 +236,19 @@ impl Replica {
             return;
         }
 
-        let mut is_worthwhile =
-            (!requests.is_empty() && self.is_directory_wasteful()) || self.has_map_shrunk();
+        let is_wasteful = !requests.is_empty()
+            && self.compaction.is_directory_wasteful(
+                &self.map,
+                &self.tables,
+                self.log_stats.log_bytes,
+                self.node_files().log_bytes,
+            );
+        let mut is_worthwhile = is_wasteful || self.has_map_shrunk();
 
         // On a disk that is nearly full, the rotation would use up the log's last spare file, and the snapshot would
         // free nothing. Further deletes would then be refused. Try again once the map has halved once more.
         if is_worthwhile && !self.can_afford_compaction(effects) {
-            self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
+            self.compaction.peak_map_bytes = estimated_snapshot_bytes(&self.map);
             is_worthwhile = false;
         }
 
@@ -202,7 +258,7 @@ impl Replica {
 
         let (stage, step) = if is_forced || is_worthwhile || speeds_up_open {
             sometimes!("a compaction began before the log reached its bound");
-            self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
+            self.compaction.peak_map_bytes = estimated_snapshot_bytes(&self.map);
             // A map without a network puts off merges until its first write. End that delay if space is to be freed.
             if is_forced || is_worthwhile {
                 self.run.allow_work();
@@ -217,7 +273,7 @@ impl Replica {
         // Decide whether stage 3 merges the tables: if they are far larger than the map, or if a request is
         // unconditional.
         self.compaction.merges_all_tables = !self.run.is_deferring_work()
-            && self.tables.compaction_merges(&self.map, is_forced, self.estimated_snapshot_bytes());
+            && self.tables.compaction_merges(&self.map, is_forced, estimated_snapshot_bytes(&self.map));
         self.compaction.current_requesters =
             self.compaction.queued_requests.drain(..).map(|(requester, _)| requester).collect();
 
@@ -232,7 +288,7 @@ impl Replica {
         disk: &LogSyncReport,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        self.record_disk_usage(disk);
+        self.log_stats.record_sizes(disk);
         self.raft.set_preallocated_bytes(disk.log_capacity_bytes, disk.expects_spare);
 
         match self.compaction.stage {
@@ -275,32 +331,10 @@ impl Replica {
         free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
     }
 
-    /// Returns whether the compaction waits for a snapshot, and the Raft core has work ready that may record it in the
-    /// log.
-    pub(in crate::replica::machine) fn is_compaction_snapshot_unrecorded(&self) -> bool {
-        self.compaction.awaited_snapshot_index().is_some() && self.raft.has_ready()
-    }
-
-    /// Ends a compaction that waits for a snapshot, because the snapshot cannot be written or recorded.
-    pub(in crate::replica::machine) fn abort_compaction(
-        &mut self,
-        refusal: Refusal,
-        effects: &mut impl ReplicaEnvironment,
-    ) {
-        if self.compaction.awaited_snapshot_index().is_some() {
-            self.compaction.finish(&Err(unless_descriptors_lack(refusal, effects)), effects);
-        }
-    }
-
-    /// Returns the approximate size of a snapshot of the map.
-    fn estimated_snapshot_bytes(&self) -> u64 {
-        self.map.footprint() + self.map.sessions_len() as u64 * SNAPSHOT_BYTES_PER_SESSION
-    }
-
     /// Returns whether a compaction should begin without a request. The map must have shrunk by more than half and by
     /// more than `config.shrink_threshold_bytes`, and this must be a suitable moment.
     fn has_map_shrunk(&self) -> bool {
-        let remaining = self.estimated_snapshot_bytes();
+        let remaining = estimated_snapshot_bytes(&self.map);
         let removed = self.compaction.peak_map_bytes.saturating_sub(remaining);
         if removed <= remaining.max(self.config.shrink_threshold_bytes) {
             return false;
@@ -309,26 +343,5 @@ impl Replica {
         // A node without a log bound (`max_raft_state`) compacts only on request. Any other node waits until it has
         // replayed its log, and while it sends a snapshot, whose receiver needs the log after that snapshot.
         self.config.max_raft_state.is_some() && self.has_replayed_log() && !self.raft.sends_snapshot()
-    }
-
-    /// Returns whether the deleted pairs, the log or the log's files are out of proportion to the map.
-    fn is_directory_wasteful(&self) -> bool {
-        let map_bytes = self.estimated_snapshot_bytes();
-        // The tables are far larger than the map, or a snapshot file duplicates them.
-        if self.tables.are_bloated(&self.map, map_bytes) || self.tables.has_pairs_twice() {
-            return true;
-        }
-
-        // Up to twice the size of the map is tolerated, both for its earlier size and for the log.
-        let tolerated = 2 * map_bytes + WASTED_BYTES_TO_COMPACT_MIN;
-        let log_bytes = self.log_stats.log_bytes;
-        if self.compaction.peak_map_bytes > tolerated || log_bytes > tolerated {
-            return true;
-        }
-
-        // The log is short, but its files are mostly unused space. They are too large if they exceed what a growing log
-        // normally takes, plus the same tolerance.
-        let log_file_bytes = self.log_stats.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
-        log_file_bytes > LOG_FILES_RATIO_MAX * (log_bytes + WASTED_BYTES_TO_COMPACT_MIN) + tolerated
     }
 }

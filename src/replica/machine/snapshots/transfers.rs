@@ -1,7 +1,7 @@
 //! Sends snapshots to the members that need them.
 //!
 //! A member needs a snapshot if the entries that it lacks have been compacted, or if one of its tables is damaged and
-//! it awaits a *repair*. [`Transfers`](crate::replica::transfers::Transfers) decides what such a member is sent.
+//! it awaits a *repair*. [`Transfers`] decides what such a member is sent.
 //! This module connects it to the rest of the replica: it starts the jobs that send, and keeps the Raft core informed.
 //!
 //! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk. Members exchange *table
@@ -31,9 +31,11 @@
 
 use raftmap_storage::types::{Index, NodeId};
 
-use crate::raft::Incarnation;
+use super::configuration_at;
+use crate::kv::StateMachine;
+use crate::raft::{Incarnation, Raft};
 use crate::replica::machine::{BackgroundJob, Replica, ReplicaEnvironment};
-use crate::replica::transfers::{Recipient, RepairStep, Transfer};
+use crate::replica::transfers::{Recipient, RepairStep, Transfer, Transfers};
 use crate::wire::handshake::PeerNote;
 use crate::wire::table_report::MemberTableReport;
 
@@ -113,9 +115,10 @@ impl Replica {
             return self.start_transfer(peer, transfer, effects);
         }
 
-        // `snapshot_can_seed` rejects a snapshot whose cluster version is too old for a member to start from.
+        // `can_seed` rejects a snapshot whose cluster version is too old for a member to start from.
         let suitable = self.snapshot.latest_undamaged().filter(|latest| {
-            self.snapshot_can_seed(latest.position.index) && self.tables.can_send_latest(&self.map)
+            can_seed(&self.raft, &self.transfers, &self.map, latest.position.index)
+                && self.tables.can_send_latest(&self.map)
         });
         let Some(snapshot) = suitable else {
             sometimes!("a snapshot was taken for a member that waits for one");
@@ -125,7 +128,7 @@ impl Replica {
         let index = snapshot.position.index;
         let source = self.tables.transfer_source(&self.map, index);
         let shared = self.raft.shared_history_with(peer);
-        match self.transfers.begin(to, shared, snapshot, self.configuration_at(index), source) {
+        match self.transfers.begin(to, shared, snapshot, configuration_at(&self.raft, index), source) {
             Some(transfer) => self.start_transfer(peer, transfer, effects),
             None => self.raft.on_snapshot_transfer_result(peer, Err(())),
         }
@@ -203,27 +206,23 @@ impl Replica {
             }
         }
     }
+}
 
-    /// Returns whether a member with an empty log could start from a snapshot at `index`.
-    pub(super) fn snapshot_can_seed(&self, index: Index) -> bool {
-        let snapshot_version = self.configuration_at(index).cluster_version;
-        // A raise that is not committed does not count. Its commit may need the member that waits for the snapshot, and no
-        // newer snapshot can be taken before that.
-        let cluster_version = self.raft.newest_irrevocable_configuration().cluster_version;
+/// Returns whether a member with an empty log could start from a snapshot at `index`.
+pub(super) fn can_seed(raft: &Raft, transfers: &Transfers, map: &StateMachine, index: Index) -> bool {
+    let snapshot_version = configuration_at(raft, index).cluster_version;
+    // A raise that is not committed does not count. Its commit may need the member that waits for the snapshot, and no
+    // newer snapshot can be taken before that.
+    let cluster_version = raft.newest_irrevocable_configuration().cluster_version;
 
-        // Membership is static in version 1, and dynamic from version 2 on.
-        let suits_membership =
-            snapshot_version.has_dynamic_membership() || cluster_version.has_static_membership();
-        if !suits_membership {
-            return false;
-        }
-
-        snapshot_version.allows_tables() || !self.some_member_needs_tables()
+    // Membership is static in version 1, and dynamic from version 2 on.
+    let suits_membership =
+        snapshot_version.has_dynamic_membership() || cluster_version.has_static_membership();
+    if !suits_membership {
+        return false;
     }
 
-    /// Returns whether the cluster has reached version 4 for good, and the map does not fit some member's memory.
-    fn some_member_needs_tables(&self) -> bool {
-        self.raft.newest_irrevocable_configuration().cluster_version.allows_tables()
-            && !self.transfers.fits_all_memories(self.map.footprint())
-    }
+    let some_member_needs_tables =
+        cluster_version.allows_tables() && !transfers.fits_all_memories(map.footprint());
+    snapshot_version.allows_tables() || !some_member_needs_tables
 }

@@ -24,14 +24,11 @@
 //! Writes stall once the changes fill the memory, so a full tree must be frozen soon. `self.tables` holds the rules for
 //! such a map, and [`Replica::view`] gives it the facts about this replica, such as whether the disk is full.
 
-use std::sync::Arc;
-
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Index, SnapshotId};
 
+use super::configuration_for_image;
 use super::next::SnapshotContent;
-use crate::kv::SnapshotImage;
-use crate::raft::membership::configuration::Configuration;
 use crate::replica::disk::DiskState;
 use crate::replica::machine::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::replica::stop::chain;
@@ -106,7 +103,7 @@ impl Replica {
                 self.tables.on_snapshot_failed();
                 // The next attempt must not wait for a write.
                 self.run.allow_work();
-                self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, effects);
+                self.compaction.abort(if no_space { Refusal::NoSpace } else { Refusal::Busy }, effects);
             }
         }
     }
@@ -171,7 +168,7 @@ impl Replica {
     pub(super) fn take_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
         if self.tables.is_merging_flush_due(&self.map, self.view()) {
             if !self.backlog.has_running_job() {
-                self.withdraw_lent_map(effects);
+                self.loan.withdraw(effects);
                 self.tables.begin_merging_flush(&mut self.map);
                 self.take_image();
             }
@@ -182,7 +179,8 @@ impl Replica {
 
         // A failed attempt is normally repeated with its own image, because each new image leaves one more table. But
         // if the tree has filled up meanwhile, writes need it frozen, and that takes a new image.
-        let prefers_new_image = can_freeze && self.is_full_tree_next_to_freeze();
+        let prefers_new_image =
+            can_freeze && self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
         if self.snapshot.next.can_repeat() && !prefers_new_image {
             self.snapshot.next.repeat();
             return;
@@ -194,7 +192,9 @@ impl Replica {
                 self.tables.on_flush_delayed();
                 return;
             }
-            self.freeze_tree_for_snapshot(effects);
+            // Take back the clone that is lent to the in-process client before the map changes.
+            self.loan.withdraw(effects);
+            self.tables.freeze(&mut self.map);
         }
 
         self.take_image();
@@ -203,7 +203,8 @@ impl Replica {
     /// Lets an image of the map as it is now wait for its job.
     fn take_image(&mut self) {
         self.tables.on_snapshot_taken(&self.map);
-        let (image, configuration) = self.image_with_configuration();
+        let image = self.map.snapshot_image();
+        let configuration = configuration_for_image(&self.raft, self.map.applied_index());
         self.snapshot.next.begin(SnapshotContent { image, configuration });
     }
 
@@ -215,38 +216,10 @@ impl Replica {
         !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map, self.view())
     }
 
-    /// Returns whether the tree is full, and every tree that was frozen earlier has been written as a table.
-    fn is_full_tree_next_to_freeze(&self) -> bool {
-        self.map.frozen().is_none() && self.tables.is_tree_full(&self.map)
-    }
-
     /// Returns whether a snapshot that is taken now writes a new table.
     fn snapshot_needs_new_table(&self) -> bool {
         // If nothing was applied since the latest snapshot, the new snapshot only replaces a damaged file.
         let has_new_entries = self.map.applied_index() > self.snapshot.latest_index();
         self.tables.snapshot_flushes(&self.map, self.view()) && has_new_entries
-    }
-
-    /// Freezes the tree, so that the next image includes it as a future table.
-    fn freeze_tree_for_snapshot(&mut self, effects: &mut impl ReplicaEnvironment) {
-        // A client in this process may have been *lent* a clone of the map to read from. Take the clone back before the
-        // map changes.
-        self.withdraw_lent_map(effects);
-
-        self.tables.freeze(&mut self.map);
-    }
-
-    /// Returns an image of the map, and the configuration and leaderships at its applied index. A later configuration
-    /// may still be truncated.
-    pub(in crate::replica::machine) fn image_with_configuration(
-        &self,
-    ) -> (SnapshotImage, Arc<Configuration>) {
-        let index = self.map.applied_index();
-        (self.map.snapshot_image(), self.raft.with_leaderships(&self.configuration_at(index), index))
-    }
-
-    /// Returns the configuration at `index`, or the newest one if the Raft core knows none for that index.
-    pub(in crate::replica::machine) fn configuration_at(&self, index: Index) -> Arc<Configuration> {
-        self.raft.configuration_at(index).unwrap_or_else(|| self.raft.configuration()).clone()
     }
 }

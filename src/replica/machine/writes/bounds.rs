@@ -179,19 +179,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Answers a retry with the reply that its session has cached. Returns `false`, and sends nothing, if there is no
-    /// such reply.
-    pub(super) fn reply_from_session_cache(
-        &self,
-        requester: Requester,
-        request: &Request,
-        effects: &mut impl ReplicaEnvironment,
-    ) -> bool {
-        let Some(outcome) = self.map.cached_outcome(request) else { return false };
-        requester.reply(response_for_outcome(outcome), effects);
-        true
-    }
-
     /// Appends a cancellation, even beyond the log's size bound, if it fits into the log's existing files.
     pub(super) fn append_write_cancellation(
         &mut self,
@@ -222,4 +209,17 @@ impl Replica {
         self.cancellations_on_full_disk += 1;
         Ok(position)
     }
+}
+
+/// Answers a retry with the reply that its session has cached. Returns `false`, and sends nothing, if there is no
+/// such reply.
+pub(super) fn reply_from_session_cache(
+    map: &StateMachine,
+    requester: Requester,
+    request: &Request,
+    effects: &mut impl ReplicaEnvironment,
+) -> bool {
+    let Some(outcome) = map.cached_outcome(request) else { return false };
+    requester.reply(response_for_outcome(outcome), effects);
+    true
 }
