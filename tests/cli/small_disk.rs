@@ -3,6 +3,26 @@
 use serde_json::json;
 use support::SingleNode;
 
+/// What a value is refused with on a disk that has no room for it.
+const NO_ROOM: &str = "too small for another copy of the map";
+
+/// Puts a pair, and waits while the disk lacks room for it. Returns whether it had to wait. Any other error fails the test.
+#[track_caller]
+fn put_once_there_is_room(node: &SingleNode, key: &str, value: &str) -> bool {
+    let mut has_waited = false;
+    support::eventually_blocking("room for a put", || {
+        let ended = node.call(&["put", key, value]);
+        if ended.code == Some(0) {
+            return true;
+        }
+        let refusal = ended.expect_code(4).stderr;
+        assert!(refusal.contains(NO_ROOM), "{refusal}");
+        has_waited = true;
+        false
+    });
+    has_waited
+}
+
 #[test]
 fn a_map_at_its_default_quota_is_overwritten_and_deleted() {
     let node = SingleNode::start(&["--memory", "1GiB", "--disk-quota", "40MiB"]);
@@ -37,17 +57,14 @@ fn a_tiny_disk_refuses_values_before_its_quota_and_keeps_space_for_its_log() {
     let keys = (0..100).take_while(|key| put(*key).code == Some(0)).count();
     assert!((15..30).contains(&keys), "{keys} values fit");
     let refusal = put(keys).expect_code(4).stderr;
-    assert!(
-        refusal.contains("too small for another copy of the map") && refusal.contains("--disk-quota"),
-        "{refusal}"
-    );
+    assert!(refusal.contains(NO_ROOM) && refusal.contains("--disk-quota"), "{refusal}");
 
     for key in keys - 3..keys {
         node.call(&["delete", &key.to_string()]).expect_code(0);
     }
-    for _ in 0..60 {
-        support::eventually_blocking("an overwrite", || put(0).code == Some(0));
-    }
+    // The deletes make room only once a snapshot has followed them, and the next snapshot may be slow too.
+    let waits = (0..60).filter(|_| put_once_there_is_room(&node, "0", &value)).count();
+    assert!(waits <= 2, "{waits} of 60 overwrites were refused");
 }
 
 #[test]
@@ -71,6 +88,6 @@ fn a_map_under_a_raised_quota_takes_writes_again_once_a_tenth_of_it_is_deleted()
         for batch in 0..batches.div_ceil(10) {
             node.call(&["delete", "--prefix", &format!("{batch:03}/")]).expect_code(0);
         }
-        support::eventually_blocking("a put", || node.call(&["put", "a", "1"]).code == Some(0));
+        put_once_there_is_room(&node, "a", "1");
     }
 }

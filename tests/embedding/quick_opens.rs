@@ -10,6 +10,8 @@ use support::{eventually, noise};
 /// Together a little more than the 4 MiB from which a map moves to tables.
 const PAIRS: u32 = 1_100;
 const VALUE_BYTES: usize = 4_000;
+/// The most that a run with one get may read from tables: their indexes and a block, but not a sixteenth of the pairs.
+const SHORT_RUN_BYTES_MAX: usize = 256 << 10;
 
 fn key(number: u32) -> String {
     format!("key/{number:04}")
@@ -38,6 +40,20 @@ async fn fill(disk: &ModelFs, options: OpenOptions) -> Node {
 fn file_bytes(disk: &ModelFs, prefix: &str) -> usize {
     let is_chosen = |path: &Path| path.file_name().unwrap().to_string_lossy().starts_with(prefix);
     disk.files().iter().filter(|path| is_chosen(path)).map(|path| disk.peek(path).unwrap().len()).sum()
+}
+
+/// Returns the bytes that were read or mapped from tables since [`ModelFs::keep_trace`].
+fn bytes_read_from_tables(disk: &ModelFs) -> usize {
+    let mut bytes = 0;
+    for call in disk.trace() {
+        let is_table = call.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("table-"));
+        match (call.op, call.range) {
+            (FsOperation::ReadAt, Some((_, length))) if is_table => bytes += length,
+            (FsOperation::Map, _) if is_table => bytes += disk.peek(&call.path).unwrap().len(),
+            _ => {}
+        }
+    }
+    bytes
 }
 
 async fn counters(node: &Node) -> BTreeMap<String, u64> {
@@ -72,12 +88,13 @@ async fn a_short_run_reads_neither_the_pairs_nor_a_long_log_and_the_one_after_a_
         assert_eq!(counters(&node).await["map_merges_now"] + counters(&node).await["map_table_merges"], 0);
         node.shutdown().await.unwrap();
 
-        let reads = disk.call_count_of(FsOperation::ReadAt);
+        disk.keep_trace();
         let node = open(&disk, OpenOptions::new()).await;
         assert_eq!(node.get(key(11)).await.unwrap().unwrap().value, noise(round, VALUE_BYTES));
         assert!(counters(&node).await["log_bytes"] < 128 << 10);
         node.shutdown().await.unwrap();
-        assert!(disk.call_count_of(FsOperation::ReadAt) - reads < 100);
+        let bytes = bytes_read_from_tables(&disk);
+        assert!((VALUE_BYTES..SHORT_RUN_BYTES_MAX).contains(&bytes), "{bytes} bytes were read from tables");
     }
 }
 

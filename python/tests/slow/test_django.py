@@ -695,10 +695,15 @@ def test_a_site_of_the_last_release_runs_its_member_without_a_change_or_a_reques
         assert client.incr("n") == 1
 
 
-def test_a_command_starts_the_member_that_has_its_data(project, path):
+def test_a_command_starts_the_member_that_has_its_data(project, path, tmp_path):
     with raftmap.start(path, **project):
         raftmap.init(project["members"], identity=project["identity"], timeout=PATIENCE)
-    wait_for(lambda: python("-m", "django", "shell", "-c", USE).returncode == 0, "a write")
+    # The project's timeout of a second may end before the member has elected itself.
+    settings = SETTINGS.format(location=str(path), options=project | {"timeout": PATIENCE})
+    (tmp_path / "settings.py").write_text(settings)
+
+    ended = python("-m", "django", "shell", "-c", USE)
+    assert ended.returncode == 0, ended.stderr
 
 
 SERVERS = {
