@@ -361,12 +361,15 @@ impl Tables {
     /// Records that `map`, a leader's snapshot, has replaced the replica's map. `is_streamed` tells whether the pairs
     /// came straight from the leader's tables. If not, the snapshot's file has all pairs.
     pub fn on_snapshot_installed(&mut self, map: &StateMachine, is_streamed: bool) {
+        debug_assert!(
+            self.sizes().quick_open.is_none(),
+            "a map that may keep a resident copy has no leader but itself"
+        );
         self.snapshots.latest = MapSummary::of(map);
         self.snapshots.is_latest_whole = map.has_tables() && !is_streamed;
 
         // The member needs no more space for a snapshot, and a sweep must delete the tables of the old map.
         self.intake.on_installed();
-        self.forget_copy();
         self.merges.end_merging_flush(false);
         if self.has_files {
             self.sweeps.on_tables_replaced(map.applied_index());

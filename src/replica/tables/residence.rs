@@ -76,8 +76,6 @@ pub(super) enum Residence {
     /// A job has loaded the copy, which lacks the entries that were applied meanwhile. These are few if the job was
     /// only catching up.
     Loaded { copy: ResidentCopy, was_catching_up: bool },
-    /// A job loads the copy of a map that a leader's snapshot has replaced.
-    Obsolete,
 }
 
 /// The point from which the growth of a map is measured.
@@ -159,7 +157,7 @@ impl Tables {
             Residence::Idle => self.may_load_copy(map) && view().has_replayed_log,
             Residence::Counting => map.has_spent_table_reads() || !self.may_load_copy(map),
             Residence::Loaded { .. } => true,
-            Residence::Loading { .. } | Residence::Obsolete => false,
+            Residence::Loading { .. } => false,
         }
     }
 
@@ -225,7 +223,7 @@ impl Tables {
                 self.sweeps.request();
                 None
             }
-            waiting @ (Residence::Loading { .. } | Residence::Obsolete) => {
+            waiting @ Residence::Loading { .. } => {
                 self.residence = waiting;
                 None
             }
@@ -246,11 +244,5 @@ impl Tables {
             }
             _ => Residence::Idle,
         };
-    }
-
-    /// Forgets the copy of a map that a leader's snapshot has replaced.
-    pub(super) fn forget_copy(&mut self) {
-        let has_job = matches!(self.residence, Residence::Loading { .. } | Residence::Obsolete);
-        self.residence = if has_job { Residence::Obsolete } else { Residence::Idle };
     }
 }

@@ -53,7 +53,7 @@ pub enum Feature {
     HiddenSpace,
     /// On tight disks, other programs take any amount of any disk at any moment. The map may stay in memory.
     TakenDisks,
-    /// Members treat their tables as a private map does: they move early, and keep a resident copy.
+    /// A node that stays alone treats its tables as a private map does: it moves early, and keeps a resident copy.
     ResidentCopies,
     /// Clients that pack their writes pack their gets too, and waiters read a lock's queue backwards.
     PackedGets,
@@ -246,6 +246,7 @@ impl Setup {
         features.set(Feature::NoLead, self.no_lead_bits != 0);
         features.set(Feature::GrowingSegments, self.sizes.first_segment_bytes.is_some());
         features.set(Feature::EarlyCompaction, self.sizes.shrink_threshold_bytes == 0);
+        features.set(Feature::ResidentCopies, self.keeps_resident_copies());
         features.set(Feature::OldLogs, self.old_logs.is_some());
 
         // These features only change a part that the world may lack.
@@ -255,7 +256,6 @@ impl Setup {
         }
         if self.tables.is_none() || self.tight_disks.is_some() {
             features.set(Feature::MixedTables, false);
-            features.set(Feature::ResidentCopies, false);
         }
         if !self.runs_recipes {
             features.set(Feature::Semaphore, false);

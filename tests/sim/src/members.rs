@@ -321,7 +321,6 @@ impl World {
         node.inbox_bounds = self.setup.inbox;
         node.wanted_role = wanted_role;
         node.has_page_cache = self.setup.has_page_cache();
-        node.keeps_resident_copy = self.setup.keeps_resident_copies();
         node.table_rng = self.setup.table_rng(at);
         (node.log_follows_map, node.may_have_damaged_tables) =
             (self.setup.log_follows_map, self.setup.damages_tables());

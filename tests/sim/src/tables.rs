@@ -43,8 +43,13 @@ impl Setup {
         Feature::PageCache.is_in(self.seed)
     }
 
+    /// Whether the world's node keeps a resident copy. Only a private map has one, so the node must stay alone.
     pub fn keeps_resident_copies(&self) -> bool {
+        let stays_alone = self.nodes == 1 && self.operator.is_none() && !self.faults.membership_changes;
         Feature::ResidentCopies.is_in(self.seed)
+            && stays_alone
+            && self.tables.is_some()
+            && self.tight_disks.is_none()
     }
 
     pub fn damages_tables(&self) -> bool {

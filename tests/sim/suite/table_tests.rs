@@ -53,12 +53,8 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
 #[test]
 fn a_resident_copy_always_equals_its_tables_and_packed_gets_are_linearizable() {
     let first = Feature::ResidentCopies.first_seed();
-    let setup = |nth: u64| {
-        Setup::draw(nth_seed(first, nth, |features| {
-            let wanted = [Feature::Tables, Feature::ResidentCopies].iter().all(|it| features.has(*it));
-            wanted && !features.has(Feature::Operator) && !features.has(Feature::TightDisks)
-        }))
-    };
+    let setup =
+        |nth: u64| (first..).map(Setup::draw).filter(Setup::keeps_resident_copies).nth(nth as usize).unwrap();
     let tally = run_seeds(
         "a_resident_copy_always_equals_its_tables_and_packed_gets_are_linearizable",
         RESIDENT_COPY_WORLDS,
