@@ -180,12 +180,17 @@ impl World {
         });
     }
 
-    /// Checks at the end that every healthy member is at the newest version, and has the old cluster id and keys.
+    /// Checks at the end that every healthy member has been raised, and has the old cluster id and keys.
     pub(crate) fn check_old_data_survived(&self) {
         let Some(old) = &self.old_cluster else { return };
+        // A quorum raises old data, but any later version needs all members.
+        let are_all_healthy = self.healthy_nodes().count() == self.nodes.len();
+        let version_min = if are_all_healthy { Version::NEWEST } else { Version::OLDEST_RUNNING };
+
         for node in self.healthy_nodes() {
             let (id, replica) = (node.id(), &node.process.as_ref().expect("healthy nodes run").replica);
-            assert_eq!(replica.raft().configuration().cluster_version, Version::NEWEST, "node {id}");
+            let version = replica.raft().configuration().cluster_version;
+            assert!(version >= version_min, "node {id} ends at {version:?}, below {version_min:?}");
 
             let cluster_id = replica.membership().cluster_id();
             assert!(cluster_id.is_some(), "node {id} ends without a cluster id");
