@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use raftmap_storage::types::{Position, Term};
+use raftmap_storage::types::{Index, Position, Term};
 use serde::{Deserialize, Serialize};
 
 use super::remembered::NodeRunId;
@@ -61,6 +61,13 @@ impl Raft {
         for (member, seen) in records {
             self.core.witness(member, seen);
         }
+    }
+
+    /// Returns whether the other voters are known to be a quorum that holds the committed entries up to `index`.
+    pub fn is_held_by_others(&self, index: Index) -> bool {
+        let witnessed = &self.core.greetings.witnessed;
+        let holds = |voter: Incarnation| witnessed.get(&voter).is_some_and(|seen| seen.held.index >= index);
+        self.configuration().is_quorum(|voter| voter.id != self.core.id() && holds(voter))
     }
 
     /// Returns whether a record has gained a run since the last call of [`Self::witnessed`].

@@ -263,13 +263,18 @@ impl Replica {
         refused: RefusedSnapshot,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        // This node is *outrun* if a quorum without it has committed entries beyond its log.
+        // The tables may hold one of the only two copies of a write. A quorum of the others has all their entries if it
+        // has committed entries beyond this node's log, or if the leader has witnessed that it does.
         let is_outrun = self.raft.is_outrun() || refused.index > self.raft.last_index();
-        let is_dispensable = (is_outrun || self.tables.awaits_repair())
+        let is_held_by_others = self.raft.is_held_by_others(self.map.applied_index());
+        let is_dispensable = (is_outrun || (self.tables.awaits_repair() && is_held_by_others))
             && self.tables.can_be_repaired(self.view())
             && self.others().are_sound_quorum();
 
         let only_dropping_helps = self.tables.on_snapshot_refused(&self.map, self.view(), refused);
+        if only_dropping_helps && self.tables.awaits_repair() && !is_outrun && !is_held_by_others {
+            sometimes!("a member kept its tables because too few others held their entries");
+        }
         if only_dropping_helps && is_dispensable {
             self.loan.withdraw(effects);
             self.tables.drop_all(&mut self.map);

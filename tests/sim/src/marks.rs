@@ -183,6 +183,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a member on a tight disk was away for many overwrites",
     "a member removed by an administrator could not rejoin",
     "a member removed by an administrator was allowed back",
+    "a member kept its tables because too few others held their entries",
     "a member started without the tables that it had dropped",
     "a member that was replaced or removed was told so",
     "a member's disk was emptied",

@@ -20,6 +20,15 @@ fn a_flush_that_waits_for_space_releases_the_merged_tables() {
     assert_reaches(Setup::draw(4_000_795), "a merge replaced the tables of a snapshot that was waiting");
 }
 
+/// The third member lagged, so the leader had the last copy of acknowledged writes. Its directory was then rolled back.
+#[test]
+fn a_member_keeps_its_tables_until_a_quorum_of_the_others_holds_their_entries() {
+    assert_reaches(
+        Setup::draw(110_000_000_003),
+        "a member kept its tables because too few others held their entries",
+    );
+}
+
 /// It counted as damaged, and lost its vote.
 #[test]
 fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
