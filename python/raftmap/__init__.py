@@ -7,6 +7,7 @@
 `open`, `start` and `connect` return a `Map`. They have these options:
 
 - `values`: "json", "bytes", "str", "pickle", or an object with `dumps` and `loads`. Only "pickle" unpickles.
+  Use the same in every process: a value that cannot be decoded raises `BadValue`. `incr` needs "json".
   With JSON, a tuple comes back as a list, and a dict with a key that is not a `str` raises `TypeError`.
 - `memory`: the bytes that the map may use in this process. A larger map goes on in files.
 - `timeout`: the seconds after which a call raises `Timeout`, or a write perhaps `UnknownOutcome`.
@@ -19,8 +20,12 @@
 One process, the host, runs a map on a path, and serves the other processes. At exit, a process releases its
 locks and closes its maps, and waits at most a second for that.
 
-A suspended host, for example after Ctrl-Z, blocks the other processes. After five seconds, they log the host's
-process id to the `raftmap` logger. A host that waits at a `pdb` breakpoint or holds the GIL blocks nobody.
+A suspended host, for example after Ctrl-Z, blocks the other processes' calls until their `timeout`. Monitoring
+calls, such as `status`, ignore the timeout. After five seconds, the processes log the host's process id to the
+`raftmap` logger. A host that waits at a `pdb` breakpoint or holds the GIL blocks nobody.
+
+A forked child, or a `multiprocessing` worker that was passed a map, connects at its first call. If the map's
+directory has gone by then, that call raises `NotDone`.
 
 CPython 3.12 and later warn when a process with threads forks. raftmap's threads are safe in a fork. uWSGI and
 gevent need no settings. Under gevent, other greenlets run during every wait, except during `open`, `close` and

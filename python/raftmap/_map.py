@@ -155,6 +155,10 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     @overload
     def pop(self, key: str, default: T) -> V | T: ...
     def pop(self, key: str, default: object = MISSING) -> object:
+        """Removes `key`, and returns its value.
+
+        If Ctrl-C interrupts this call or `popitem`, the pair is put back, unless the process dies first.
+        """
         return transact(self, lambda transaction: transaction.pop(key, default), is_pop=True)
 
     def popitem(self) -> tuple[str, V]:

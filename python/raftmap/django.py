@@ -45,6 +45,7 @@ def start_member(alias: str = "default") -> raftmap.Map[Any]:
     """Starts the member that the `OPTIONS` of this cache describe, and returns its map. Call it in `wsgi.py`.
 
     Only this call creates a member in an empty directory, so a job that lacks the site's volume is a mere client.
+    Any other process with these settings runs the member if the directory already holds one.
     """
     cache = caches[alias]
     if not (isinstance(cache, Cache) and cache._location.is_member):
@@ -87,12 +88,20 @@ class Cache(BaseCache):
     differs. `MAX_ENTRIES` has no default. Beyond it, a third of the entries go, or the share that
     `CULL_FREQUENCY` gives. A value above 1,000 is checked only occasionally, and may be exceeded by a few percent.
 
+    Entries from `set`, `set_many` and `get_or_set` are evicted first, from all caches of the map, when it passes
+    75 % of its quota. Sessions and entries from `add` and `incr` are *state*. State is evicted only for other
+    state, when it passes 75 % of the space that the program's own keys leave. Large values then go before
+    counters, and sessions last. Within each kind the oldest write goes first, also for `MAX_ENTRIES`.
+
     A write that needs space waits for an eviction for up to `timeout`, or five seconds if there is none. If it is
     dropped, then as with memcached `set` removes the old value, `add` returns `False`, and `set_many` returns the
     key. `incr` raises instead. If the disk is so full that deletes fail too, the old value may stay.
 
     A map on a path has no timeout unless you set one. The setting `DJANGO_REDIS_IGNORE_EXCEPTIONS` is the default
-    for the option `IGNORE_EXCEPTIONS`.
+    for the option `IGNORE_EXCEPTIONS`. Each ignored failure is logged.
+
+    Options for Redis, such as `CLIENT_CLASS`, are ignored with a warning. A `SERIALIZER` other than pickle is
+    refused.
     """
 
     def __init__(self, location: Any, params: Mapping[str, Any]) -> None:

@@ -10,7 +10,15 @@ late. A moving window holds about 45,000 hits. Counts are never evicted, so if t
 from a new client raises an exception.
 
 With the option `members`, the storage runs a member if the directory holds one, and is otherwise a client.
-`raftmap.start` creates the member.
+`raftmap.start` creates the member, so call it in a module that only the web server loads:
+
+    members = {1: "web-1:7001", 2: "web-2:7001", 3: "web-3:7001"}
+    options = {"id": 1, "members": members, "identity": "secret"}  # each machine has its own id
+    limiter = Limiter(get_remote_address, app=app, storage_uri="raftmap://data/member", storage_options=options)
+
+    raftmap.start("data/member", **options)  # in wsgi.py
+
+When all members are running, create the cluster once with `raftmap init`.
 """
 
 import functools

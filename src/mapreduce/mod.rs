@@ -5,7 +5,8 @@
 //!
 //! There is no coordinator. The state of every task (waiting, running or done) is stored in the replicated map, where
 //! each worker finds its next task. So any process may crash at any time: the others continue, and finished tasks are
-//! not repeated. The data itself passes through files, which all workers must be able to see.
+//! not repeated. The data itself passes through files, which all workers must be able to see. Only users who may write
+//! to the job's temporary folder can read the intermediate files in it.
 //!
 //! ```
 //! use raftmap::mapreduce::{self, Job, MapReduce, Values, Workers};

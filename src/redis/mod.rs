@@ -52,6 +52,15 @@
 //! Each of the [`Options::prefixes`] is one database. `SELECT` of another database is refused after `WATCH` or `MULTI`,
 //! and `COPY` cannot copy a key to another database.
 //!
+//! # Access
+//!
+//! Without a password or client certificates, other users than the node's own and root get the error `DENIED`. So does
+//! a client that closes its socket before the node has seen whose it is, so wait for the reply to a write. A password
+//! does not admit other local users if every user could read its file when the listener started.
+//!
+//! A client certificate stops working when it expires, when its key is revoked, or when it belongs to a member that is
+//! removed. Its open connections close within a few seconds.
+//!
 //! # Failover
 //!
 //! Each member acts as a sentinel that names itself as the master `raftmap`. List the members in the option `sentinels`
@@ -78,7 +87,8 @@
 //! - **Keyspace events exist only for database 0.** The events are `set`, `del` and `expired`. `EXPIRE` is reported as
 //!   `set`.
 //! - **`DEL`, `UNLINK` and `EXISTS` are atomic only if their keys fit into one transaction.** `KEYS` and `FLUSHDB` are not
-//!   atomic. `DBSIZE`, `KEYS`, `SCAN` and `FLUSHDB` are refused inside `MULTI`.
+//!   atomic. `DBSIZE`, `KEYS`, `SCAN` and `FLUSHDB` are refused inside `MULTI`. `KEYS`, `FLUSHDB` and a very large `DEL`
+//!   may take longer than the deadline.
 //! - **A `SCAN` cursor is valid only on the member that returned it.**
 //! - **A `MULTI` is one log entry.** Up to 256 adjacent commands of a pipeline that use keys or publish also share one
 //!   entry; a script joins only among the first 32. Events and watches report only each key's final result.
@@ -100,11 +110,13 @@
 //! A script that *raises* an error changes nothing. A script that *returns* an error keeps its writes, as in Redis.
 //!
 //! Scripts also work inside `MULTI`. `SCRIPT` supports `LOAD`, `EXISTS` and `FLUSH`, and `SCRIPT KILL` always answers
-//! `NOTBUSY`.
+//! `NOTBUSY`. Each member caches scripts separately, in memory. After the error `NOSCRIPT`, client libraries send the
+//! script again.
 //!
 //! A script that reads a key which it has not declared runs again. For example, `redis.call('get', 'limit')` returns
 //! nothing in the first run, which is discarded; the member then reads `limit`, and runs the script again. A renewal of
-//! a TTL by a Rust client does not count as a change of a key.
+//! a TTL by a Rust client does not count as a change of a key. A script that reads a randomly named key asks for a new
+//! key in each run, and so fails at its deadline or at the limit on the keys that it may read.
 //!
 //! Scripts and commands that wait for a common key at a member run one after another, and share a read and a commit.
 //! Their writes get one version, and watches and keyspace events show only the last value. The removal of a key never
