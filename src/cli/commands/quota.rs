@@ -28,8 +28,10 @@ Setting a quota requires a member's or an operator's certificate.
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
 
-The default quota is a third of the smallest voter's disk, or of its `--disk-quota`. It is a quarter if some voter could keep so \
-large a map in memory, because that voter's snapshot takes the space twice. A voter counts even while it is down, until you remove it.
+The default quota is a third of the smallest voter's disk, or of its `--disk-quota`. In a cluster it can be as low as a quarter, \
+because a member with tables also needs space for the snapshot of a leader that keeps the map in memory. If some voter could keep a \
+quarter of the disk in memory, the default is what fits in the smallest memory, but from a quarter to a third of the disk. A voter \
+counts even while it is down, until you remove it.
 
 The default does not fall when other programs fill a disk. Writes then fail once no quorum has the free space for another copy of the \
 map. ZFS is an exception, because it reports its pool's free space as its size: a member that starts on a full pool lowers the default.
