@@ -266,6 +266,9 @@ impl Clerk {
     /// process hosts the map meanwhile. Only if it cannot read them does the host send the backup, which then begins
     /// again with each new host. A host that closes gives such a backup up to two seconds to finish.
     ///
+    /// A guest's backup from the files delays no other process. It needs memory for the changes that only the log has. The
+    /// disk space of files that the map replaces meanwhile is free once the backup ends.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
     /// use raftmap::Node;

@@ -23,6 +23,30 @@ use crate::kv::{
 };
 
 /// Keys that damage has made uncertain. See [`Found::losses`](super::Found::losses).
+///
+/// # What damage costs
+///
+/// A map keeps its latest writes in a *log*, and the rest in a *snapshot*. The snapshot of a large map is a short file, and
+/// its pairs are in *tables*, which consist of blocks of about 4 KiB. A table's *index* lists its blocks.
+///
+/// | damage | cost |
+/// |---|---|
+/// | one byte of a snapshot, of a backup, or of a table's index | nothing, because the checksums locate the byte |
+/// | one byte of the log | at most the keys of one write are in doubt |
+/// | a block of a table | its pairs. About one in a hundred older keys between them is in doubt too |
+/// | more of a table's index | up to a mebibyte of pairs for each damaged block of the index |
+/// | more of a table's end | up to a mebibyte of pairs, and the table's deletes and TTLs. All older keys are in doubt |
+/// | a missing table | its pairs. All older keys are in doubt |
+/// | more of a large map's snapshot file | no pair. Set the quota and revoke keys again |
+/// | more of a small map's snapshot | the pairs in each damaged 64 KiB. Damage to the TTLs at its end puts many keys in doubt |
+/// | the whole file `CLOCK` | no pair. Any key with a TTL may have expired |
+/// | more of a backup | the whole backup |
+/// | more of the log | the writes in the damaged part. Nothing shows their keys, so any key may be outdated |
+///
+/// A backup among the sources removes the doubts about the tables that are older than it.
+///
+/// After a gap in the log, a private map or a single node keeps the later writes. The restore of a larger cluster ends before
+/// the gap, unless another member's directory has those writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Loss {

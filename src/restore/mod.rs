@@ -10,6 +10,10 @@
 //! The result is one history. Sources of different clusters are refused, and so are sources that contradict each other or
 //! cannot be compared. The new cluster gets a random cluster id, and its configuration records the id of the sources' cluster.
 //!
+//! Keys keep their versions. New versions and fencing tokens begin at least 2^32 above the end of the sources, so they do not repeat
+//! those of the lost writes. Two restores of one backup differ only by the clock. The later one begins above the earlier one if this
+//! machine's clock is right, and the earlier cluster has averaged fewer than 64,000 writes a second.
+//!
 //! If several nodes are restored and list each other in [`NodeOptions::join`], one of them goes on and the others join
 //! its cluster. A joining node that has already started by then stops with
 //! [`StopReason::GaveWay`](crate::cluster::StopReason::GaveWay), and joins when it is started again.
@@ -39,7 +43,7 @@
 //! assert_eq!((found.pairs(), found.missing()), (1, None));
 //! let options = NodeOptions::of(NodeConfig::new(1, &new, address));
 //! let restored = found.restore(&options, AcceptLostWrites)?;
-//! assert!(restored.index > version + u64::from(u32::MAX)); // versions are never reused
+//! assert!(restored.index > version + u64::from(u32::MAX)); // new versions begin far above the old ones
 //!
 //! let node = Node::start(options).await?;
 //! assert_eq!(node.get("colour").await?.map(|found| found.version), Some(version));
