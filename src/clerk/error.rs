@@ -330,6 +330,17 @@ pub enum Error {
     /// | all belong to a new cluster, or to any other that is not a restore of the client's | until a server of the client's cluster is back |
     ///
     /// A write that a server may have applied ends as [`Unknown`](Self::Unknown) instead.
+    ///
+    /// The client notices older copies by an answer with a lower log index than it has seen, or because another leader wrote
+    /// the entry that it saw last. It does not refuse a server that only lags, and leaves out a single stray server among its
+    /// addresses. The check has these limits:
+    ///
+    /// - A client knows only what it has seen itself, so a new client accepts any servers.
+    /// - A client follows one restore at a time. It refuses a second restore of the same backup once it has used the first, and
+    ///   a restore of a cluster that it never met.
+    /// - Older copies that have since written past the client's index go unnoticed after 128 further elections, or if they run
+    ///   release 0.8.0. With servers of that release, a client also follows the restore of an unrelated cluster.
+    /// - The handle of an embedded member always follows that member. Private and shared maps are not checked.
     #[error("the servers have lost what this client has seen: {why}")]
     #[non_exhaustive]
     HistoryLost {

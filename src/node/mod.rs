@@ -109,6 +109,9 @@ impl Node {
     /// Call [`wait_serving`](Self::wait_serving) first. Until one of the two has succeeded, this call is taken for the
     /// application's start, and does not wait for other voters that are down or behind.
     ///
+    /// If this node has a new id and replaces a lost voter, it might not become ready until you [remove](Clerk::remove_member)
+    /// that voter.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let node = raftmap::local_cluster(1, dir.path()).await?.remove(0);

@@ -97,6 +97,7 @@ impl Node {
     ///
     /// A map with tables is loaded into memory once the run has made one read for every sixteen pairs.
     /// It is loaded only if it fits in about a third of the memory that remains after the reserve for the process.
+    /// A bulk load of more than about 48 MiB in key order drops that copy, and later reads load it again.
     ///
     /// A large map from release 0.7.0 or earlier is loaded in full, and then moved to tables. A read-only open, such as that of
     /// `raftmap get --dir`, changes no file. It therefore repeats this load every time, and likewise the replay after a crash.

@@ -150,7 +150,16 @@ impl<K, V> AsRef<Self> for TypedMap<K, V> {
 impl Clerk {
     /// Returns the typed map whose keys have `name` and a slash as their prefix. Needs the feature `json`.
     ///
-    /// The handle's first call checks its name and key type with an extra read, so keep the handle.
+    /// The handle's first call checks its name and key type with an extra read, so keep the handle. Both are recorded at the
+    /// map's first write. A second typed map whose name continues this one, as `orders/old` does `orders`, is refused.
+    ///
+    /// A map has no record if it was imported, or written by release 0.8.0 or to a cluster with a member of that release. It
+    /// gets one at the first write of a new handle. Until then, only a key type that cannot decode the stored keys is noticed.
+    /// Such maps may overlap, and both stay readable. Once the longer name has a record, a call on the shorter one that would
+    /// reach its keys fails with [`TypedError::Overlap`].
+    ///
+    /// If the keys consist of integers and strings, `raftmap get` and `raftmap delete` accept a key as an error names it.
+    /// Other commands take and show the encoded key.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -167,7 +167,8 @@ impl Lease {
 
     /// Acquires one permit of a semaphore with `permits` permits, 1 to 1,000.
     ///
-    /// Only callers that pass the same number hold permits together. The [lock](Self::lock) `name` counts as the number 1.
+    /// Only callers that pass the same number hold permits together. The [lock](Self::lock) `name` counts as the number 1,
+    /// but waits instead of failing. The number is not checked while a member or a host still runs release 0.8.0.
     ///
     /// # Errors
     /// As [`lock`](Self::lock). [`Error::Protocol`] if `name` is held with another number.

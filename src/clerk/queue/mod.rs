@@ -81,7 +81,8 @@ impl Clerk {
     /// Returns the [work queue](crate::queue) `name`. Sends no request, and a queue without jobs takes no space.
     ///
     /// No range, count, clear or watch of the map's keys reaches a job. Backups and exports have the jobs. A restricted client
-    /// needs the rights to read and write the keys that begin with `name` and a slash.
+    /// needs the rights to read and write the keys that begin with `name` and a slash. To push, it only needs to write them.
+    /// A job's value may be as large as any other value.
     #[doc(alias("jobs", "tasks"))]
     pub fn queue(&self, name: impl AsRef<[u8]>) -> Queue {
         let untyped = Untyped {
@@ -113,6 +114,7 @@ impl<F: Format> Queue<F> {
     }
 
     /// Returns a handle whose workers set a job aside once it has had this many attempts, and at least one. The default is 5.
+    /// If the worker of the last attempt has died, the next take sets the job aside.
     #[must_use]
     pub fn with_attempts(&self, attempts: u32) -> Self {
         Self {

@@ -38,6 +38,9 @@ const MIRROR_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A local copy of some keys that stays up to date until it is dropped: see [`Clerk::mirror`]. A mirror that falls
 /// behind reloads instead of failing.
+///
+/// Some errors end a mirror permanently, such as a revoked certificate. The mirror logs such an error, and returns it from
+/// [`changed`](Self::changed) and [`reached`](Self::reached). A typed mirror also returns it from `get` and `range`.
 #[derive(Debug)]
 pub struct Mirror {
     /// The handle for the requests of [`Mirror::reached`].
