@@ -1,7 +1,7 @@
 //! The boundary between a replica and the outside world.
 //!
-//! The replica is a state machine without I/O. Its *driver*, which is either a real node or the simulator, feeds it one
-//! [`ReplicaInput`] at a time. The replica acts by calling its *effects*, three traits that the driver implements:
+//! The replica is a state machine without I/O. Its [driver](crate::replica::machine) feeds it one [`ReplicaInput`] at a
+//! time. The replica acts by calling its *effects*, three traits that the driver implements:
 //!
 //! - [`ReplicaEffects`] sends messages, writes the log, responds to clients and starts background jobs.
 //! - [`MembershipEffects`] manages the connections to other members, and the small files beside the log.
@@ -65,7 +65,7 @@ pub enum BackgroundJob {
         /// The cluster's configuration at the snapshot's index.
         configuration: Arc<Configuration>,
     },
-    /// Work on the tables of a large map.
+    /// Work on the map's [tables](crate::replica::tables).
     Tables(TableJob),
     /// Drop a map, which is slow for a large one.
     DropMap {

@@ -3,8 +3,8 @@
 //! The *log bound* is the size in bytes that the log should stay below. The replica passes a [`LogBoundView`] to
 //! [`LogBound`], and acts on the result.
 //!
-//! A map that is larger than memory keeps its pairs in *tables* on disk, whose rules give its bound. For a map in
-//! memory, [`LogBound::bytes`] takes three steps. The figures are for a map of 300 MiB:
+//! The rules of the [tables](crate::replica::tables) give the bound of a map that has them. For a map in memory,
+//! [`LogBound::bytes`] takes three steps. The figures are for a map of 300 MiB:
 //!
 //! 1. It starts with the *configured* bound, `max_raft_state`, say 64 MiB. `None` means an unbounded log.
 //! 2. It lets the bound grow with the map, as [`LogGrowthPolicy`] says, because each snapshot writes the whole map. A

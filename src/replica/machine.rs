@@ -12,9 +12,9 @@
 //! `effects`. Slow work, such as writing a snapshot, is handed out as a [`BackgroundJob`], whose result returns as an
 //! input.
 //!
-//! A map that outgrows its memory moves to *tables*, sorted files on disk. The *quota* limits the size of the map. *Log
-//! time* is the clock that the leader writes into each entry. An *in-process client* belongs to the program that embeds
-//! the node.
+//! The replica also manages the map's [tables](crate::replica::tables), enforces the
+//! [quota](crate::replica::bounds::quota), and keeps [log time](crate::replica::machine::expiry). An *in-process
+//! client* belongs to the program that embeds the node.
 //!
 //! This file holds the state. The methods are spread over the submodules by topic:
 //!
@@ -24,7 +24,7 @@
 //! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
 //! | disk and memory | `snapshots`, `tables`, `disks`, `process_share` |
 //! | the expiry of keys and sessions | `expiry`, `cluster_time`, `removals`, `overdue` |
-//! | a private map, which has no network | `private` |
+//! | a [private map](crate::replica::machine::private) | `private` |
 //! | giving up leadership | `leaving`, `no_lead` |
 //! | reports to operators | `status`, `members`, `stall`, `descriptors` |
 
@@ -146,7 +146,7 @@ pub struct ReplicaConfig {
     pub read_snapshots: ReadSnapshotLimits,
     /// The list of the read snapshots that clients in this process keep by themselves, if there are such clients.
     pub kept_states: Option<Arc<dyn KeptStates>>,
-    /// The size limits for a map that outgrows memory and moves to tables on disk.
+    /// The size limits for a map that moves to tables.
     pub tables: TableSizeLimits,
     /// Whether this node transfers leadership as soon as it can.
     pub no_lead: bool,
@@ -163,7 +163,7 @@ pub struct Replica {
     map: StateMachine,
     /// The committed entries that are not applied yet.
     backlog: ApplyBacklog,
-    /// Decides on flushes, merges and repairs, for a map that is larger than memory.
+    /// Decides on the flushes, merges and repairs of the map's tables.
     tables: Tables,
     /// Keeps the entries that need a damaged block out of the log.
     trials: Trials,

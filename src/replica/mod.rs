@@ -12,7 +12,7 @@
 //! | `bounds`       | whether a write may grow the map, by the quota and the disks                 |
 //! | [`disk`]       | whether a member is short of disk space, and what its leader does then       |
 //! | `log_bound`    | how long the log may grow before a snapshot is due                           |
-//! | [`tables`]     | when a map that is larger than memory is flushed, merged and repaired        |
+//! | [`tables`]     | when a map's tables are written, merged and repaired                         |
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
 //! | [`log`]        | when the write-ahead log is written and synced                               |
 //! | `wall_clock`   | how TTLs follow the clocks of a machine                                      |

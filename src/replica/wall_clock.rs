@@ -1,8 +1,8 @@
 //! Makes TTLs follow true time, even while the map is closed and although the wall clock may be wrong.
 //!
-//! Keys expire by *log time*, the time that is written into each log entry. This module computes it from the clocks of one
-//! machine. A private map (one without a network) takes the result as it is, and the members of a cluster compare theirs.
-//! The replica calls [`WallClockMapping::read_log_time`] whenever it needs the time.
+//! This module computes [log time](crate::replica::machine::expiry) from the clocks of one machine. A
+//! [private map](crate::replica::machine::private) takes the result as it is, and the members of a cluster compare
+//! theirs. The replica calls [`WallClockMapping::read_log_time`] whenever it needs the time.
 //!
 //! Within one boot of the machine, log time follows the *uptime*, which includes suspension and cannot be set. That
 //! also works while the map is closed. The wall clock is needed only to measure the time across a reboot.

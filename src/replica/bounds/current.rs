@@ -1,9 +1,9 @@
 //! Computes the bounds on the map's growth as they stand now: for each, the bytes that are used and the limit.
 //!
-//! The leader does this for every write. The *quota* limits the map's size. The *merge bound* keeps enough of this
-//! node's disk free to write the map again, by a merge of all tables or by a snapshot. Only that drops overwritten and
-//! deleted pairs, so a disk without this reserve could never be emptied. The merge bound also counts as reached while
-//! no quorum has such a reserve.
+//! The leader does this for every write. Beside the [quota](crate::replica::bounds::quota), it computes the *merge
+//! bound*, which keeps enough of this node's disk free to write the map again, by a merge of all tables or by a
+//! snapshot. Only that drops overwritten and deleted pairs, so a disk without this reserve could never be emptied. The
+//! merge bound also counts as reached while no quorum has such a reserve.
 
 use super::kinds::{Bound, Bounds};
 use super::{BoundsView, WriteBounds};

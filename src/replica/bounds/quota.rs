@@ -1,4 +1,7 @@
-//! Computes the *automatic quota*, the size beyond which the map may not grow unless an operator sets another quota.
+//! Computes the automatic quota.
+//!
+//! The *quota* is the size beyond which the map may not grow. The *automatic quota* applies unless an operator sets
+//! another.
 //!
 //! Every voter holds the whole map, so the automatic quota is the largest map that the weakest voter can hold.
 //!
@@ -6,8 +9,8 @@
 //! A voter holds the map in one of two places:
 //!
 //! - In memory. A part of the memory is reserved for the process, and the rest must hold three copies of the map.
-//! - In *tables*, which are sorted files on disk. Clusters allow tables from cluster version 4 on. [`DiskBudget`]
-//!   computes the footprint that a disk can hold.
+//! - In [tables](crate::replica::tables). Clusters allow tables from cluster version 4 on. [`DiskBudget`] computes the
+//!   footprint that a disk can hold.
 //!
 //! For example, a voter with 2 GiB of memory reserves 512 MiB, and holds a map of a third of the rest: 512 MiB. With
 //! tables on a disk of 30 GiB, it holds a third of that disk: 10 GiB. Only the disk's size counts, and not its free
@@ -68,7 +71,8 @@ pub(in crate::replica) struct Resources<'a> {
     pub(in crate::replica) cluster_allows_tables: bool,
     pub(in crate::replica) has_operator_quota: bool,
     pub(in crate::replica) is_sole_member: bool,
-    /// Whether the map has no network. Its errors name the process instead of a member.
+    /// Whether this is a [private map](crate::replica::machine::private). Its errors name the process instead of a
+    /// member.
     pub(in crate::replica) is_private_map: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The limits on writes that the voter with the least memory imposes on the whole cluster.
 //!
 //! Each node derives its [`TableSizeLimits`] from its own memory. They say, among other things, at which size the node
-//! moves the map from memory to *tables*, sorted files on disk. But every voter applies every write, so a leader must
+//! moves the map from memory to [tables](crate::replica::tables). But every voter applies every write, so a leader must
 //! respect the limits of the voter with the least memory, too.
 //!
 //! For example, a leader with 16 GiB may still hold the map in memory while a follower with 1 GiB has moved it to

@@ -1,12 +1,12 @@
 //! Accounts for the space on a node's disk.
 //!
-//! Flushes, merges, snapshot transfers, the bounds on writes and the quota all ask a [`DiskBudget`] what fits, so their
-//! answers agree. The budget is a plain value, which [`space`](super::space) computes from the map's needs and the latest
-//! measurement of the disk.
+//! Flushes, merges, snapshot transfers, the bounds on writes and the [quota](crate::replica::bounds::quota) all ask a
+//! [`DiskBudget`] what fits, so their answers agree. The budget is a plain value, which [`space`](super::space)
+//! computes from the map's needs and the latest measurement of the disk.
 //!
-//! Tables are immutable, so a delete frees no space until a merge rewrites them, and that merge needs space for its output while
-//! its inputs still exist. A node that let its disk fill up could never shrink again. So the budget always sets aside the output
-//! of a *full merge*, a merge of all tables:
+//! [Tables](crate::replica::tables) are immutable, so a delete frees no space until a merge rewrites them, and that
+//! merge needs space for its output while its inputs still exist. A node that let its disk fill up could never shrink
+//! again. So the budget always sets aside the output of a [full merge](crate::replica::tables):
 //!
 //! ```text
 //! |<------------------------------- capacity ------------------------------->|
@@ -14,19 +14,16 @@
 //! |<------------------------- needed ------------------------>|
 //! ```
 //!
-//! A disk with nothing to spare is *low*. Its node merges before it flushes more changes from memory to a table, and if
-//! no merge can help, writes that store a value are refused. Deletes are still accepted, and shrink the output of the
-//! full merge until it fits. So a write can be refused while half of the disk is free: that half is set aside for the
-//! merge.
+//! A node whose disk is [low](crate::replica::disk) merges before it flushes more changes from memory to a table, and
+//! if no merge can help, writes that store a value are refused. Deletes are still accepted, and shrink the output of
+//! the full merge until it fits. So a write can be refused while half of the disk is free: that half is set aside for
+//! the merge.
 //!
 //! For example, take 4 GB of live records in 5 GB of tables, with 0.1 GB of changes in memory and 0.4 GB by which the
 //! log may grow. A full merge writes up to 4.5 GB, including a margin. The node needs 10 GB, so a disk of 10 GB is low
 //! although 5 GB are free.
 //!
 //! A map in memory has the same budget, with its latest snapshot for the tables and its next for the full merge.
-//!
-//! Two more sizes recur below. The *quota* limits the size of the map. The *log bound* is the log size near which the
-//! node takes a snapshot and compacts its log.
 
 /// The copies of the map that are on the disk while the map is rewritten: the inputs and the output of a full merge, or
 /// the old and the new snapshot file.

@@ -9,8 +9,11 @@
 //! 3. The leader counts. It hands over to a quorum that is better off, and refuses writes only if no quorum can take them
 //!    ([`shortage`]).
 //!
-//! The code here takes values and returns verdicts. It never looks at the map: the [tables](super::tables) report what the
-//! map needs and can free, and `machine/disks.rs` passes that in.
+//! The disk's *budget* says what fits on it. The disk is *low* if it has no space beyond what the log, the next flush
+//! and a full merge need. Its member is *short* if the disk stays low although the member has freed what it can.
+//!
+//! The code here takes values and returns verdicts. It never looks at the map: the [tables](super::tables) report what
+//! the map needs and can free, and `machine/disks.rs` passes that in.
 //!
 //! | module       | from                               | to                                |
 //! |--------------|------------------------------------|-----------------------------------|

@@ -1,7 +1,7 @@
 //! Holds every measurement of this node's disk, decides when the next is due, and judges the disk's [`DiskState`].
 //!
-//! A *sweep*, the background job that deletes replaced tables, takes the measurements. A file system may show the space
-//! of a deleted file late, so a disk is believed to be short only after it has had time to *settle*.
+//! A [sweep](crate::replica::tables) takes the measurements. A file system may show the space of a deleted file late,
+//! so a disk is believed to be short only after it has had time to *settle*.
 //!
 //! For example, another program fills the disk. The next poll, within a second, finds it low. No snapshot or merge
 //! fits, so two more sweeps confirm the measurement, and a quarter of a second later the member is short.

@@ -2,8 +2,8 @@
 //! work.
 //!
 //! The replica is a state machine without I/O, so it learns of the outside world through a [`ReplicaInput`]. Its
-//! *driver*, a real node or the simulator, queues the inputs and passes them in one at a time. Many inputs answer an
-//! earlier call of the replica to its [`ReplicaEffects`].
+//! [driver](crate::replica::machine) queues the inputs and passes them in one at a time. Many inputs answer an earlier
+//! call of the replica to its [`ReplicaEffects`].
 
 use std::sync::Arc;
 use std::time::Duration;

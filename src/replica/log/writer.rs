@@ -14,7 +14,8 @@
 //!
 //! After each sync the log appends a *witness*, a small record which proves that everything before it was durable.
 //! Recovery uses witnesses to tell corruption from a torn write. A witness is synced with the next batch, or by itself
-//! once the log is idle. The only exception is the end of a private map's run: see [`LogWriter::for_private_map`].
+//! once the log is idle. The only exception is the end of a [private map](crate::replica::machine::private)'s run: see
+//! [`LogWriter::for_private_map`].
 
 use std::time::Duration;
 
@@ -108,7 +109,7 @@ pub struct LogWriter<F: Fs> {
     fast_syncs: u32,
     /// Whether [`LogWriterCommand::Stop`] has arrived.
     stopping: bool,
-    /// Whether the log is that of a private map, a map without a network.
+    /// Whether the log is that of a private map.
     is_private: bool,
     /// Whether the latest batch only closes a private map's session, and shares its sync with no other batch.
     ends_with_session_close: bool,

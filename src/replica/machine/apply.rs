@@ -1,8 +1,8 @@
 //! Applies committed entries to the map, and responds to the clients that wait for them.
 //!
-//! A map that fits in memory is changed in place. A larger map keeps most of its pairs in tables on disk, and only the
-//! latest changes in a *tree* in memory. A write looks up the value that it replaces, so it may need the disk. The
-//! replica must not wait for the disk, and therefore applies such a map's entries in batches:
+//! A map without [tables](crate::replica::tables) is changed in place. In a map with tables, a write looks up the value
+//! that it replaces, so it may need the disk. The replica must not wait for the disk, and therefore applies such a
+//! map's entries in batches:
 //!
 //! 1. The committed entries join the [`ApplyBacklog`].
 //! 2. The replica applies a [batch](crate::replica::tables::apply) of them to a clone of the map, using only the
@@ -31,7 +31,7 @@
 //!
 //! # The lent map
 //!
-//! The in-process client may read from a clone of the map, the *lent map*. Both ways of applying therefore keep one
+//! The in-process client may read from the [lent map](crate::kv::LentMap). Both ways of applying therefore keep one
 //! order: they withdraw or replace the lent map first, and respond afterwards. A client that reads after its response
 //! thus sees its own write.
 //!
@@ -409,8 +409,7 @@ impl Replica {
                 self.map.skip_entry(position);
                 // A leader begins its term with an entry without a command.
                 if begins_term && self.is_leader() && position.term == self.soft_state.term {
-                    // All entries of earlier terms are applied. Log time, the clock for TTLs, continues from the last
-                    // of them.
+                    // All entries of earlier terms are applied. Log time continues from the last of them.
                     self.expiry.restart_at(now, self.map.log_time());
                 }
             }

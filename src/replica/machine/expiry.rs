@@ -5,8 +5,8 @@
 //!
 //! The leader's log time is the last time in the log at its election, plus its monotonic time since then. So log time
 //! never goes back, and ignores wall clocks. The time that it misses, such as an election or a pause of the process, is
-//! added when the members have [agreed on it](super::cluster_time). A [private map](super::private), which has no
-//! network, follows its machine's clocks.
+//! added when the members have [agreed on it](super::cluster_time). A [private map](super::private) follows its
+//! machine's clocks.
 //!
 //! Without writes, no entry would carry the time forward. The leader then proposes a *time entry*, whose only effect is
 //! to advance log time. [`LogClock`] decides when one is due: when a key or a session expires, and regularly as a

@@ -1,8 +1,8 @@
 //! Decides how long an idle replica may sleep.
 //!
-//! The replica counts time in ticks, but most ticks of an idle node do nothing. So its *driver*, the task that feeds it
-//! inputs, asks how many ticks may pass before one has an effect. The driver sleeps for that long, or until the next
-//! input, and then delivers the deferred ticks together.
+//! The replica counts time in ticks, but most ticks of an idle node do nothing. So its
+//! [driver](crate::replica::machine) asks how many ticks may pass before one has an effect. The driver sleeps for that
+//! long, or until the next input, and then delivers the deferred ticks together.
 //!
 //! A busy replica needs every tick. An idle replica with peers may defer a few. An idle leader without peers may sleep
 //! until one of its timers is due.

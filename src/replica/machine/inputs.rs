@@ -4,18 +4,8 @@
 //! client requests, and the results of the log writer and of background jobs. Most inputs only change state. The
 //! messages, log writes and responses that follow are produced in batches by [`Replica::advance`].
 //!
-//! These terms of other modules appear here:
-//!
-//! - A large map keeps its pairs in *tables*, sorted files on disk. Members send each other *table reports*, which say
-//!   how far their tables reach.
-//! - An *evicted* entry is in the log's files, but no longer in memory.
-//! - A *commit mark* names an entry that a node knows to be committed. Peers check it against their logs, to detect
-//!   conflicting histories.
-//! - The *trailing log* is the entries that a snapshot covers, but that are kept for slow followers.
-//! - A *turn* gives a transaction exclusive use of some keys.
-//! - The *lent map* and the *read stamp* let a client in this process read without asking the replica.
-//! - Writes wait in `self.rounds` until they are proposed, and in `self.pending` until they are applied. Committed
-//!   entries that need the disk wait in `self.backlog`, and reads that need it in `self.cold_reads`.
+//! Writes wait in `self.rounds` until they are proposed, and in `self.pending` until they are applied. Committed
+//! entries that need the disk wait in `self.backlog`, and reads that need it in `self.cold_reads`.
 
 use std::time::Duration;
 
@@ -191,7 +181,7 @@ impl Replica {
         }
     }
 
-    /// Passes the progress of a sync on to the metrics, the tables and the Raft core.
+    /// Passes the progress of a sync on to the metrics, the [tables](crate::replica::tables) and the Raft core.
     fn on_durable(&mut self, now: Duration, durable: LogSyncReport) {
         self.log_stats.syncs.record(durable.sync_duration);
         if let Some(through) = durable.through {

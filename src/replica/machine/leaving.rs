@@ -6,9 +6,9 @@
 //!    may have no quorum without this node, even if they are a majority of the new voters.
 //! 2. If it leads, it transfers leadership, so that the cluster need not wait for an election timeout.
 //!
-//! A sole member also answers the writes in its log. A private map (one without a network) finishes the snapshot and
-//! the merges of its *tables*, the sorted files of a map that is larger than memory. The task that runs the replica
-//! polls [`Replica::is_ready_to_stop`] to learn when all of this is done.
+//! A sole member also answers the writes in its log. A [private map](crate::replica::machine::private) finishes the
+//! snapshot and the merges of its [tables](crate::replica::tables). The task that runs the replica polls
+//! [`Replica::is_ready_to_stop`] to learn when all of this is done.
 
 use std::time::Duration;
 
@@ -62,9 +62,8 @@ impl Replica {
 
     /// Begins the shutdown of a shared map's host, once the work on its tables is done.
     ///
-    /// The *host* is the process that runs a map for other processes, its *guests*. When it closes the map, it hands
-    /// over to one of them. A node that shuts down refuses writes, so it finishes its work first: otherwise the guests
-    /// would have to wait for that work.
+    /// When the [host](crate::hosting::sharing) closes the map, it hands over to one of its guests. A node that shuts
+    /// down refuses writes, so it finishes its work first: otherwise the guests would have to wait for that work.
     #[inline]
     pub(super) fn advance_hand_over(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         if !self.run.is_handing_over() || self.shutdown.is_some() {

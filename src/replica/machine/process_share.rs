@@ -2,7 +2,7 @@
 //!
 //! A process may open several maps, which then use the same memory. Each replica reports how much its map takes, and is
 //! told [its share](crate::replica::tables::memory) in response. It sizes its caches and queues by that share. A map
-//! that outgrows its share moves from memory to tables on disk.
+//! that outgrows its share moves from memory to [tables](crate::replica::tables).
 
 use std::time::Duration;
 

@@ -19,12 +19,12 @@
 //! [`Replica::answer_reads`] then answers the reads that are ready. It gives each a *cost*, and stops at a budget, so
 //! that a flood of reads cannot delay heartbeats and writes.
 //!
-//! A private map, which has no network, begins with a *cleanup* that removes the locks and expired keys of its earlier
-//! runs. All reads wait for that cleanup.
+//! A [private map](crate::replica::machine::private) begins with a
+//! [cleanup](crate::replica::machine::private::cleanup), for which all reads wait.
 //!
 //! The submodules hold the special cases: reads that need the disk ([`cold_reads`]), reads on the caller's own thread
-//! from a *lent* clone of the map ([`lending`]), reads that a follower confirms ([`stamps`]), and requests for changes
-//! ([`watches`]).
+//! from the [lent map](crate::kv::LentMap) ([`lending`]), reads that a follower confirms ([`stamps`]), and requests for
+//! changes ([`watches`]).
 
 pub(super) mod cold_reads;
 pub(super) mod lending;
@@ -213,9 +213,8 @@ impl Replica {
     /// Answers a batch of the reads that are ready, and of the watches that were woken.
     ///
     /// This is the last step of every `advance`, so it also passes the newly applied state on to those who wait for it:
-    /// the in-process client gets a new lent map, and transactions get their *turn*, the exclusive use of some keys.
+    /// the in-process client gets a new lent map, and transactions get their [turn](crate::replica::machine::turns).
     pub(super) fn answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
-        // A *read snapshot* is a past state of the map that is held for a client.
         self.read_snapshots.enforce_memory_limit(&mut self.map);
 
         // Mark the reads as ready whose index has been applied.

@@ -7,17 +7,17 @@
 //! 2. It carries out each `Ready`, in the order that safety requires: send, persist, apply.
 //! 3. It starts the background work that is due, and answers the reads that have become ready.
 //!
-//! One call does a bounded amount of work, so that the *driver*, the task that runs the replica, can deliver ticks and
-//! messages in between.
+//! One call does a bounded amount of work, so that the [driver](crate::replica::machine) can deliver ticks and messages
+//! in between.
 //!
 //! These parts of the replica appear here:
 //!
-//! - The *loan* or *lent map* is a clone of the map from which a client in the same process reads by itself. The *read
-//!   stamp* lets such a client read at the leader, by vouching that this node follows that leader. Both are promises
-//!   about this node's state, so they are withdrawn before the state changes.
+//! - The [lent map](crate::kv::LentMap), which `self.loan` describes, and the
+//!   [read stamp](crate::replica::machine::reads::stamps) are promises about this node's state, so they are withdrawn
+//!   before the state changes.
 //! - `self.pending` holds the client requests that wait for a response.
-//! - `self.evicted` reads back the *evicted* entries, which are in the log's files but no longer in memory.
-//! - `self.tables` manages the *tables*, the sorted files of a map that is larger than memory.
+//! - `self.evicted` reads back the [evicted](crate::replica::log::evicted) entries.
+//! - `self.tables` manages the [tables](crate::replica::tables).
 //! - A step that fails stores its reason in `self.fault`, and does not return it. `check_fault` turns that reason into
 //!   an error, and so follows the steps after which nothing more may happen on a failure.
 
@@ -121,7 +121,7 @@ impl Replica {
         self.report_usage(effects);
         self.check_fault()?;
 
-        // A private map, which has no network, removes what its earlier runs have left.
+        // A private map removes what its earlier runs have left.
         let has_cleaned = self.advance_startup_cleanup(now, effects);
         self.received_snapshots.discard_late(&self.raft, &mut self.tables, effects);
         self.start_jobs_and_answer_reads(now, effects);
@@ -349,8 +349,7 @@ impl Replica {
             self.removals = RemovalPace::default();
         } else if was_leader {
             // This node's entries may still commit under the next leader, so its pending writes are `Lost`: their
-            // outcome is unknown. Reads are redirected, and so are the transactions that wait for their *turn*, the
-            // exclusive use of some keys.
+            // outcome is unknown. Reads are redirected, and so are the transactions that wait for their turn.
             self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), effects);
             self.turns.refuse_all(&self.not_leader_refusal(), effects);
             self.transfers.drop_streams();

@@ -3,14 +3,14 @@
 //! A request passes three steps:
 //!
 //! 1. [`Replica::handle_client_request`] refuses it if it needs the map while a damaged map awaits repair.
-//! 2. [`Replica::dispatch_unless_locked`] holds a write back while a transaction has a [turn](super::turns), the
-//!    exclusive use of one of its keys.
+//! 2. [`Replica::dispatch_unless_locked`] holds a write back while a transaction has a [turn](super::turns) on one of
+//!    the write's keys.
 //! 3. [`Replica::dispatch_request`] queues a [write](super::writes) for the next replication round, or a
 //!    [read](super::reads) for its confirmation. Requests for backups and digests start a background job. Most others
 //!    are answered at once.
 //!
-//! Each write belongs to a *session*, which makes its retries harmless, and which a client opens and closes by requests
-//! too. A backup is read from an *image*, a copy of the map at one log index. A *digest* is a hash of such an image.
+//! Each write belongs to a [session](crate::kv::session), which a client opens and closes by requests too. A backup is
+//! read from an *image*, a copy of the map at one log index. A *digest* is a hash of such an image.
 
 use std::sync::Arc;
 use std::time::Duration;

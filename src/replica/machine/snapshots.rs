@@ -1,10 +1,8 @@
 //! Takes snapshots of this node's map, so that its log can be compacted.
 //!
-//! The [*log bound*](crate::replica::log_bound) is the size that the log should stay below.
-//!
 //! A snapshot takes these steps, of which [`Replica::maybe_snapshot`] drives the first three:
 //!
-//! 1. The snapshot becomes due, usually because the log is near its bound.
+//! 1. The snapshot becomes due, usually because the log is near its [bound](crate::replica::log_bound).
 //! 2. The replica takes an *image*, a cheap clone of the map at its applied index.
 //! 3. Once all of the image's entries are durable in this node's own log, a background job writes it ([`writing`]).
 //! 4. The Raft core records the snapshot in the log, and drops the entries before it. Some of those entries may be kept
@@ -20,9 +18,8 @@
 //! A node takes a snapshot for one of three parties:
 //!
 //! - **Another member** lags or has damaged data, and needs a newer snapshot than this node has.
-//! - **The node itself** has a log that is near its *bound*, or a disk that is low on space. A map that is
-//!   larger than memory has a second reason. It keeps its pairs in *tables*, sorted files on disk, and each snapshot
-//!   *flushes* its recent changes from memory to a new table.
+//! - **The node itself** has a log that is near its bound, or a disk that is [low](crate::replica::disk). A map with
+//!   [tables](crate::replica::tables) has a second reason: each snapshot flushes its recent changes from memory.
 //! - **A compaction** shortens the log ahead of its bound, for example at an operator's request.
 //!
 //! The rules compare three log indexes:
@@ -69,9 +66,8 @@ impl Replica {
         }
         self.advance_space_reclaiming_compaction(effects);
 
-        // A private map (one without a network) does no background work until its first write since it was opened,
-        // unless it cannot go on without a snapshot, or other maps need its descriptors. It does write the snapshot of a
-        // compaction.
+        // A private map does no background work until its first write since it was opened, unless it cannot go on
+        // without a snapshot, or other maps need its descriptors. It does write the snapshot of a compaction.
         if self.run.is_deferring_work() {
             let is_compacting = self.compaction.awaited_snapshot_index().is_some();
             let awaits_merge = is_compacting && self.tables.flush_awaits_merges(&self.map, self.view());
@@ -91,8 +87,8 @@ impl Replica {
 
     /// Returns whether the node cannot go on without a snapshot, because its log or its memory is full.
     fn is_blocked_on_snapshot(&self) -> bool {
-        // A snapshot also frees memory, if it writes pairs to *tables*, sorted files on disk. Either the whole map has
-        // outgrown its memory and must move to tables, or the changes since the last table have.
+        // A snapshot also frees memory, if it writes pairs to tables. Either the whole map must move to tables, or the
+        // changes since the last table have outgrown their memory.
         !self.raft.can_hold_more_entries()
             || self.tables.is_move_due(&self.map, self.view())
             || self.tables.apply_awaits_freeze(&self.map, self.view())

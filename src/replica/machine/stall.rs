@@ -3,14 +3,13 @@
 //! The explanation names the cause and its remedy. It appears in `status`, at `/readyz`, in the node's diagnostic log,
 //! and as a metric.
 //!
-//! A damaged table, or a snapshot that was refused for lack of disk space, is reported at once. Any other cause may be
-//! temporary, so it is reported only after [`STALL_TICKS`] without an applied entry.
+//! A damaged [table](crate::replica::tables), or a snapshot that was refused for lack of disk space, is reported at
+//! once. Any other cause may be temporary, so it is reported only after [`STALL_TICKS`] without an applied entry.
 //!
 //! A node whose log *hangs* acknowledges no entry, so it learns of no commit, and nothing seems to wait for it. Such a
 //! node has stalled once a write to its log has waited for [`STALL_TICKS`].
 //!
-//! *Tables* are the sorted files of a map that is larger than memory. A node is *outrun* if the leader has committed
-//! entries beyond the end of its log.
+//! A node is *outrun* if the leader has committed entries beyond the end of its log.
 
 use std::time::Duration;
 

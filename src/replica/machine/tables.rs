@@ -1,24 +1,23 @@
-//! Connects the replica to the tables of a map that is larger than memory.
+//! Connects the replica to the map's [tables](crate::replica::tables).
 //!
-//! Such a map keeps its recent changes in a *tree* in memory, and the rest in immutable sorted files, the *tables*.
-//! [`Tables`](crate::replica::tables::Tables) decides when to flush the tree to a table, when to merge tables, when
-//! to *sweep* (delete replaced tables, and measure the disk), and when to *scrub* (check for damage). This module gives
-//! it a [`ReplicaView`] to decide by, starts the jobs that it returns, and passes their results back.
+//! [`Tables`](crate::replica::tables::Tables) decides when to flush the tree to a table, when to merge tables, when to
+//! sweep, and when to [scrub](crate::replica::tables::scrub). This module gives it a [`ReplicaView`] to decide by,
+//! starts the jobs that it returns, and passes their results back.
 //!
-//! It also acts on damage. A member with a damaged table *awaits repair*: it redirects its clients and applies nothing
-//! until a leader has sent it a new map. A node without other members [goes on](super::damage), and any other
-//! node that cannot be repaired stops once it needs the lost bytes.
+//! It also acts on damage. A member with a damaged table [awaits repair](crate::replica::tables::repair). A node
+//! without other members [goes on](super::damage), and any other node that cannot be repaired stops once it needs the
+//! lost bytes.
 //!
 //! `self.map.tables()` is the list of table files that the map reads, while `self.tables` is the `Tables` that manages
 //! them.
 //!
-//! Two kinds of reader hold clones of the map, and with them its tables. The in-process client has the *lent map*,
-//! which is withdrawn before the map's tables change. A *read snapshot* is a past state of the map that is held for a
-//! client.
+//! Two kinds of reader hold clones of the map, and with them its tables. The in-process client has the
+//! [lent map](crate::kv::LentMap), which is withdrawn before the map's tables change. Any client may have a
+//! [read snapshot](crate::clerk::machine::read_snapshots).
 //!
-//! The *log bound* is the size that the log should stay below. `log_bound` computes it, and `set_hard_log_limit` passes
-//! it to the Raft core. `recompute_log_retention` does that too, but first recomputes how many compacted entries are
-//! kept for slow followers.
+//! `log_bound` computes the [log bound](crate::replica::log_bound), and `set_hard_log_limit` passes it to the Raft
+//! core. `recompute_log_retention` does that too, but first recomputes how many compacted entries are kept for slow
+//! followers.
 
 use std::time::Duration;
 

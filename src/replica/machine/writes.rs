@@ -6,14 +6,13 @@
 //!    ([`rounds`]).
 //! 2. [`Replica::propose_write`] checks it against the size limits, the free disk space, and the [`bounds`] on the
 //!    map's growth, such as the quota.
-//! 3. It gets its *log time*, the leader's clock by which keys expire, and a log index. The writes of a round usually
-//!    share one entry, called a *span* ([`spans`]).
+//! 3. It gets its [log time](crate::replica::machine::expiry) and a log index. The writes of a round usually share one
+//!    entry, called a *span* ([`spans`]).
 //! 4. It waits among the pending requests until its entry is applied, and its client is then sent the outcome.
 //!
 //! A write that fails a check gets a [`Refusal`] and does not enter the log.
 //!
-//! Each write belongs to a client's *session*, and has a sequence number in it. The session caches the reply, so a
-//! retry with the same number is answered without being applied twice.
+//! Each write belongs to a client's [session](crate::kv::session), so a retry is answered without being applied twice.
 //!
 //! The `propose_…` methods decide whether something enters the log. The `append_…` methods put it there:
 //!
@@ -52,8 +51,8 @@ impl Replica {
             return;
         }
 
-        // A private map (one without a network) sleeps while idle. Add that sleep to log time, and renew the sessions
-        // so that they survive it. If the renewal is refused, a session may expire, and its client opens a new one.
+        // A private map sleeps while idle. Add that sleep to log time, and renew the sessions so that they survive it.
+        // If the renewal is refused, a session may expire, and its client opens a new one.
         self.update_time(now, effects);
         let _ignored_refusal = self.renew_private_map_sessions(now);
 
@@ -274,7 +273,7 @@ impl Replica {
             self.cancellations_on_full_disk = 0;
         }
 
-        // A private map (one without a network) puts off snapshots and merges until its first write.
+        // A private map puts off snapshots and merges until its first write.
         self.run.allow_work();
 
         self.check_resources_for_write()?;

@@ -57,9 +57,8 @@ impl Membership {
     /// Refuses a join request while another process of the same data directory is running at another address.
     /// Otherwise a copy of the directory could take over the member's address.
     fn check_not_running_twice(&self, joiner: &JoinRequest, raft: &Raft) -> Result<(), AdminError> {
-        // Find the address at which the joiner's data directory already runs. An *incarnation* is a node id together
-        // with the random id of one data directory, so a directory and its copy are the same incarnation. The other
-        // process is either a connected member, or this node itself (`admission.local`).
+        // Find the address at which the joiner's data directory already runs. A directory and its copy are the same
+        // incarnation. The other process is either a connected member, or this node itself (`admission.local`).
         let mut running_at = None;
         if raft.configuration().contains_incarnation(joiner.incarnation) {
             running_at = self.admission.advertised_address_of(joiner.incarnation);

@@ -2,7 +2,7 @@
 //!
 //! The *cluster id* is a random number that tells the logs of separately bootstrapped clusters apart.
 //!
-//! Where the log keeps the id depends on its format, the *cluster version*:
+//! Where the log keeps the id depends on its format, the [cluster version](crate::replica::membership::versions):
 //!
 //! - From version 2 on, every configuration holds the id.
 //! - In a stored log of version 1, a configuration has no field for it. The log's first command holds the id instead, and is called the

@@ -4,9 +4,10 @@
 //! its type is `ClusterId`. Normally it comes from the certificate, so all nodes that can connect have the same name.
 //!
 //! The exception is the development identity, a default certificate that all of a user's nodes share. Their logs can
-//! have names of their own: the name of a map that began without a network, of a restored backup, or of an earlier
-//! identity. An *empty* node, which has no log yet, cannot know that name if it starts before its cluster. It therefore
-//! refuses the first handshake, adopts the name in that handshake, and is admitted on the next attempt.
+//! have names of their own: the name of a map that began as a [private map](crate::replica::machine::private), of a
+//! restored backup, or of an earlier identity. An *empty* node, which has no log yet, cannot know that name if it
+//! starts before its cluster. It therefore refuses the first handshake, adopts the name in that handshake, and is
+//! admitted on the next attempt.
 
 use raftmap_storage::types::ClusterId;
 

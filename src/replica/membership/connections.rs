@@ -16,8 +16,6 @@
 //!
 //! - A *handshake* has two parts: the *hello*, with the node's ids and versions, and the *extension*.
 //! - A `contact` is a peer's handshake together with the connection on which it arrived.
-//! - A *commit mark* is a log entry that a node knew to be committed before its restart. The node follows a leader only
-//!   once that leader has confirmed that it has the entry.
 //! - A node *bootstraps* by writing the first entry of a new cluster's log.
 //! - A *restored* cluster was made from a backup. Clusters that were restored from the same original are *siblings*,
 //!   and only one of them may serve.
@@ -42,8 +40,7 @@
 //! A note carries one of four things:
 //!
 //! - A new handshake, because the sender's state has changed. The receiver checks the connection again.
-//! - A question or an answer about a *mark*, an entry that a restarted node knows to be committed. That node follows a
-//!   leader only once the leader has confirmed that its log has the entry. The rules are in `commit_mark`.
+//! - A question or an answer about a restarted node's [commit mark](crate::replica::membership::commit_mark).
 //! - A report on the sender's disk.
 //! - What a leader knows of each member's data directory (`records`).
 

@@ -14,9 +14,9 @@
 //! This module only converts between values and bytes. `FENCED` is text. Each other file begins with a magic and ends
 //! with a BLAKE3 hash. `storage/FORMAT.md` has the layouts.
 //!
-//! All files but `PEERS` and `RAFTMAP-CHANGED` contain the *disk id*, the random id of their data directory, and are ignored under any other
-//! disk id. This is needed because earlier releases leave the files behind when they set a damaged log aside and start
-//! afresh.
+//! All files but `PEERS` and `RAFTMAP-CHANGED` contain the [disk id](crate::replica::membership::peers) of their data
+//! directory, and are ignored under any other disk id. This is needed because earlier releases leave the files behind
+//! when they set a damaged log aside and start afresh.
 
 use std::collections::BTreeMap;
 
@@ -132,8 +132,8 @@ pub struct PeerStartRecord {
     pub boot: u64,
     /// The peer's memory limit in bytes. Releases before 0.3.0 do not report a limit.
     pub memory: Option<u64>,
-    /// The bytes that the peer's disk has for tables, the files of a map that is larger than memory. `None` until the
-    /// peer has reported them.
+    /// The bytes that the peer's disk has for [tables](crate::replica::tables). `None` until the peer has reported
+    /// them.
     pub disk_space: Option<u64>,
 }
 

@@ -3,7 +3,7 @@
 //! Once a second, a node checks its place in its newest configuration. It sends the leader a join request in these
 //! cases:
 //!
-//! - The configuration lacks the node's *incarnation*, its node id together with the random id of its data directory.
+//! - The configuration lacks the node's [incarnation](crate::replica::membership::peers).
 //! - The node has had no leader for a while. It may have been removed, because a removed member never sees the
 //!   configuration that removes it.
 //! - The node has moved, and the configuration needs its new address.
@@ -31,7 +31,7 @@
 //!   another voter. `Copy` means a permanent learner, which only keeps a copy of the map.
 //! - The role that the node *has* is an [`OwnMemberRole`] in its own configuration, and a [`MemberRole`] in the
 //!   leader's member list.
-//! - The *cluster version* is the format of the log. At version 1 the members are fixed ("static membership"), and a
+//! - At [cluster version](crate::replica::membership::versions) 1 the members are fixed ("static membership"), and a
 //!   configuration names neither data directories nor the cluster.
 //! - Setting `fault` stops the node.
 

@@ -1,9 +1,9 @@
 //! The memory limits and disk capacities of this node and of its peers.
 //!
-//! Every voter holds the whole map, so the default *quota*, the size up to which the map may grow, follows from the
-//! smallest voter. Peers report their memory limits in their handshakes. They report their disks in *table reports*,
-//! which describe the sorted files (tables) in which a member keeps a map that is larger than memory. The file `PEERS`
-//! keeps both figures, so that a voter still counts while it is down.
+//! Every voter holds the whole map, so the default [quota](crate::replica::bounds::quota) follows from the smallest
+//! voter. Peers report their memory limits in their handshakes. They report their disks in *table reports*, which
+//! describe their [tables](crate::replica::tables). The file `PEERS` keeps both figures, so that a voter still counts
+//! while it is down.
 
 use raftmap_storage::types::NodeId;
 

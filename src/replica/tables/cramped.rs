@@ -13,7 +13,7 @@
 //! For example, a map has 100 MB of tables, and 3 MB are free. The tombstones of its keys would take 10 MB. They stay
 //! in memory, and once 97 % of the keys are deleted, a merging flush writes the rest.
 //!
-//! The limits here are multiples of the configured size of the *tree*, which holds the changes in memory.
+//! The limits here are multiples of the configured size of the [tree](crate::replica::tables).
 
 use super::plan::{Contents, Urgency};
 use super::{ReplicaView, Tables, tree_bytes};

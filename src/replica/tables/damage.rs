@@ -1,9 +1,8 @@
 //! Describes damage in a table, and the position of the search for damage.
 //!
-//! A table is an immutable sorted file of a large map, and each of its blocks is checked whenever it is read. Any job
-//! or read may therefore find damage. [`TableDamage`] turns the storage error into a value from which the replica
-//! decides on a repair. The *scrub* also reads all tables in the background, and stores its position as a
-//! [`ScrubResumeMark`].
+//! Each block of a [table](crate::replica::tables) is checked whenever it is read. Any job or read may therefore find
+//! damage. [`TableDamage`] turns the storage error into a value from which the replica decides on a repair. The
+//! [scrub](crate::replica::tables::scrub) stores its position as a [`ScrubResumeMark`].
 
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{TableError, TableName};

@@ -1,9 +1,8 @@
 //! Decides when the changes in memory are written to a table, and tracks the snapshots that write them.
 //!
 //! A map starts in memory, where each snapshot writes all pairs to one file. Once the map outgrows its memory, or
-//! [opens slowly](super::residence), it *moves* to tables for good. From then on only the latest changes are in memory, in the *tree*. A snapshot *freezes*
-//! the tree, and *flushes* it to a new table, while a new tree takes the writes. The snapshot's own file then has no
-//! pairs.
+//! [opens slowly](super::residence), it *moves* to [tables](crate::replica::tables) for good. From then on, a snapshot
+//! freezes the tree and flushes it to a new table. The snapshot's own file then has no pairs.
 //!
 //! The methods here only decide and keep track. The replica calls them from `replica/machine/snapshots`, starts the jobs,
 //! and reports each result to an `on_…` method. A `view` argument is a copy of facts about that replica. `self.sizes()`
@@ -22,7 +21,7 @@
 //! at index 1000 is still the recorded snapshot. After a crash, the node would load the tables up to 1000, and replay
 //! the log from there.
 //!
-//! Several methods request a *sweep*, the background job that deletes the tables which the recorded snapshot does not
+//! Several methods request a [sweep](crate::replica::tables), to delete the tables that the recorded snapshot does not
 //! need. Sizes of the map are either its *footprint*, which is what the quota counts, or its *live bytes*, the records
 //! of a single table that would hold the whole map.
 

@@ -4,7 +4,7 @@
 //! snapshot that does not fit on its disk, and also changes after which it could not merge its tables. The leader keeps
 //! offering snapshots, and after each refusal the member takes the first of these steps that applies:
 //!
-//! 1. It merges all its tables, which drops overwritten and deleted pairs.
+//! 1. It merges all its [tables](crate::replica::tables), which drops overwritten and deleted pairs.
 //! 2. It asks for the whole map in place of changes. The whole map replaces all tables, so it needs no merge
 //!    afterwards.
 //! 3. It *drops* its tables, that is, deletes their files, and [awaits repair](Tables::awaits_repair) as if they were
@@ -13,14 +13,8 @@
 //! A member is *stuck* if its own tables have grown too large to be merged on its disk. A stuck member also awaits
 //! repair, so that the leader sends it the whole map.
 //!
-//! # Terms
-//!
-//! - *Tables* are the immutable sorted files of a map that is larger than memory.
-//! - A member that *awaits repair* serves and applies nothing until a leader has replaced its map. Damage, dropped
-//!   tables and being stuck all lead to this state, because the remedy is the same.
-//! - The disk's *budget* says what fits beside the tables.
-//! - A *sweep* is the background job that deletes replaced (*retired*) tables, and then measures the disk.
-//! - The *recorded* snapshot is this member's own snapshot from which a restart would begin.
+//! Damage, dropped tables and being stuck all lead to the [same state](crate::replica::tables::repair), because the
+//! remedy is the same.
 
 use raftmap_storage::table::TableName;
 use raftmap_storage::types::Index;

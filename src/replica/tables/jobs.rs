@@ -1,12 +1,10 @@
-//! The background jobs on tables, and their results.
+//! The background jobs on [tables](crate::replica::tables), and their results.
 //!
 //! The replica must not wait for the disk, so it describes all work on tables as a [`TableJob`]. A thread calls
 //! [`TableJob::run`], and sends the resulting [`TableEvent`] back to the replica as an input. The node's threads and
 //! the simulator run the same code. The [parent module](super) shows how the jobs follow each other.
 //!
-//! *Tables* are the immutable sorted files of a map that is larger than memory. Its latest changes are in a *tree* in
-//! memory, which is *frozen* while it is written as a table. The *recorded* snapshot is the one from which a restart
-//! would begin, so the tables that it needs must stay on the disk.
+//! The tables that the [recorded](crate::replica::tables) snapshot needs must stay on the disk.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -14,8 +14,8 @@
 //!
 //! # When a map moves to tables
 //!
-//! A map that outgrows its memory *moves* to tables on disk, and never moves back. Only a *private* map, one without a
-//! network, makes way for other maps. It moves when both of these hold:
+//! A map that outgrows its memory moves to [tables](crate::replica::tables), and never moves back. Only a
+//! [private map](crate::replica::machine::private) makes way for other maps. It moves when both of these hold:
 //!
 //! - The sharing maps are *crowded*: together they exceed the size at which a single map would move.
 //! - The map itself exceeds an equal part of that size.

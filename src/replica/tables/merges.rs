@@ -5,22 +5,22 @@
 //!
 //! - A merge by size takes a [*tier*](super::tiers): one table and all newer tables. It is due when the newer tables
 //!   together are several times as large as the first.
-//! - A *full merge* takes all tables. It is due when the [plan](super::plan) finds enough superseded records, even on
-//!   an idle node.
+//! - A [full merge](crate::replica::tables) is due when the [plan](super::plan) finds enough superseded records, even
+//!   on an idle node.
 //!
-//! Only tables up to the *recorded* snapshot, from which a restart would begin, are merged. A second merge may run
-//! beside a long merge, on newer tables. If merges still fall behind, flushes wait for them, which slows the writers.
+//! Only tables up to the [recorded](crate::replica::tables) snapshot are merged. A second merge may run beside a long
+//! merge, on newer tables. If merges still fall behind, flushes wait for them, which slows the writers.
 //!
-//! A node without other members leaves a damaged table and the older tables as they are, and merges only the newer ones.
+//! The disk's [budget](crate::replica::disk) says which merges fit, and whether the disk is low.
+//!
+//! A node without other members leaves a damaged table and the older tables as they are, and merges only the newer
+//! ones.
 //!
 //! # Terms
 //!
 //! - *Live* records are those that are still part of the map.
 //! - The *slack* is an amount of superseded records that is never worth a merge, so that a small map is not merged all
 //!   the time.
-//! - The *budget* ([`DiskBudget`]) says what fits on the disk. The disk is *low* if it has no space beyond what the
-//!   next flush and a full merge need.
-//! - A *sweep* is the background job that deletes replaced tables and measures the disk.
 //! - A table has three sizes: its *file* bytes on the disk, its *unpacked* bytes (the file without compression), and
 //!   its *record* bytes (the unpacked bytes without the indexes). Merges reserve unpacked bytes, because their output
 //!   may compress badly.
@@ -29,7 +29,7 @@
 //! # When merges begin
 //!
 //! [`Tables::next_merges`] checks which merges are due. It skips the check until [`Merges::invalidate_plan`] says that
-//! something has changed, such as the end of a merge or a sweep.
+//! something has changed, such as the end of a merge or a [sweep](crate::replica::tables).
 //!
 //! [`Tables::request_full_merge`] asks for a full merge ahead of time, for a compaction or to make space for a leader's
 //! snapshot. A successful full merge clears the request. The check clears it too if the merge would gain too little or

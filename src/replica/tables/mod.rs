@@ -1,6 +1,10 @@
-//! Manages the tables of a map that is larger than memory.
+//! Manages the tables of a map.
 //!
-//! Such a map is a log-structured merge tree. Its latest changes are in memory, in the *tree* (a memtable), and
+//! A map moves to tables when it outgrows its memory. A [private map](crate::replica::machine::private) moves at 4 MiB
+//! already if its disk allows, so that it opens at once. It keeps a [resident copy](crate::replica::tables::residence)
+//! in memory if that fits.
+//!
+//! A map with tables is a log-structured merge tree. Its latest changes are in memory, in the *tree* (a memtable), and
 //! everything older is in *tables*, immutable sorted files. A table is named by the range of log indexes whose changes
 //! it holds. [`Tables`] decides when tables are written, merged and deleted. It has no clock and no disk: the replica
 //! passes in the map and a [`ReplicaView`], starts the returned [`TableJob`]s in the background, and reports their

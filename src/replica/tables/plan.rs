@@ -1,4 +1,4 @@
-//! Plans a *full merge*, a merge of all tables: whether it is due, which tombstones it keeps, what it writes and what
+//! Plans a [full merge](crate::replica::tables): whether it is due, which tombstones it keeps, what it writes and what
 //! it frees.
 //!
 //! The records in the tables are either *live*, and part of the map, or *superseded*: overwritten pairs, deleted pairs,
@@ -21,8 +21,7 @@
 //! 50 MB are tolerated, so a merge is due. The tombstones are less than half of the tolerated size, and are kept. The
 //! merge writes 110 MB, and frees 50 MB.
 //!
-//! The plan also depends on the [`DiskBudget`], which says what fits on the disk. The disk is *low* if it has no space
-//! beyond what the next flush and a full merge need.
+//! The plan also depends on the [`DiskBudget`], and on whether the disk is [low](crate::replica::disk).
 //!
 //! Everything that waits for a full merge, or counts on its gain, uses [`DiskBudget::plan_full_merge`]. A merge that is
 //! due drops at least half of the records that made it due, so merges cannot repeat for ever.

@@ -1,7 +1,7 @@
-//! Says which work on the tables a private map finishes before its run ends.
+//! Says which work on the tables a [private map](crate::replica::machine::private) finishes before its run ends.
 //!
 //! If every run began a snapshot or a merge and no run finished it, the work would wear the disk, and the tables would
-//! grow without a bound. `machine/private/mod.rs` explains runs, and how a host hands over.
+//! grow without a bound.
 
 use raftmap_storage::types::Index;
 

@@ -2,16 +2,15 @@
 //!
 //! A node sets aside a reserve for the process, and divides the rest of its memory into three *memory shares*. Each is
 //! as large as the [automatic quota](automatic_quota), the default limit on the map's size. A map in memory uses the
-//! shares for itself and for two copies. A map with tables uses them like this:
+//! shares for itself and for two copies. A map with [tables](crate::replica::tables) uses them like this:
 //!
 //! 1. The first share is the block cache, or a private map's resident copy of its tables.
-//! 2. The second holds the *tree* (a memtable) with the latest changes, and the *frozen* tree that is being written to
-//!    a table.
+//! 2. The second holds the tree, and the frozen tree that is being flushed.
 //! 3. The third holds the old trees that clients' read snapshots and a backup keep alive.
 //!
 //! For example, a node with 2 GiB reserves 512 MiB, and has three shares of 512 MiB. Its map moves to tables at 576
-//! MiB. It then has a cache of 512 MiB, freezes its tree at 128 MiB, and has a *log bound*, the size that its log
-//! should stay below, of 256 MiB.
+//! MiB. It then has a cache of 512 MiB, freezes its tree at 128 MiB, and has a [log bound](crate::replica::log_bound)
+//! of 256 MiB.
 //!
 //! [`TableSizeLimits::for_memory`] computes the limits. [`TableSizeLimits::within_process`] lowers them for a map that
 //! shares its process with other maps, and [`TableSizeLimits::within_disk`] for a small disk.
@@ -58,8 +57,7 @@ const LOG_TO_TREE_RATIO: u64 = 2;
 /// The lowest log bound that follows from a small memory.
 const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
 
-/// The *trailing log* may be eight times the size of a tree. It consists of entries that a snapshot has made obsolete,
-/// but that a leader keeps so that a lagging member can catch up without a snapshot.
+/// The [trailing log](crate::replica::machine::snapshots) may be eight times the size of a tree.
 const TRAILING_LOG_TO_TREE_RATIO: u64 = 8;
 
 /// The largest trailing log outside a transfer.

@@ -1,4 +1,4 @@
-//! Reports the state of a node's tables, the immutable sorted files of a large map.
+//! Reports the state of a node's [tables](crate::replica::tables).
 //!
 //! There are two audiences. Other members get a short [`MemberTableReport`], from which a leader decides what snapshot
 //! to send, and whether a quorum has disk space for more writes. Operators get a [`TableStatus`] with all metrics.

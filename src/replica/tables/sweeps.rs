@@ -1,9 +1,9 @@
 //! Decides when replaced tables are deleted.
 //!
-//! When a merge or a leader's snapshot replaces a table, the table is *retired*: the map has no use for it, but a
-//! backup, a client's read snapshot or a transfer may still read it. Its disk space is free only once the file is both
-//! unlinked and closed. Either can take long, so a background job called a *sweep* does both. The sweep also measures
-//! the disk, and resizes the block cache. One sweep runs at a time.
+//! When a merge or a leader's snapshot replaces a table, the table is [retired](crate::replica::tables), but a backup,
+//! a client's read snapshot or a transfer may still read it. Its disk space is free only once the file is both unlinked
+//! and closed. Either can take long, so a [sweep](crate::replica::tables) does both in the background. The sweep also
+//! measures the disk, and resizes the block cache. One sweep runs at a time.
 //!
 //! Writes on a full disk wait for the space of retired tables. But a reader may hold a table for ever, so after a few
 //! seconds the retired tables count as *pinned*, and writes stop waiting for them.

@@ -3,7 +3,7 @@
 //!
 //! A snapshot travels as one *file* with all pairs, or as a *stream* of records that are read from the leader's tables.
 //! A member's *base* is the log index up to which it has tables. A stream needs to carry only the changes after the
-//! base. An *incarnation* is a node id together with one data directory.
+//! base.
 //!
 //! A transfer leaves the member's record in one of these states:
 //!
@@ -47,8 +47,8 @@ const CATCH_UP_TIMEOUT_TICKS: u32 = 60_000;
 pub(super) struct MemberRecord {
     /// The state that is forgotten whenever a connection to the member begins or ends.
     pub(super) connection: ConnectionState,
-    /// The transfers that a job is sending. A job may outlast the member's data directory, so each incarnation has its
-    /// own entry.
+    /// The transfers that a job is sending. A job may outlast the member's data directory, so each
+    /// [incarnation](crate::replica::membership::peers) has its own entry.
     pub(super) sending: BTreeMap<Incarnation, TransferPurpose>,
     /// The stream that is being sent, or that was interrupted and may be resumed.
     pub(super) stream: Option<Stream>,

@@ -1,10 +1,10 @@
 //! Decides what a leader sends to a member that needs a snapshot.
 //!
 //! A member needs a snapshot if the leader has compacted the log entries that the member lacks, or if the member's map
-//! is damaged. A large map lives in *tables*, immutable sorted files, and sending all of it may take hours. So each
-//! member sends a [`MemberTableReport`] with its *base*, the log index up to which it has tables, and the leader sends
-//! only the changes after that base where it can. The base must be proven to lie in the leader's history
-//! (`raft::history`), or the member is sent the whole map.
+//! is damaged. Sending all [tables](crate::replica::tables) of a large map may take hours. So each member sends a
+//! [`MemberTableReport`] with its *base*, the log index up to which it has tables, and the leader sends only the
+//! changes after that base where it can. The base must be proven to lie in the leader's history (`raft::history`), or
+//! the member is sent the whole map.
 //!
 //! The changes must include every delete, as a tombstone. The leader's *horizon* is the log index above which its
 //! tables still have all tombstones. Depending on both sides, a snapshot travels as a file, or as a *stream* of records

@@ -1,7 +1,7 @@
 //! The leader's side of a repair, which replaces the map of a member whose tables are damaged or too large to merge.
 //!
-//! Such a member *awaits repair*: it stops applying entries, and reports its applied index. The leader then takes these
-//! steps:
+//! Such a member [awaits repair](crate::replica::tables::repair), and reports its applied index. The leader then takes
+//! these steps:
 //!
 //! 1. If its latest snapshot does not reach beyond that index, the leader makes sure that its log does, and takes a new
 //!    snapshot.

@@ -1,4 +1,4 @@
-//! Ties *log time*, the clock by which keys expire, to the machine's uptime and its wall clock.
+//! Ties [log time](crate::replica::machine::expiry) to the machine's uptime and its wall clock.
 //!
 //! The *anchor* says that log time had a certain value at a certain uptime of a certain boot. Within that boot, log
 //! time follows from the uptime alone: an anchor of 10 s at uptime 500 s gives log time 70 s at uptime 560 s.
@@ -20,7 +20,7 @@
 //! - A wall clock is *late* if it shows too early a time. It cannot measure a gap.
 //! - The anchor is *behind the log* if the log holds a later log time. The wall clock plays no part in that.
 //!
-//! `WallClockMapping` drives the anchor during a *run*, from opening the map to closing it.
+//! `WallClockMapping` drives the anchor during a [run](crate::replica::machine::private).
 
 use raftmap_storage::types::{Index, Term};
 

@@ -1,8 +1,8 @@
 //! Remembers the ways in which the wall clock has been set, to tell a wrong clock from the right one.
 //!
-//! The *offset* is the wall clock minus log time, the map's own clock. It stays the same until somebody sets the wall
-//! clock. Each offset at which the clock was seen is a *baseline*. A *higher* baseline has a larger offset, and the
-//! *current* baseline is the one that was seen last.
+//! The *offset* is the wall clock minus [log time](crate::replica::machine::expiry). It stays the same until somebody
+//! sets the wall clock. Each offset at which the clock was seen is a *baseline*. A *higher* baseline has a larger
+//! offset, and the *current* baseline is the one that was seen last.
 //!
 //! The map cannot know which baseline is right, so it goes by how long each has lasted. For example:
 //!

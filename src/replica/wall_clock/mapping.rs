@@ -1,4 +1,4 @@
-//! Gives an open map its *log time*, the clock by which keys expire, from readings of the machine's clocks.
+//! Gives an open map its [log time](crate::replica::machine::expiry) from readings of the machine's clocks.
 //!
 //! Log time follows the machine's uptime. A reboot restarts the uptime, so log time misses a stretch of time, the
 //! *gap*. Only the wall clock can measure a gap. To *count* the gap is to add its length to log time. While the wall
@@ -11,8 +11,8 @@
 //! | the map is opened again after a reboot | 20 s   | 11:00:00   | 70 s: a late clock, so an open gap |
 //! | the clock is corrected                 | 50 s   | 12:06:30   | 70 + 30 + a gap of 300 = 400 s     |
 //!
-//! The *anchor* ([`WallClockAnchor`]) holds this state, and is stored from one *run* (from opening the map to closing
-//! it) to the next. It also records two facts about the Raft log:
+//! The *anchor* ([`WallClockAnchor`]) holds this state, and is stored from one [run](crate::replica::machine::private)
+//! to the next. It also records two facts about the Raft log:
 //!
 //! - The term of the run. If the log has a later term, another run did not update the anchor, which is then out of
 //!   date.

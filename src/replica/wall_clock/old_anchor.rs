@@ -1,8 +1,8 @@
 //! Converts what a release before 0.6.0 has stored about the wall clock.
 //!
-//! The *anchor* relates log time, the map's own clock, to the wall clock. It holds several *baselines*, the offsets
-//! between the two clocks that the map has seen. An old release stores only one moment of both clocks, which makes one
-//! baseline.
+//! The *anchor* relates [log time](crate::replica::machine::expiry) to the wall clock. It holds several *baselines*,
+//! the offsets between the two clocks that the map has seen. An old release stores only one moment of both clocks,
+//! which makes one baseline.
 //!
 //! An old release also accepts a late clock, and forgets the earlier offset. For example:
 //!

@@ -1,8 +1,8 @@
 //! Decides what a reading of the wall clock means: that time has passed, or that somebody has set the clock.
 //!
-//! The *offset* is the wall clock minus log time, the map's own clock. A *baseline* is an offset at which the clock was
-//! seen before. A baseline has an *open gap* if the machine has rebooted since, and log time has missed an unknown
-//! time.
+//! The *offset* is the wall clock minus [log time](crate::replica::machine::expiry). A *baseline* is an offset at which
+//! the clock was seen before. A baseline has an *open gap* if the machine has rebooted since, and log time has missed
+//! an unknown time.
 //!
 //! Without an open gap, the clock fits a baseline only if their offsets are about equal. With an open gap, the clock's
 //! offset may also be larger, and the difference is then the length of the gap.

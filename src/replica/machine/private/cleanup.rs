@@ -46,8 +46,8 @@ const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state of a cleanup that is under way.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StartupCleanup {
-    /// When the first round began, by the monotonic clock and in log time, the clock by which keys expire. All entries
-    /// of the cleanup carry that log time, so that keys which expire meanwhile do not prolong it.
+    /// When the first round began, by the monotonic clock and in [log time](crate::replica::machine::expiry). All
+    /// entries of the cleanup carry that log time, so that keys which expire meanwhile do not prolong it.
     started_at: Option<(Duration, LogTime)>,
     /// Whether the log refuses the cleanup's entries. Reads are then served without waiting for the cleanup.
     is_stalled: bool,

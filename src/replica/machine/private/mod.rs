@@ -1,6 +1,7 @@
 //! The run of a private map: all that its replica does and a member's does not.
 //!
-//! A *run* is the time from opening the map to closing it. [`PrivateRun`] holds its state, in three parts:
+//! A *private map* is a map without a network, which [`Node::open`](crate::Node::open) opens. A *run* is the time from
+//! opening the map to closing it. [`PrivateRun`] holds its state, in three parts:
 //!
 //! - The map follows its machine's clocks, and keeps its sessions from expiring ([`time`]).
 //! - It begins by removing what earlier runs have left ([`cleanup`]).

@@ -6,8 +6,8 @@
 //! - **It sleeps while nothing is due.** On waking up, it sets log time by its machine's
 //!   [clocks](crate::replica::wall_clock).
 //! - **It may wake up late**, if its process was stopped or suspended. Only an entry removes a key, so the map then
-//!   holds keys that have long expired, and no request may see them. The clone of the map that is *lent* to in-process
-//!   readers therefore has a deadline. After it, readers ask the replica, which first [cleans up](super::cleanup).
+//!   holds keys that have long expired, and no request may see them. The [lent map](crate::kv::LentMap) therefore has a
+//!   deadline. After it, readers ask the replica, which first [cleans up](super::cleanup).
 //! - **Its sessions never expire.** But every release must compute the same map from a log, so no session can be exempt
 //!   from its TTL. The replica *renews* the sessions instead, by writes without effect. It does so only when it is
 //!   about to append an entry whose log time could expire them.

@@ -1,4 +1,5 @@
-//! Serves *cold reads*: reads of a map with tables that need a block which is not in the block cache.
+//! Serves *cold reads*: reads of a map with [tables](crate::replica::tables) that need a block which is not in the
+//! block cache.
 //!
 //! The replica must not wait for the disk, because its heartbeats would wait too. So it hands such a read to a job on a
 //! *reader* thread:
@@ -11,8 +12,8 @@
 //! The number of readers is limited. While all are busy, further reads wait without a clone, and then read a later
 //! state of the map.
 //!
-//! *Tables* are the sorted files of a map that is larger than memory. A write near the *quota*, the limit on the map's
-//! size, uses a reader too, if measuring how much it would grow the map needs the disk.
+//! A write near the [quota](crate::replica::bounds::quota) uses a reader too, if measuring how much it would grow the
+//! map needs the disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

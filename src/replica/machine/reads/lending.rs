@@ -1,7 +1,7 @@
 //! Lends the map to the in-process client, so that reads can run directly on their callers' threads.
 //!
-//! The *lent map* is a cheap copy-on-write clone. The client receives it as a [`LentMap`]. The replica keeps only a
-//! description of that [`Loan`], whose [`LentMapConditions`] are the part that must stay true.
+//! The client receives the lent map as a [`LentMap`]. The replica keeps only a description of that [`Loan`], whose
+//! [`LentMapConditions`] are the part that must stay true.
 //!
 //! A node lends its map whenever it would serve a stale read. A linearizable read normally needs a quorum to confirm
 //! that this node still leads. So the loan is *linearizable* only while no other node has a say, which is when this

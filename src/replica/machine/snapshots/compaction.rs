@@ -4,14 +4,14 @@
 //!
 //! 1. *Rotating*: the log begins a new segment file, so that all older segments can go.
 //! 2. *Snapshotting*: the replica takes a snapshot that covers the committed entries.
-//! 3. *Merging*: a map with tables may merge them all, which drops overwritten and deleted pairs.
+//! 3. *Merging*: a map with [tables](crate::replica::tables) may merge them all, which drops overwritten and deleted
+//!    pairs.
 //! 4. *Purging*: the log deletes the files that it no longer needs. Then the requests are answered.
 //!
 //! Without a request, a compaction runs only if it frees more than it writes. So it at most doubles what a node writes.
 //!
 //! A request may ask for a compaction only if the directory is *wasteful*, several times as large as the map needs. If
 //! it is not, and its log is short enough for a quick open, the request goes straight to stage 4.
-//! *Tables* are the sorted files of a map that is larger than memory.
 
 use raftmap_storage::types::Index;
 use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
@@ -259,7 +259,7 @@ impl Replica {
         let (stage, step) = if is_forced || is_worthwhile || speeds_up_open {
             sometimes!("a compaction began before the log reached its bound");
             self.compaction.peak_map_bytes = estimated_snapshot_bytes(&self.map);
-            // A map without a network puts off merges until its first write. End that delay if space is to be freed.
+            // A private map puts off merges until its first write. End that delay if space is to be freed.
             if is_forced || is_worthwhile {
                 self.run.allow_work();
             }

@@ -8,8 +8,8 @@
 //! 3. If the Raft core accepts the snapshot, [`Replica::install_snapshot`] replaces the map. Otherwise the snapshot is
 //!    discarded.
 //!
-//! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk. Its snapshot may hold only the
-//! *changes* since an index that this node already has. It is then *stacked* on top of this node's older tables.
+//! The snapshot of a map with [tables](crate::replica::tables) may hold only the *changes* since an index that this
+//! node already has. It is then *stacked* on top of this node's older tables.
 
 use raftmap_storage::types::{Position, SnapshotId};
 
@@ -103,8 +103,8 @@ impl Replica {
             return discard(arrived, &mut self.tables, effects);
         }
 
-        // This node's *commit mark* names an entry that it knows to be committed. A sender may first have to confirm
-        // that its log has that entry, or its snapshot could belong to a conflicting history.
+        // A sender may first have to confirm that its log has the entry of this node's commit mark, or its snapshot
+        // could belong to a conflicting history.
         let awaits_confirmation = self.membership.request_commit_mark_confirmation(arrived.from, effects);
         if awaits_confirmation {
             return discard(arrived, &mut self.tables, effects);

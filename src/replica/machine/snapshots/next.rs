@@ -7,8 +7,7 @@
 //! Idle --begin, repeat--> Waiting --start_job--> Writing --on_job_ended--> Idle
 //! ```
 //!
-//! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk, and its recent changes in a tree
-//! in memory. Its image may include a *frozen tree*, which takes no more writes and which the job writes as a new
+//! The image of a map with [tables](crate::replica::tables) may include a frozen tree, which the job writes as a new
 //! table. Such an image is kept until its snapshot is written, so that a failed attempt can be repeated.
 
 use std::mem;

@@ -1,14 +1,15 @@
 //! Sends snapshots to the members that need them.
 //!
-//! A member needs a snapshot if the entries that it lacks have been compacted, or if one of its tables is damaged and
-//! it awaits a *repair*. [`Transfers`] decides what such a member is sent.
-//! This module connects it to the rest of the replica: it starts the jobs that send, and keeps the Raft core informed.
+//! A member needs a snapshot if the entries that it lacks have been compacted, or if one of its
+//! [tables](crate::replica::tables) is damaged and it awaits a *repair*. [`Transfers`] decides what such a member is
+//! sent. This module connects it to the rest of the replica: it starts the jobs that send, and keeps the Raft core
+//! informed.
 //!
-//! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk. Members exchange *table
-//! reports*, which say how far their tables reach, whether they are damaged, and how much disk space they have. With a
-//! report, a leader can send only the changes that a member lacks, as a *stream* of records from its tables.
+//! Members exchange *table reports*, which say how far their tables reach, whether they are damaged, and how much disk
+//! space they have. With a report, a leader can send only the changes that a member lacks, as a *stream* of records
+//! from its tables.
 //!
-//! A member is identified by its *incarnation*: its node id together with one data directory.
+//! A member is identified by its [incarnation](crate::replica::membership::peers).
 //!
 //! The Raft core waits for the result of each transfer that it has asked for. `on_snapshot_transfer_result` with
 //! `Err(())` reports a failure, after which the core asks again later. `sometimes!` only marks a case that the
@@ -18,14 +19,14 @@
 //!
 //! A snapshot is not sent if it is older than an upgrade that its receiver depends on.
 //!
-//! The *cluster version* says which features the members may use. It is part of the configuration, so a snapshot has
-//! the version that held at its index. Two upgrades can make an earlier snapshot unfit to *seed* a member, that is, to
-//! be the state from which a member with an empty log starts:
+//! The [cluster version](crate::replica::membership::versions) is part of the configuration, so a snapshot has the
+//! version that held at its index. Two upgrades can make an earlier snapshot unfit to *seed* a member, that is, to be
+//! the state from which a member with an empty log starts:
 //!
 //! - From version 2 on, configurations name each member's data directory. With an earlier snapshot, the receiver could
 //!   mistake a former directory with its node id for its own.
-//! - From version 4 on, members may keep the map in *tables*, sorted files on disk. With an earlier snapshot, the
-//!   receiver would have to hold the whole map in memory.
+//! - From version 4 on, members may keep the map in tables. With an earlier snapshot, the receiver would have to hold
+//!   the whole map in memory.
 //!
 //! In both cases the member waits for a newer snapshot.
 

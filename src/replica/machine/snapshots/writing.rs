@@ -7,16 +7,15 @@
 //! 3. [`Replica::on_snapshot_written`] *publishes* the snapshot: it tells the Raft core, which trims the entries that
 //!    the snapshot covers from the log. After a failure, it schedules another attempt instead.
 //!
-//! The *log bound* is the size that the log should stay below. At twice that size, the *hard limit*, the Raft core
-//! refuses new entries. A *compaction* here always means a request, such as an operator's, to trim the log ahead of its
-//! bound. It may be the only reason for a snapshot.
+//! A *compaction* here always means a request, such as an operator's, to trim the log ahead of the
+//! [log bound](crate::replica::log_bound), at whose hard limit the Raft core refuses new entries. It may be the only
+//! reason for a snapshot.
 //!
 //! # Taking the image
 //!
 //! A map in memory is simply cloned, and its snapshot holds all pairs.
 //!
-//! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk, and only its recent changes in a
-//! *tree* in memory. Its snapshot moves those changes to disk in two steps:
+//! The snapshot of a map with [tables](crate::replica::tables) moves the changes in its tree to disk in two steps:
 //!
 //! 1. *Freeze*, in this module: the tree stops taking writes, and a new, empty tree takes over.
 //! 2. *Flush*, in the snapshot's background job: the frozen tree is written as a new table.
@@ -112,8 +111,8 @@ impl Replica {
     /// failure ends that compaction, and the node carries on.
     fn is_snapshot_essential(&self) -> bool {
         let was_disk_full = self.snapshot.lacked_space();
-        // A map that is larger than memory *freezes* its recent changes for a snapshot. They take up memory until a
-        // snapshot has written them to disk.
+        // A map with tables freezes its recent changes for a snapshot. They take up memory until a snapshot has written
+        // them to disk.
         let has_frozen_pairs = self.map.frozen().is_some();
         let is_for_compaction = self.compaction.awaited_snapshot_index().is_some();
         was_disk_full || has_frozen_pairs || !is_for_compaction

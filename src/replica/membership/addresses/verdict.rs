@@ -11,8 +11,7 @@
 //! | no node, and the claimed peer may be down                   | `Inconclusive` |
 //! | not known yet                                               | `Pending`      |
 //!
-//! A claim's `liveness` says how this node knows that the claimed node runs. An *incarnation* is a node id together
-//! with the id of one data directory, its *disk id*.
+//! A claim's `liveness` says how this node knows that the claimed node runs.
 //!
 //! # Claims
 //!
@@ -57,7 +56,7 @@ pub(super) enum Liveness<'a> {
     ThisNode,
     /// The node is connected, with this handshake.
     Connected(&'a PeerHandshake),
-    /// The node asks to join, as this incarnation.
+    /// The node asks to join, as this [incarnation](crate::replica::membership::peers).
     Joining(Incarnation),
     /// The node may be down.
     Unknown,
@@ -130,7 +129,8 @@ fn advertised_claim(peer: &PeerHandshake) -> Claim<'_> {
     Claim { id: peer.id, address: &peer.extension().process.address, liveness: Liveness::Connected(peer) }
 }
 
-/// Returns whether `node` has the disk id `disk`, or the wildcard that matches any disk id.
+/// Returns whether `node` has the [disk id](crate::replica::membership::peers) `disk`, or the wildcard that matches any
+/// disk id.
 fn matches_disk(node: Incarnation, disk: DiskId) -> bool {
     node.disk == disk || node.disk == WILDCARD_DISK_ID
 }

@@ -1,7 +1,7 @@
 //! Finds out that this process is a duplicate, and keeps it out of Raft.
 //!
 //! If an operator copies a data directory and starts the copy, two processes run with the same node id and the same
-//! *disk id*, the random id of the directory. Each would vote in the member's name, so one must stand back. Only a
+//! [disk id](crate::replica::membership::peers). Each would vote in the member's name, so one must stand back. Only a
 //! random *process id* tells the two apart, and they learn of each other only through their peers.
 //!
 //! For example, node 1 runs, and its copy starts:

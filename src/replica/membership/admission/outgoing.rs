@@ -3,7 +3,7 @@
 //! A handshake has two parts, the *hello* and the *extension*.
 //!
 //! Both parts describe this node and its log. They also tell the receiver what this node knows about it, above all its
-//! *disk id*, the random id of its data directory. For example, node 1 tells node 2: "my configuration lists you with
+//! [disk id](crate::replica::membership::peers). For example, node 1 tells node 2: "my configuration lists you with
 //! disk B, and another process is connected in your name". Node 2 can then tell that it was replaced or copied.
 
 use std::net::SocketAddr;

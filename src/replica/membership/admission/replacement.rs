@@ -9,18 +9,18 @@
 //! | a process elsewhere, same directory   | a copy was started           | the existing connection stays       |
 //! | a process with another data directory | the peer's disk was replaced | the configuration decides           |
 //!
-//! A data directory is known by its random *disk id*, which a copy of the directory shares. A node id together with a
-//! disk id is an *incarnation*.
+//! A data directory is known by its [disk id](crate::replica::membership::peers), which a copy of the directory shares.
 //!
 //! # Two incarnations
 //!
 //! Decides which of two processes with the same node id gets the connection, if they run from different data
 //! directories.
 //!
-//! Each data directory makes a separate *incarnation* of a node. Two incarnations run at once if, for example, the
-//! machine of a replaced member is started again. A node id has only one connection. If the first process to arrive
-//! always kept it, the order of the starts would decide whether a quorum can form. A node therefore keeps dialling
-//! while it doubts a connection, and gives the connection to the incarnation with the better claim:
+//! Each data directory makes a separate [incarnation](crate::replica::membership::peers) of a node. Two incarnations
+//! run at once if, for example, the machine of a replaced member is started again. A node id has only one connection.
+//! If the first process to arrive always kept it, the order of the starts would decide whether a quorum can form. A
+//! node therefore keeps dialling while it doubts a connection, and gives the connection to the incarnation with the
+//! better claim:
 //!
 //! | this node's configuration lists | the connection goes to                                               |
 //! |---------------------------------|----------------------------------------------------------------------|

@@ -16,8 +16,8 @@
 //!
 //! Recognizes a peer of another cluster by its data directory, when the random *cluster ids* cannot be compared.
 //!
-//! Each data directory has a random *disk id*, and a node remembers the disk id with which each peer last connected. A
-//! *hello*, the first part of a handshake, carries two disk ids: the sender's own (`disk`), and the one that the sender
+//! A node remembers the [disk id](crate::replica::membership::peers) with which each peer last connected. A *hello*,
+//! the first part of a handshake, carries two disk ids: the sender's own (`disk`), and the one that the sender
 //! remembers for the receiver (`receiver_disk`).
 //!
 //! Suppose that this node, on disk A, has met a peer on disk B. The peer returns on disk C, and has a log. Its hello
@@ -42,7 +42,7 @@
 //! A node keeps a *start record* of each peer in the file `PEERS`. The record has two values from the peer's latest
 //! *hello*, the first part of its handshake:
 //!
-//! - The *disk id*, the random id of the peer's data directory. It changes if the directory is wiped or exchanged.
+//! - The disk id, which changes if the peer's data directory is wiped or exchanged.
 //! - The *boot counter*, which rises with each start from one directory. It falls if an older copy is put back.
 //!
 //! For example, node 2 was last met on disk B with boot counter 7. If it returns on disk B with counter 5, it runs from

@@ -1,8 +1,9 @@
 //! Keeps a *start record* for each peer: the data directory that the peer last ran from, and its memory and disk.
 //!
 //! A node cannot tell by itself that its data directory was wiped or rolled back, but its peers can. Each directory has
-//! a random *disk id*, and a *boot counter* that rises with each start. Every handshake states both. For example, if
-//! node 2 was last met with boot counter 7, and returns with the same disk id and counter 5, it runs from an old copy.
+//! a [disk id](crate::replica::membership::peers), and a *boot counter* that rises with each start. Every handshake
+//! states both. For example, if node 2 was last met with boot counter 7, and returns with the same disk id and counter
+//! 5, it runs from an old copy.
 //!
 //! The record also has the peer's memory limit and disk capacity. The leader derives the map's size limit from the
 //! smallest voter, and needs these figures even while that voter is down.
@@ -57,8 +58,8 @@ impl Membership {
         }
     }
 
-    /// Records the disk capacity that a peer has reported for its *tables*, the files that hold a map which is larger
-    /// than memory. If the peer may use tables but has not measured its disk yet, the known capacity stays.
+    /// Records the disk capacity that a peer has reported for its [tables](crate::replica::tables). If the peer may use
+    /// tables but has not measured its disk yet, the known capacity stays.
     pub(super) fn record_peer_disk_space(
         &mut self,
         contact: &PeerHandshake,

@@ -1,4 +1,4 @@
-//! Tracks *gaps*: the times around a reboot that log time, the clock by which keys expire, has missed.
+//! Tracks *gaps*: the times around a reboot that [log time](crate::replica::machine::expiry) has missed.
 //!
 //! The wall clock's *offset* is the wall clock minus log time. A *baseline* is an offset that the map has seen and
 //! remembers. There are several if somebody has set the clock, and the last in `self.list` is the *current* one. A
