@@ -86,7 +86,7 @@ impl SnapshotState {
         !self.next.is_idle()
     }
 
-    /// Releases the next snapshot's pairs in memory, once they have been written as a *table*, a sorted file on disk.
+    /// Releases the next snapshot's pairs in memory, once they have been written as a [table](crate::replica::tables).
     pub(crate) fn on_memtable_flushed(&mut self) {
         self.next.release_frozen_pairs();
     }
