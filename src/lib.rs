@@ -30,8 +30,8 @@
 //! | back up and restore | [`backup`], [`restore`] |
 //! | bootstrap and monitor | [`admin`], [`cluster::Monitor`] |
 //!
-//! The less common types are in [`results`], [`errors`], [`settings`] and [`cluster`]. The manual is in this package's `docs/`
-//! directory.
+//! The less common types are in [`results`], [`errors`], [`settings`] and [`cluster`]. The manual is in this package's
+//! `docs/` directory, and begins at `docs/README.md`.
 //!
 //! # Three members
 //!
@@ -89,8 +89,10 @@
 //! A write goes to the leader, which sends it to the other members and waits until a majority has synced it to disk. Concurrent
 //! writes share those messages and syncs. For high throughput, keep many writes in flight, or use [`load`](Clerk::load).
 //!
-//! A read also goes to the leader, which confirms with a round of heartbeats that it still leads. The read therefore sees every
-//! write that was acknowledged before it began. Reads do not touch the disk while the map fits in memory.
+//! A read also goes to the leader, which confirms with a round of heartbeats that it still leads. The read therefore
+//! sees every write that was acknowledged before it began. A member's reads do not touch the disk until its map
+//! outgrows memory and moves to tables. A [private map](Node::open) moves to tables at 4 MiB, and a long run keeps a
+//! copy of it in memory while it fits.
 //!
 //! An embedded member saves some of this work. On the leader, the request is a function call. On a follower in a cluster of three
 //! voters, a read needs no heartbeats.

@@ -4,6 +4,15 @@
 //! leads or not, for its status, its metrics or the digest of its map. Each query opens a connection of its own, and
 //! fails if the server does not respond within its timeout.
 
+// | module           | job                                                             |
+// |------------------|-----------------------------------------------------------------|
+// | `conversation`   | holds a connection to one server, for a series of requests      |
+// | `init`           | bootstraps a cluster on nodes with empty data directories       |
+// | `init_plan`      | decides the next step of `init`                                 |
+// | `init_routes`    | reaches each listed node                                        |
+// | `init_addresses` | checks who answers at the addresses that the nodes were given   |
+// | `cluster_status` | combines the reports of several servers into a cluster's status |
+// | `printable`      | escapes text so that it is safe to display                      |
 #[cfg(feature = "json")]
 #[doc(hidden)]
 pub mod cluster_status;

@@ -1,5 +1,5 @@
-//! Lets a *guest* of a shared map read a backup from the map's files, so that the backup outlives the *host*, the
-//! process that runs the map.
+//! Lets a [guest](crate::hosting::sharing) of a shared map read a backup from the map's files, so that the backup
+//! outlives the host.
 //!
 //! The guest asks the host for an image, but keeps only its description: the log position and the header. It then
 //! rebuilds the state at that position from the files, and gets the very bytes that the host would have sent.

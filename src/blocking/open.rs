@@ -2,7 +2,7 @@
 //!
 //! The constructor decides where the data lives:
 //!
-//! - `open` and `temporary` run a *private map* in this process, which is a single node without a network.
+//! - `open` and `temporary` run a [private map](crate::Node::open) in this process.
 //! - `start` and `start_member` run one member of a cluster in this process.
 //! - `connect` creates only a client, for a cluster that runs elsewhere.
 //!

@@ -7,8 +7,8 @@
 //! - the *embedded node*, if the map's node runs in this process, and
 //! - the *client's thread*, a [`TokioExecutor`] that runs the client's timers and background tasks.
 //!
-//! A *private map* is an embedded node without a network. A *shared map* is a private map that several processes have
-//! open, and that one of them runs.
+//! A [private map](crate::Node::open) has an embedded node. Of a [shared map](crate::hosting::sharing), only the host
+//! runs one.
 //!
 //! # Waiting
 //!

@@ -8,9 +8,8 @@
 //! 2. [`Clerk::close`] ends the remaining writes with an unknown outcome, and drops the connections. Nothing is sent
 //!    afterwards.
 //!
-//! A *private map* (`is_private`) is a single node without a network, which is its client's only server. In a *shared
-//! map*, one process (the *host*) runs that node, and the other processes (*guests*) send it their requests. A guest
-//! waits less long in step 1, because its host may not be responding.
+//! The node of a [private map](crate::Node::open) (`is_private`) is its client's only server. A
+//! [guest](crate::hosting::sharing) of a shared map waits less long in step 1, because its host may not be responding.
 //!
 //! `self.shared.apply_input` is the way to reach the client's state machine under its lock, so it is also used here
 //! merely to read that state.

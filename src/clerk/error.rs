@@ -4,8 +4,8 @@
 //! and whether the same call may succeed later ([`Error::is_retryable`]). Most errors begin as a server's `Refusal`,
 //! which is converted at the end of this file. The others come from the client's own checks and deadlines.
 //!
-//! Some variants mention a *private map*, which is a single node in the caller's process without a network, or the
-//! *in-process node*, which is the node that the application embeds.
+//! Some variants mention a [private map](crate::Node::open), or the *in-process node*, which is the node that the
+//! application embeds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -348,7 +348,8 @@ pub enum Error {
         why: String,
     },
     /// The call needs a damaged block of a map that has no other member to repair it. The call had no effect, and calls
-    /// that need other blocks still work. Do what the message says.
+    /// that need other blocks still work. Do what the message says. `raftmap status --dir` names the damaged file too,
+    /// once a process that writes to the map has met the damage.
     #[error("the map is damaged: {why}")]
     #[non_exhaustive]
     Damaged {

@@ -7,8 +7,8 @@
 //! A *call* is one operation of the application, and each request that is sent for the call is an *attempt*. A write
 //! takes these steps:
 //!
-//! 1. [`ClientMachine::start_write`] creates the call. If the client has no *session*, the cluster's record of this
-//!    client's writes, the call waits until one has been opened.
+//! 1. [`ClientMachine::start_write`] creates the call. If the client has no [session](crate::kv::SessionId), the call
+//!    waits until one has been opened.
 //! 2. The write gets the session's next sequence number, and is sent to the *current server*, which the client takes to
 //!    be the leader.
 //! 3. After a redirect, a lost connection or a silence, the write is sent again with the same number. The map executes
@@ -33,8 +33,7 @@
 //!
 //! - A *batch* is one request that carries several concurrent writes. To *split* a batch is to turn its writes into
 //!   ordinary calls, so that each can be retried or ended alone.
-//! - A *private map* is a single node without a network. A *guest* is the client of a private map that another process
-//!   runs.
+//! - A [guest](crate::hosting::sharing) is the client of a [private map](crate::Node::open) that another process runs.
 //! - A *change of cluster* happens when the client's addresses lead to a cluster that was restored from the
 //!   client's. It ends the calls that are *bound* to the old cluster, for example by having been sent there.
 //!

@@ -3,8 +3,7 @@
 //!
 //! A *client* has one session and one connection to each server, and up to eight clients in a process share a
 //! connection. A `Clerk` is a *handle* to a client: it is cheap to clone, and has its own settings, such as the
-//! deadline and the key prefix. The *session* is the cluster's record of the client's writes, by which it detects
-//! retries.
+//! deadline and the key prefix. The cluster detects retries by the client's [session](crate::kv::SessionId).
 //!
 //! A call takes these steps:
 //!
@@ -18,13 +17,12 @@
 //!
 //! # Terms
 //!
-//! - A *private map* is a single node without a network.
-//! - A *shared map* is a private map that several processes open. One of those processes, the *host*, runs the node.
-//!   The field `Clerk::shared` is unrelated: it is the state that the handles of one client have in common.
+//! - The in-process node may run a [private map](crate::Node::open) or a [shared map](crate::hosting::sharing). The
+//!   field `Clerk::shared` is unrelated to the latter: it is the state that the handles of one client have in common.
 //! - A *shared member* is a member of a cluster that several processes start, and that one of them runs.
 //! - The *in-process node* is a node that runs in the client's own process. When it starts, it connects itself to its
 //!   client through `attach_local_node` and the setters beside it.
-//! - The *lent map* is a read-only clone of its map that the in-process node publishes, so that reads need no request.
+//! - The in-process node publishes a [lent map](crate::kv::LentMap), so that reads need no request.
 //! - A client *changes cluster* if its servers are restored. Versions and log indexes from before
 //!   mean nothing afterwards.
 //! - A *bound* handle fails after such a change, instead of following the client to the new cluster. Calls that consist

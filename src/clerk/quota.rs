@@ -1,4 +1,4 @@
-//! Calls that show and set the *quota*: the size of the map at which writes that grow it are refused.
+//! Calls that show and set the [quota](crate::cluster::Quota).
 //!
 //! The leader enforces the quota. Unless an operator sets one, the leader derives it from the members' resources.
 

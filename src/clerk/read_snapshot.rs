@@ -2,8 +2,8 @@
 //!
 //! Unlike a Raft snapshot, a read snapshot is not a file. Its state is in one of two places:
 //!
-//! - *Kept* by the client. If the client can read a *lent map*, a clone of the map in its own process, it keeps that
-//!   clone. No request opens, reads or closes such a snapshot: see the `kept` module.
+//! - *Kept* by the client. If the client can read a [lent map](crate::kv::LentMap), it keeps that clone of the map. No
+//!   request opens, reads or closes such a snapshot: see the `kept` module.
 //! - *Held* by a member: see the `held` module.
 //!
 //! [`Clerk::count`] is here too, because a large count has several parts that must all see one state.
@@ -47,8 +47,8 @@ const KEYS_OF_SMALL_COUNT_MAX: u32 = 256;
 /// They outlive the process that hosts the map if they are read from shared memory, as they usually are on Linux.
 ///
 /// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The
-/// quota does not count this memory, which is up to one copy of the map per snapshot. If the map is larger than memory,
-/// a snapshot keeps the changes that were in memory when it was opened, and the disk space of the table files of that
+/// quota does not count this memory, which is up to one copy of the map per snapshot. If the map has tables on disk, a
+/// snapshot keeps the changes that were in memory when it was opened, and the disk space of the table files of that
 /// moment.
 ///
 /// Dropping the future that opens a snapshot also releases the snapshot. The snapshot of a client that has died stays

@@ -8,7 +8,7 @@
 //!
 //! The check of the *cluster* goes on to ask the leader whether the next member may stop.
 //!
-//! In a *shared map*, the node runs in one of several processes, the *host*. Another process may take over during the
+//! In a [shared map](crate::hosting::sharing), the node runs in the host. Another process may take over during the
 //! check.
 
 use std::time::Duration;

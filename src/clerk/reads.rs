@@ -2,13 +2,13 @@
 //!
 //! A read is served in one of two ways:
 //!
-//! 1. From the *lent map*, a clone of the map that a node in this process publishes for its own client. The read runs
-//!    on the caller's thread and takes no lock. A `Loan` is one such clone, which never changes.
+//! 1. From the [lent map](crate::kv::LentMap) of a node in this process. The read runs on the caller's thread and takes
+//!    no lock. A `Loan` is one such clone, which never changes.
 //! 2. By a server, through the client's state machine. A read falls back to a server if there is no lent map, if the
 //!    lent map may be older than the read's consistency level ([`Reads`]) allows, or if reading it fails.
 //!
-//! A map that is larger than memory keeps most pairs in *tables*, which are files on disk. A read of the lent map fails
-//! if it needs a block that is not cached, unless the caller's thread may wait for the disk.
+//! A map may keep its pairs in [tables](crate::replica::tables). A read of the lent map fails if it needs a block that
+//! is not cached, unless the caller's thread may wait for the disk.
 //!
 //! The *general path* is `run_query`: it builds a [`Query`], adds the handle's key prefix, and tries both ways in
 //! order. `get` first tries a *fast path*, which reads the lent map without building a query.
@@ -156,9 +156,9 @@ impl Clerk {
     /// Watches and `read_index` always go to the replica. The node's metrics count a read of the lent map with a latency
     /// of zero.
     ///
-    /// If the map is larger than memory, only a blocking call without a deadline waits for the disk on its own thread.
-    /// Any other call tries the block cache, and then goes to the node. On Linux, an async call without a deadline also
-    /// tries the page cache, which may block its thread while the disk hangs.
+    /// If the map must be read from its tables, only a blocking call without a deadline waits for the disk on its own
+    /// thread. Any other call tries the block cache, and then goes to the node. On Linux, an async call without a
+    /// deadline also tries the page cache, which may block its thread while the disk hangs.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

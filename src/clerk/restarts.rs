@@ -1,7 +1,6 @@
 //! Calls of a shared map that begin again when its host changes.
 //!
-//! A *shared map* is opened by several processes. One of them, the *host*, runs the node, and another takes over when
-//! it exits.
+//! When the host of a [shared map](crate::hosting::sharing) exits, another process takes over.
 //!
 //! The client resends each single request to the next host. That is not enough for a call whose requests build on each
 //! other through something that only the old host had: the read snapshot of a count, the image of a backup, or the

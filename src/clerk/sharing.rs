@@ -1,9 +1,8 @@
 //! The client of a shared map, and the calls by which `hosting/sharing` connects it to one host after another. Also the
 //! client of a shared member, for `hosting/shared_member`.
 //!
-//! A *shared map* is a map without a network that several processes open. One process, the *host*, runs the node. Each
-//! other process is a *guest*, and sends its requests to the host over a local socket. When the host exits, a guest
-//! takes over. Each process keeps the same client throughout, so its calls wait for the next host instead of failing.
+//! When the host of a [shared map](crate::hosting::sharing) exits, a guest takes over. Each process keeps the same
+//! client throughout, so its calls wait for the next host instead of failing.
 
 use std::sync::Arc;
 use std::time::Duration;

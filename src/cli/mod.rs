@@ -70,6 +70,11 @@ Exit codes:
   4  definitely not done
   5  storage error, or the data directory is in use
 
+If the cluster is restored while a command runs, a command that only reads exits with 4, and any other with 3. \
+`watch` continues, and reports that it may have missed changes.
+With --json, a command line that cannot be parsed is still reported as plain text.
+You may read only part of the output, as in `raftmap scan user/ | head`, even under `set -o pipefail`.
+
 Sizes: 4096, 64KiB, 512Mi, 1.5GiB, 2GB. Durations: 500ms, 1.5s, 1h30m, 7d.
 Logs go to standard error; RAFTMAP_LOG sets their level, for example `debug` or `warn,raftmap=debug`.";
 

@@ -1,8 +1,8 @@
 //! The requests that log entries make of the map, and their results.
 //!
 //! A client that gets no response cannot know whether its write took effect, so it retries. To make that safe, the
-//! client opens a *session* and numbers its writes. The map executes each number once, and caches the reply until the
-//! client acknowledges it.
+//! client opens a [session](SessionId) and numbers its writes. The map executes each number once, and caches the reply
+//! until the client acknowledges it.
 //!
 //! The types nest as follows, from the log entry inwards:
 //!
@@ -31,8 +31,8 @@ use super::query::select::SelectedKey;
 use super::transaction::{Aborted, Transact, Transacted};
 use crate::codec::{self, CodecError, octets};
 
-/// Log time in milliseconds: the leader's monotonic clock, carried by the entries. It is not a date, and never goes back. After
-/// an outage it jumps ahead by the time that a quorum has measured.
+/// *Log time* in milliseconds, in which TTLs are measured: the leader's monotonic clock, carried by the entries. It is
+/// not a date, and never goes back. After an outage it jumps ahead by the time that a quorum has measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 
@@ -44,7 +44,8 @@ impl LogTime {
     }
 }
 
-/// A session id: the log index of the entry that opened the session, so it is never reused.
+/// The id of a *session*, the map's record of one client's numbered writes, by which it detects retries. The id is the
+/// log index of the entry that opened the session, so it is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 

@@ -1,8 +1,8 @@
 //! Finds the sessions and locks that an earlier run of a private map has left behind.
 //!
-//! A *private map* has a single node and no network, so its clients end when the node does. After a restart, their
-//! sessions and locks are of no use to anyone. The node removes them at once, instead of letting them block new clients
-//! until they expire. This module tells the node what to remove.
+//! The clients of a [private map](crate::Node::open) end when its node does. After a restart, their sessions and locks
+//! are of no use to anyone. The node removes them at once, instead of letting them block new clients until they expire.
+//! This module tells the node what to remove.
 //!
 //! A client holds its locks, claims and registrations through a *lease*: it stores them as keys with a TTL, and keeps
 //! renewing the TTL. To the map these look like any other key with a TTL. The client therefore *marks* the

@@ -1,4 +1,4 @@
-//! Reads that are served on the caller's own thread, from a map that the node in the same process has *lent*.
+//! Reads that are served on the caller's own thread, from the [lent map](LentMap) of a node in the same process.
 //!
 //! A [`LentMap`] is a cheap, immutable clone of the node's map. The node's replica decides when to lend it, and
 //! replaces or withdraws the *loan* whenever the map changes (`replica/machine/reads/lending.rs`). The client finds
@@ -9,9 +9,9 @@
 //!
 //! # Time
 //!
-//! TTLs are measured in *log time*, the clock that the leader records in the log. The loan may be older than the read,
-//! so it includes a [`LentClock`] from which the present log time follows. For example, a loan begins at log time 5,000
-//! ms, and has a key that expires at 8,000 ms. A read 200 ms into the loan reports a TTL of 2,800 ms.
+//! TTLs are measured in [log time](LogTime). The loan may be older than the read, so it includes a [`LentClock`] from
+//! which the present log time follows. For example, a loan begins at log time 5,000 ms, and has a key that expires at
+//! 8,000 ms. A read 200 ms into the loan reports a TTL of 2,800 ms.
 //!
 //! Keys may expire before the leader can remove them, for example if its process is paused. So its loans have a deadline.
 
@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use crate::kv::{LogTime, ReadSnapshotId, ReadSnapshotStates, StateMachine};
 
-/// A clone of a node's applied state. It shares its memory with the node's map, and never changes.
+/// A *lent map*: a clone of a node's applied state, which the node publishes so that readers in its process need no
+/// request. The clone shares its memory with the node's map, and never changes.
 #[derive(Clone, Debug)]
 pub struct LentMap {
     /// The map, without its sessions.

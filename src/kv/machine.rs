@@ -1,7 +1,7 @@
 //! The state machine: applies committed log entries to the map, one at a time, and returns the outcome of each.
 //!
-//! The state consists of the key-value pairs and the client *sessions*, which cache replies so that a retried write is
-//! not executed twice. Applying an entry takes these steps:
+//! The state consists of the key-value pairs and the client [sessions](crate::kv::SessionId). Applying an entry takes
+//! these steps:
 //!
 //! 1. The map advances to the entry's position and to its [`LogTime`], the leader's clock as carried by the log.
 //! 2. A bounded number of the sessions and keys that have expired by that time are removed.
@@ -17,8 +17,8 @@
 //! *version*, and the session caches the reply. If the client retries and entry 9 holds the same put, the key stays at
 //! version 7, and the outcome is a duplicate with the cached reply.
 //!
-//! A map that has outgrown memory keeps its older pairs in LSM *tables* on disk. Any method that returns a
-//! [`ReadResult`] may have to read them.
+//! A map may keep its older pairs in [tables](crate::kv::layers). Any method that returns a [`ReadResult`] may have to
+//! read them.
 
 use std::fmt;
 

@@ -4,7 +4,7 @@
 //! takes these steps:
 //!
 //! 1. The client sends a [`Command`], which changes one key, or a [`Transaction`], which changes several keys
-//!    atomically. The request carries a sequence number in the client's *session*.
+//!    atomically. The request carries a sequence number in the client's [session](SessionId).
 //! 2. The leader appends the request to the log as a [`Proposal`], together with the current [`LogTime`], the clock by
 //!    which sessions and keys expire.
 //! 3. Once the entry commits, every member applies it. If the session has already executed the sequence number, the
@@ -12,8 +12,8 @@
 //! 4. Otherwise the write changes the pairs (`store`). Each stored key gets the entry's index as its *version*.
 //!
 //! Reads do not pass through the log (`query`). The whole state can be serialized, so that the log can be compacted
-//! (`snapshot`). A map that outgrows memory keeps its older pairs in the tables of an LSM tree (`layers`). Locks and
-//! the library's other own keys lie where the user's ranges do not reach (`internal`).
+//! (`snapshot`). A large map keeps its older pairs in the tables of an LSM tree (`layers`). Locks and the library's
+//! other own keys lie where the user's ranges do not reach (`internal`).
 //!
 //! # Determinism
 //!

@@ -1,6 +1,6 @@
 //! Predicts the keys that a batch of log entries will look up.
 //!
-//! If a map has outgrown memory, applying a write may have to read the old value from an LSM table on disk. Entries are
+//! If a map has [tables](crate::kv::layers), applying a write may have to read the old value from the disk. Entries are
 //! applied one at a time, so these reads would wait for each other. The node therefore passes the entries to
 //! [`ReadAheadKeys`] first, and reads the blocks of all resulting keys in parallel.
 //!

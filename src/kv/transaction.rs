@@ -7,7 +7,7 @@
 //! - [`Transacted::Unmet`]: a condition was not met, and nothing changed.
 //! - [`Aborted`]: a step failed, for example on an overflow, and nothing changed.
 //!
-//! TTLs are measured in *log time*, the leader's clock as carried by the log entries.
+//! TTLs are measured in [log time](crate::kv::LogTime).
 //!
 //! This module defines the types, the builder methods and the limits. The `overlay` module executes a transaction, and
 //! `plain` is a faster path for simple ones. The types are stored in the log with bincode, so new variants must go at

@@ -4,8 +4,17 @@
 //!
 //! | | with a network | without a network |
 //! |---|---|---|
-//! | owns a [running node](crate::server) | a *member*, from [`Node::start`] | a *private map*, from [`Node::open`] |
-//! | follows a [host](crate::hosting) | a *shared member* | a *shared map* |
+//! | owns a [running node](crate::server) | a *member*, from [`Node::start`] | a [private map](Node::open) |
+//! | follows a [host](crate::hosting) | a *shared member* | a [shared map](crate::hosting::sharing) |
+//!
+//! | module | its job |
+//! |---|---|
+//! | `open` | the constructors, which choose between owning a node and following a host |
+//! | `member` | [`Node::start_member`] and [`Node::init_cluster`], the simplest way to run a cluster |
+//! | `local` | runs a whole cluster in one process, for experiments and tests |
+//! | `monitor` | [`Monitor`], which reports on the node and its cluster |
+//! | `compact` | writes a snapshot on request |
+//! | `authority` | lets a map that was created without certificates grow into a cluster |
 
 mod authority;
 mod compact;

@@ -58,9 +58,9 @@ impl Node {
         Self::start_boxed(options.into())
     }
 
-    /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket, unless it is
-    /// [shared](OpenOptions::shared) with other processes. Its data
-    /// directory is that of node 1, so it can later be [started](Self::start) as the first member of a cluster.
+    /// Opens or creates a *private map*, a single node without a network that only this process can use. Returns once
+    /// the map serves. The node has no socket, unless it is [shared](OpenOptions::shared) with other processes. Its
+    /// data directory is that of node 1, so it can later be [started](Self::start) as the first member of a cluster.
     ///
     /// Its calls have no deadline unless one is set. The sessions, locks, claims and registrations of earlier private runs are gone
     /// when it returns. So are the keys whose TTLs have ended while the map was closed.

@@ -26,8 +26,8 @@ use crate::kv::{
 ///
 /// # What damage costs
 ///
-/// A map keeps its latest writes in a *log*, and the rest in a *snapshot*. The snapshot of a large map is a short file, and
-/// its pairs are in *tables*, which consist of blocks of about 4 KiB. A table's *index* lists its blocks.
+/// A map keeps its latest writes in a *log*, and the rest in a *snapshot*. The snapshot of a large map is a short file,
+/// and its pairs are in tables, which consist of blocks of about 4 KiB. A table's *index* lists its blocks.
 ///
 /// | damage | cost |
 /// |---|---|

@@ -120,8 +120,8 @@ pub enum RestoreError {
     /// A source is neither a backup nor a data directory, or cannot be opened, received or decompressed.
     #[error(transparent)]
     Source(SourceError),
-    /// A source is the snapshot file of a map that is larger than memory. The pairs of such a map are in separate table
-    /// files, so the whole data directory is needed.
+    /// A source is the snapshot file of a map with tables. The pairs of such a map are in separate table files, so the
+    /// whole data directory is needed.
     #[error("cannot restore from {}: {}", path.display(), kv::SnapshotDecodeError::NeedsTables)]
     #[non_exhaustive]
     NeedsTables {

@@ -31,8 +31,8 @@ pub(super) struct FileBackedSnapshot {
     outline: SnapshotWithoutPairs,
     /// The keys that the leases of a private map held, which a map without pairs cannot record.
     pub(super) leased: Vec<LeasedKeyExpiry>,
-    /// The same snapshot, for callers that need lookups. The first lookup copies the pairs to a temporary *table*, a
-    /// sorted file with an index, which is why this needs a lock.
+    /// The same snapshot, for callers that need lookups. The first lookup copies the pairs to a temporary
+    /// [table](crate::replica::tables), which is why this needs a lock.
     snapshot: Mutex<SourceSnapshot>,
 }
 

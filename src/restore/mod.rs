@@ -56,6 +56,7 @@
 //
 // | module        | job                                                                    |
 // |---------------|------------------------------------------------------------------------|
+// | `input`       | opens whatever path a user has given as a backup                       |
 // | `source`      | opens one backup or data directory for reading                         |
 // | `snapshot`    | loads a source's snapshot as a map, in memory or in tables             |
 // | `evidence`    | collects what one source shows about the cluster that it belongs to    |
@@ -70,7 +71,8 @@
 // | `create`      | writes the data directory of the new cluster                           |
 // | `export`      | lists the recovered pairs, as an alternative to creating a directory   |
 //
-// `live` uses the same parts to read a map that is open, for a backup.
+// `live` uses the same parts to read a map that is open, for a backup. `progress` reports how far a backup, a
+// check or a restore has come, and `error` has the errors.
 mod create;
 mod damaged;
 mod doubts;

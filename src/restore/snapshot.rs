@@ -3,9 +3,9 @@
 //! A restore must work for a map that is larger than memory, so the pairs can be in three places:
 //!
 //! - A small snapshot is loaded into memory.
-//! - A large snapshot is copied to a temporary *table*, a sorted file on disk, when its map is first needed.
-//! - A node whose map had already outgrown memory keeps its pairs in tables beside the snapshot file. Those tables are
-//!   verified, and then read where they lie.
+//! - A large snapshot is copied to a temporary [table](crate::replica::tables) when its map is first needed.
+//! - A node whose map already had tables keeps them beside the snapshot file. Those tables are verified, and then read
+//!   where they lie.
 //!
 //! Unlike the map of a running node, the resulting map blocks on disk reads.
 //!

@@ -8,8 +8,8 @@
 //! since overwritten, so entries of different pieces cannot simply be combined. `SalvagedLog::place` returns the term
 //! and the piece of an index, even if the entry there cannot be read.
 //!
-//! A snapshot of a map that is larger than memory keeps its pairs in separate files, the *tables*. It is intact only if
-//! its tables are. Otherwise its parts are kept for a [salvage](super::salvage).
+//! A snapshot may keep its pairs in [tables](crate::replica::tables). It is intact only if its tables are. Otherwise
+//! its parts are kept for a [salvage](super::salvage).
 //!
 //! The module also applies log entries to a map, as a running node would. An entry holds *proposals*, the commands for
 //! the map: none if it is one of Raft's own entries, and several if it is a *span*.

@@ -1,4 +1,4 @@
-//! Sources that are larger than memory: data directories with tables, and backups that are copied to one.
+//! Sources with tables: data directories that have them, and backups that are copied to one.
 
 use std::fs;
 

@@ -1,8 +1,8 @@
 //! The basic settings of a node, and their validation.
 //!
 //! [`NodeConfig`] is a plain struct, which is validated once when the node starts. `NodeOptions` wraps it and adds the
-//! less common settings. A *private map* (a single node without a network) has `OpenOptions` instead, from which its
-//! `NodeConfig` is derived.
+//! less common settings. A [private map](crate::Node::open) has `OpenOptions` instead, from which its `NodeConfig` is
+//! derived.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -64,9 +64,8 @@ pub struct NodeConfig {
     /// since that snapshot. A node whose disk may be too full for the next snapshot compacts as if the bound had not
     /// grown. On a small disk, the bound is at most a quarter of the space that two snapshots leave.
     ///
-    /// If the map has outgrown memory and is kept in tables on disk, a snapshot writes only the changes. The bound then
-    /// does not grow. It is at most 256 MiB, and at most two thirds of the node's *memory share*, the size of map that
-    /// it keeps in memory.
+    /// If the map is kept in tables on disk, a snapshot writes only the changes. The bound then does not grow. It is at
+    /// most 256 MiB, and at most two thirds of the node's *memory share*, the size of map that it keeps in memory.
     ///
     /// # When snapshots are written
     ///
@@ -84,6 +83,9 @@ pub struct NodeConfig {
     /// | partly used and spare log files | each a quarter of the bound, up to 16 MiB and a thirty-second of the memory; those of a private map start at 32 KiB and double up to that |
     /// | compacted log files, kept for reuse as `tmp-*` | no more than the log has needed at once; deleted after 10 s without reuse, or if the disk is nearly full |
     /// | snapshots | each as large as the map; two while one is written, more during a transfer |
+    ///
+    /// For 1 GB of data, the tables of an idle node take up to 1.55 GB plus 16 MiB after many overwrites, and up to
+    /// 1.75 GB plus 40 MiB after many deletes.
     pub max_raft_state: Option<u64>,
     /// The directory with the node's credentials. This is either the cluster's secret, which
     /// [`new_cluster`](crate::net::identity::new_cluster) creates and from which the node issues its own certificate,

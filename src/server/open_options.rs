@@ -1,16 +1,12 @@
-//! The options of a *private map*, a single node without a network.
+//! The options of a [private map](crate::Node::open).
 //!
-//! A private map can be *shared* by several processes. One of them, the *host*, then runs the node, and the others are
-//! its *guests*. A few options are hidden from the documentation, because only the `raftmap` command or the simulator
-//! sets them.
+//! A few options are hidden from the documentation, because only the `raftmap` command or the simulator sets them.
 //!
 //! These terms occur:
 //!
-//! - *Tables* are the sorted files in which a map keeps its pairs once it is large.
-//! - A *session* is the record of one client's writes, by which the map detects retries.
 //! - A *lease* is a key with a TTL that its client keeps renewing, such as a lock.
 //! - A *turn* gives a transaction its keys to itself for a moment.
-//! - In a *takeover*, a guest becomes the host after the previous host has exited.
+//! - In a *takeover*, a [guest](crate::hosting::sharing) becomes the host after the previous host has exited.
 
 use std::time::Duration;
 
@@ -76,7 +72,9 @@ impl OpenOptions {
     ///
     /// Each table holds a file descriptor, and a private map holds six more. The maps divide up to a quarter of the
     /// open-file limit among their tables, from 1 to 96 for each map. A map with more tables than its part merges them,
-    /// even in a run that only reads, and an open may wait for that.
+    /// even in a run that only reads, and an open may wait for that. With a limit of 256 open files, one private map
+    /// may keep 64 tables, and ten may keep 6 each. With one table, a map rewrites all its pairs each time that it
+    /// saves its latest changes. A read-only map merges nothing.
     ///
     /// After ten seconds without a free descriptor, writes fail with `Error::Busy`, whose limit is
     /// `Limit::Descriptors`, and writes that are in the log already end as `Error::Unknown`. Writes resume by
@@ -162,7 +160,7 @@ impl OpenOptions {
     ///
     /// A process that may only read the files gets [`Error::ReadOnly`](crate::Error::ReadOnly) for its writes. Locks
     /// and registrations outlast their process by up to their TTL, unless it was the last process. Read snapshots
-    /// expire as in a cluster, and end with their host. [`memory`](Self::memory) and
+    /// expire as in a cluster, and end with their host unless they are read from the view. [`memory`](Self::memory) and
     /// [`max_raft_state`](Self::max_raft_state) apply while this process is the host.
     ///
     /// The host bounds what each guest may use:
@@ -200,9 +198,18 @@ impl OpenOptions {
     ///
     /// # The view
     ///
-    /// On Linux, the host keeps a *view* of the map in shared memory, from which guests read without a request. The host's metrics
-    /// do not count those reads. If the host is suspended, they go on until half a second after the next key expires. The view
-    /// takes up to half of the memory that the host reserves for its process.
+    /// On Linux, the host keeps a *view* of the map in shared memory, from which guests read without a request. The
+    /// host's metrics do not count those reads. If the host is suspended, they go on until half a second after the next
+    /// key expires. The view takes up to half of the memory that the host reserves for its process. Its pages count in
+    /// the resident size of each process that reads them, but exist only once.
+    ///
+    /// These reads go to the host although there is a view:
+    ///
+    /// - The first few reads of a guest, because a short run would not gain from a view.
+    /// - Watches, and reads of TTLs. That includes `raftmap scan --json-lines`, which may therefore fail if the host
+    ///   exits.
+    /// - Gets and short ranges with a deadline, if they need the map's files. A hanging disk could otherwise hold them
+    ///   for longer.
     ///
     /// There is no view if the file system is not known to be local, or if the host runs under `ulimit -f`. A process under
     /// `ulimit -v` neither makes nor reads one. A guest whose map has more tables than a sixteenth of its limit on open files reads

@@ -312,7 +312,7 @@ impl NodeOptions {
     }
 
     /// Sets the running time in which the node reads all its tables once, to find damage that no read has met. The
-    /// default is a week, and at most 100 MiB are read in a second. Only a map that is larger than memory has tables.
+    /// default is a week, and at most 100 MiB are read in a second. Only a large map has tables.
     #[must_use]
     pub fn scrub_period(self, period: Duration) -> Self {
         Self { scrub_period: period, ..self }
@@ -346,7 +346,17 @@ impl NodeOptions {
     /// minimum is 16 MiB.
     ///
     /// The bounds of the node's queues and a cluster's [quota](crate::Clerk::quota) are derived from this value. So is
-    /// the size at which the map of a single node moves to tables on disk.
+    /// the size at which a member's map moves to tables on disk. Besides the map, a node uses this memory:
+    ///
+    /// | purpose | memory |
+    /// |---|---|
+    /// | recent log entries | up to 24 MiB |
+    /// | each write in the log | about 20 bytes |
+    /// | queues under load | up to 200 MiB |
+    /// | each client that does not read its responses | up to 8 MiB |
+    ///
+    /// With glibc, the pairs and cached blocks of all maps in a process lie in a heap of raftmap's own, which returns
+    /// freed memory to the system. A heap profiler or a custom global allocator does not see them.
     ///
     /// With less than 96 MiB a member warns that load alone may exhaust its memory.
     ///

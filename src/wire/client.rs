@@ -9,8 +9,8 @@
 //!
 //! # Terms
 //!
-//! - A *session* is the cluster's record of a client's writes. Each write carries the session's id and a sequence
-//!   number, so that a retry is recognized and the write is executed only once.
+//! - Each write carries the id of its [session](crate::kv::SessionId) and a sequence number, so that a retry is
+//!   recognized and the write is executed only once.
 //! - A *batch* is one request with several writes. A batch with the id 7 and three writes stands for the *single*
 //!   requests 7, 8 and 9, each of which gets its own result.
 //! - An *image* is a point-in-time copy of the map, which a backup downloads in parts.

@@ -3,9 +3,9 @@
 //! A node reports its [`Metrics`] as numbers by name, so that releases with different sets of metrics can still read
 //! each other's. This module gathers related metrics into [`MemoryStatus`] and [`TableStatus`].
 //!
-//! A map that is larger than memory keeps its latest changes in an in-memory *tree*, and the rest in *tables*, which
-//! are immutable sorted files. A *flush* writes the tree as a new table. A *merge* rewrites several tables as one,
-//! without their overwritten and deleted pairs. The *scrub* reads all tables in the background to find damage.
+//! A map with [tables](crate::replica::tables) keeps its latest changes in an in-memory *tree*. A *flush* writes the
+//! tree as a new table. A *merge* rewrites several tables as one, without their overwritten and deleted pairs. The
+//! *scrub* reads all tables in the background to find damage.
 
 use serde::Serialize;
 

@@ -1,8 +1,8 @@
 //! The map's quota, as a node reports it.
 //!
-//! The *quota* limits the size of the map: a write that would grow the map beyond it is refused. An operator can set
-//! the quota. Otherwise it is derived from the memory and the disks of the voters. A [`QuotaSource`] names the deciding
-//! factor, so that an error can tell the user what to enlarge.
+//! The [quota](Quota) limits the size of the map. An operator can set the quota. Otherwise it is derived from the
+//! memory and the disks of the voters. A [`QuotaSource`] names the deciding factor, so that an error can tell the user
+//! what to enlarge.
 //!
 //! The encoding of [`Quota`] is fixed, and predates the source. The source therefore travels separately, as gauges
 //! among the node's metrics.
@@ -12,7 +12,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The size and quota of the map. All sizes are bytes of keys and values, plus the overhead of each pair and each TTL.
+/// The size of the map and its *quota*: a write that would grow the map beyond the quota is refused. All sizes are
+/// bytes of keys and values, plus the overhead of each pair and each TTL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Quota {
@@ -59,8 +60,8 @@ pub enum QuotaSource {
         /// The size of the disk in bytes.
         space: u64,
     },
-    /// The memory for the TTLs of a map that is larger than memory. This source appears only in an error, whose sizes
-    /// then refer to the TTLs.
+    /// The memory for the TTLs of a map with tables. This source appears only in an error, whose sizes then refer to
+    /// the TTLs.
     Ttls,
     /// The disk space that a member must keep free for another copy of the map: a merge of all its tables, or its next
     /// snapshot. This source appears only in an error, whose message names the members that lack that space.

@@ -1,8 +1,8 @@
 //! The protocol between the processes that share a map.
 //!
-//! One process, the *host*, runs the map. The others, its *guests*, connect to a Unix socket in the map's directory. A
-//! guest opens with a hello, and attaches a descriptor of the directory's `NODE` file to prove that it may read or
-//! write the map. The host answers with a welcome or a refusal. After a welcome, the guest is an ordinary client.
+//! The [guests](crate::hosting::sharing) connect to the host through a Unix socket in the map's directory. A guest
+//! opens with a hello, and attaches a descriptor of the directory's `NODE` file to prove that it may read or write the
+//! map. The host answers with a welcome or a refusal. After a welcome, the guest is an ordinary client.
 //!
 //! The messages are laid out as follows, with numbers in little-endian order:
 //!

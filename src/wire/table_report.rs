@@ -1,8 +1,7 @@
-//! The report that members send each other about their tables and disks.
+//! The report that members send each other about their [tables](crate::replica::tables) and disks.
 //!
-//! A map that outgrows a member's memory moves to *tables*, which are immutable sorted files. The leader uses these
-//! reports to choose what to send a lagging member, to derive the quota, and to refuse writes before a quorum runs out
-//! of disk space.
+//! The leader uses these reports to choose what to send a lagging member, to derive the quota, and to refuse writes
+//! before a quorum runs out of disk space.
 
 use serde::{Deserialize, Serialize};
 

@@ -40,7 +40,7 @@ pub enum PathKind {
     AlteredBackup,
     /// A log segment or a state file of a data directory.
     PartOfDirectory,
-    /// One table of a map that is larger than memory.
+    /// One table of a large map.
     Table,
     /// Anything that gzip has compressed.
     Gzip,

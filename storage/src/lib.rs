@@ -1,5 +1,5 @@
 //! raftmap's storage layer. It keeps a node's durable state in a *data directory*: the write-ahead log (term, vote and
-//! entries), snapshot files, and the tables of a map that is larger than memory.
+//! entries), snapshot files, and the tables of a large map.
 //!
 //! # What an application needs
 //!

@@ -38,7 +38,7 @@ pub enum VerifiedLogFile {
     },
 }
 
-/// A table file that was verified and is intact. Only a map that is larger than memory has tables.
+/// A table file that was verified and is intact. Only a large map has tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifiedTableFile {

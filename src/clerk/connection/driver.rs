@@ -18,10 +18,10 @@
 //!   serial number by which late events of a replaced link are recognized and ignored.
 //! - The *in-process node* is a node that runs in the client's own process. It is always `ServerId(0)`. Its *replica*
 //!   is the part that serves requests.
-//! - A *private map* is a single node without a network. If several processes share it, `ServerId(0)` is whichever
-//!   process runs the node, the *host*.
-//! - The *lent map* is an immutable clone of the in-process node's map, which callers read without the lock and without
-//!   a request. A [`Loan`] holds that clone, and the *shelf* is the slot in which the node publishes the loan.
+//! - If several processes share a [private map](crate::Node::open), `ServerId(0)` is whichever of them is the
+//!   [host](crate::hosting::sharing).
+//! - Callers read the [lent map](crate::kv::LentMap) without the lock and without a request. A [`Loan`] holds that map,
+//!   and the *shelf* is the slot in which the node publishes the loan.
 //! - The *read floor* is the oldest state that a read may return, chiefly the highest log index that the client has
 //!   seen.
 //!

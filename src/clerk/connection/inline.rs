@@ -1,4 +1,4 @@
-//! Lets a blocking caller run the replica of a private map, a map without a network, on its own thread.
+//! Lets a blocking caller run the replica of a [private map](crate::Node::open) on its own thread.
 //!
 //! Normally a caller hands its request to the node's thread and sleeps until the response arrives. A thread that uses
 //! the blocking API has nothing else to do meanwhile, so it may as well do the node's work itself. That saves a lone

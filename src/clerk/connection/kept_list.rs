@@ -1,8 +1,8 @@
 //! The states of the read snapshots that a client keeps by itself, and the list of them that it shares with its node.
 //!
-//! A client that can read a *lent map*, a clone of the map in its own process, opens a read snapshot by keeping that
-//! clone as a [`KeptState`]. If a node has lent the map, the state is entered in that node's [`KeptList`]. The node
-//! then counts its memory, and can take it away when it expires. A guest of a shared map has a list of its own.
+//! A client that can read a [lent map](crate::kv::LentMap) opens a read snapshot by keeping that map as a
+//! [`KeptState`]. If a node has lent the map, the state is entered in that node's [`KeptList`]. The node then counts
+//! its memory, and can take it away when it expires. A guest of a shared map has a list of its own.
 
 use std::any::Any;
 use std::ops::RangeInclusive;

@@ -134,8 +134,8 @@ impl LentMapCell {
         self.is_closed.load(Ordering::SeqCst) || self.tenure.get().is_some_and(|tenure| !tenure.is_certain())
     }
 
-    /// Answers a request from a *guest*, another process that shares this map. Returns `None` if the replica must
-    /// handle the request, because it is not a read that a linearizable loan can serve without waiting.
+    /// Answers a request from a [guest](crate::hosting::sharing). Returns `None` if the replica must handle the
+    /// request, because it is not a read that a linearizable loan can serve without waiting.
     pub(crate) fn serve(&self, request: &RequestBody) -> Option<ResponseBody> {
         let query = request.query()?;
         let guard = self.loan.load();

@@ -1,5 +1,5 @@
-//! What the callers of a *guest*, a process whose shared map runs in another process, do with its connection themselves: they
-//! wait on the host's socket, which spares other threads, and ask for a [view](super::view).
+//! What the callers of a [guest](crate::hosting::sharing) do with its connection themselves: they wait on the host's
+//! socket, which spares other threads, and ask for a [view](super::view).
 
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;

@@ -14,8 +14,8 @@
 //! any     -> Parked    it is a write that may have been executed, and its deadline passes
 //! ```
 //!
-//! A write is numbered within the client's *session*, the cluster's record of this client's writes. The map executes
-//! each *sequence number* only once, so a write can be sent again safely.
+//! A write is numbered within the client's [session](crate::kv::SessionId). The map executes each *sequence number*
+//! only once, so a write can be sent again safely.
 //!
 //! [`CallTable`] stores the calls. It also keeps a queue of the calls to send, a queue of the blocked writes, and the
 //! timers. All three are derived from each call's state and deadline, which therefore change only through the table.

@@ -15,8 +15,8 @@
 //! - A *batch* is one request with several writes. `split_all_batches` turns those writes into ordinary calls, which
 //!   can be retried one by one. `begin_input`, the first step of each event, sends the batch that is being collected
 //!   and advances `self.now`.
-//! - A *shared map* has no network, and is open in several processes. One of them, the *host*, is the server of the
-//!   others. When the host ends, another process becomes the host.
+//! - In a [shared map](crate::hosting::sharing), the host is the server of the other processes. When the host ends,
+//!   another process becomes the host.
 //!
 //! # Shared members
 //!

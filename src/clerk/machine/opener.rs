@@ -1,4 +1,4 @@
-//! Decides when a client asks for a *session*, the cluster's record of the client's writes.
+//! Decides when a client asks for a [session](crate::kv::SessionId).
 //!
 //! The request to open a session belongs to no call, and has its own timer and retries. It is not idempotent: if the
 //! client gives up on a request and sends another, both may open a session. The client uses the first session that

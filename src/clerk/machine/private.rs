@@ -1,4 +1,4 @@
-//! The special rules for the client of a *private map*, a map without a network that the application opens directly.
+//! The special rules for the client of a [private map](crate::Node::open).
 //!
 //! The client's only server is a node in the same process, which loses no request and answers each one. Silence
 //! therefore means a slow disk or a paused process, not a failure. The client never resends a request because of
@@ -10,8 +10,8 @@
 //!
 //! # Shared maps
 //!
-//! A *shared map* is a private map that several processes on one machine have open. One of them, the *host*, runs the
-//! node, and the others are *guests* that send their requests to the host. When the host ends, a guest takes over.
+//! In a [shared map](crate::hosting::sharing), the guests send their requests to the host. When the host ends, a guest
+//! takes over.
 //!
 //! | the client belongs to       | `is_private` | `is_guest()` |
 //! |-----------------------------|--------------|--------------|

@@ -34,7 +34,7 @@
 //! # Other terms
 //!
 //! - The *current server* is the server that the client takes to be the leader.
-//! - A *private map* is a single node without a network.
+//! - The client of a [private map](crate::Node::open) has only one server.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Hands out the sequence numbers of a client's writes.
 //!
-//! A client numbers its writes within a *session*. The map executes each number once, and caches the reply for retries.
-//! A number is *unresolved* while the client may still send it. Each request acknowledges the numbers below the lowest
-//! unresolved one, so that the map can drop their replies. To bound that cache, new numbers must stay within a *window*
-//! that starts at the lowest unresolved number. With a window of 4 and the numbers 7 and 9 unresolved, the client may
-//! assign up to 10.
+//! A client numbers its writes within a [session](crate::kv::SessionId). The map executes each number once, and caches
+//! the reply for retries. A number is *unresolved* while the client may still send it. Each request acknowledges the
+//! numbers below the lowest unresolved one, so that the map can drop their replies. To bound that cache, new numbers
+//! must stay within a *window* that starts at the lowest unresolved number. With a window of 4 and the numbers 7 and 9
+//! unresolved, the client may assign up to 10.
 //!
 //! Each session starts at a random sequence number. A session id is a log index, so after a cluster has been
 //! bootstrapped again or rolled back, another client may have the same id in the new log. With random starts, the

@@ -1,8 +1,7 @@
 //! Opens and closes the client's session, and numbers the writes in it.
 //!
-//! A *session* is the cluster's record of one client's writes, by which it detects retries. Opening one writes to the
-//! log, so a client only does that for its first write, and again after its session has ended. Writes are *blocked*
-//! until the session is open.
+//! Opening a [session](crate::kv::SessionId) writes to the log, so a client only does that for its first write, and
+//! again after its session has ended. Writes are *blocked* until the session is open.
 //!
 //! `opener.rs` decides when a session is requested, and `sequences.rs` has the open session.
 //!

@@ -1,6 +1,6 @@
 //! Passes the pairs of a [`Pairs`] stream to a closure by reference, which avoids copying them.
 //!
-//! A node in this process may publish a clone of its map for its own client, the *lent map*. If the lent map can serve
+//! A node in this process may publish a [lent map](crate::kv::LentMap) for its own client. If the lent map can serve
 //! the read, the closure borrows the pairs straight from it. Otherwise the stream fetches pages as usual.
 //!
 //! A visit runs in *parts* of at most one page's worth of pairs. [`Pairs::visit_part`] is synchronous, so that both the

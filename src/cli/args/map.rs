@@ -1,7 +1,7 @@
 //! The flags that select the map for a command: a cluster, or with `--dir` the directory of a private map.
 //!
-//! A *private map* has no network, and lives inside the user's *program*. If the program shares the map, it is the
-//! map's *host*, and other processes can join it as *guests* through a local socket.
+//! A [private map](raftmap::Node::open) lives inside the user's *program*. If the program shares the map, it is the
+//! map's [host](raftmap::hosting::sharing), and other processes can join it as guests.
 //!
 //! With `--dir`, the command becomes a guest if there is a host. Without a host, the command must not keep the program
 //! from starting, so what it does depends on its [`MapUse`]:

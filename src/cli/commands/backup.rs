@@ -1,8 +1,8 @@
 //! `raftmap backup`: copies a map into one file, or verifies a backup file.
 //!
-//! The map belongs to a running cluster or, with `--dir`, is a *private map*: a map without a network in a local
-//! directory. The library's `backup` module does the work. This module chooses one of three modes, shows progress and
-//! prints a summary:
+//! The map belongs to a running cluster or, with `--dir`, is a [private map](raftmap::Node::open) in a local directory.
+//! The library's `backup` module does the work. This module chooses one of three modes, shows progress and prints a
+//! summary:
 //!
 //! - `--out FILE` writes the backup to a file.
 //! - `--out -` writes the backup to a temporary file without a name, verifies it there, and only then copies it to

@@ -1,8 +1,8 @@
 //! The subcommands that make a single call on the map: `put`, `append`, `add`, `touch`, `get`, `delete` and `cas`.
 //!
 //! Each connects to the cluster (or opens the local map in `--dir`), makes its call through [`call_once`], and prints
-//! the result. A write opens a *session*, the cluster's record of a client's writes by which it detects retries. The
-//! cluster keeps only a limited number of sessions, so a command closes its session before it exits.
+//! the result. A write opens a [session](raftmap::kv::SessionId). The cluster keeps only a limited number of sessions,
+//! so a command closes its session before it exits.
 //!
 //! Scripts rely on the exit code to learn whether a write has happened. A failure after the write, in closing the
 //! session or in printing, therefore never changes the exit code.

@@ -5,7 +5,7 @@
 //! | flags | source |
 //! |---|---|
 //! | none, or `--servers` | a read snapshot of a running cluster |
-//! | `--dir` | a temporary backup of a *private map*, a local map without a network, or else a read snapshot of it |
+//! | `--dir` | a temporary backup of a [private map](raftmap::Node::open), or else a read snapshot of it |
 //! | `--from FILE` | a backup |
 //! | `--from DIR…` | the data directory of a stopped node, with any other sources of a restore |
 //!

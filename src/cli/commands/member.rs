@@ -59,7 +59,8 @@ pub(crate) enum MemberSubcommand {
     #[command(
         after_help = "Exit codes: 0 removed, 1 refused, 3 started but not committed in time, 4 no server responded.\n\
                       An id that is no member gives 0 too, with a warning unless it was removed before; --json has `was_member`. \
-                      That id cannot join until `member allow`."
+                      That id cannot join until `member allow`. \
+                      A removed node's certificate can still list the members, so that the node learns of its removal."
     )]
     Remove(MemberIdArgs),
     /// Allow a removed node to join again; it needs an empty data directory

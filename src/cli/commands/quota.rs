@@ -1,8 +1,8 @@
 //! `raftmap quota`: shows how large the map is and how large it may become, and sets that limit.
 //!
-//! At the *quota*, the cluster refuses writes that would grow the map. By default the leader derives an *automatic*
-//! quota from the voters' disks and memory. An operator may *set* a quota instead. The library's [`Quota`] reports
-//! both, and as `limit` the one in force.
+//! At the [quota](raftmap::cluster::Quota), the cluster refuses writes that would grow the map. By default the leader
+//! derives an *automatic* quota from the voters' disks and memory. An operator may *set* a quota instead. The library's
+//! [`Quota`] reports both, and as `limit` the one in force.
 //!
 //! The subcommand warns of two consequences of a set quota that are easy to overlook: the map may be full at once, and
 //! the members may lack the capacity for so large a map.

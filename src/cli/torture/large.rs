@@ -1,8 +1,7 @@
 //! The nodes' memory in a run with `--large`, and the evidence that the nodes have used tables.
 //!
-//! A node keeps a small map in memory, and moves a map that outgrows its memory to *tables*, sorted files on disk. To
-//! test that, `--large` gives the nodes little memory and loads filler pairs, the *bulk* (see `bulk`). This module has
-//! three parts:
+//! A node moves a map that outgrows its memory to [tables](raftmap::replica::tables). To test that, `--large` gives the
+//! nodes little memory and loads filler pairs, the *bulk* (see `bulk`). This module has three parts:
 //!
 //! - [`MemoryLimits`] draws a different `--memory` for each node, so that members with different limits must work
 //!   together.

@@ -103,9 +103,8 @@ impl TortureReport {
             .or_else(|| self.too_many_inconclusive_checks())
     }
 
-    /// Returns a message if a run with `--large` has not tested *tables*, the files in which nodes keep a map that
-    /// outgrows their memory. The nodes must have written a table, and the clients must have used the *bulk*, the keys
-    /// that make the map large.
+    /// Returns a message if a run with `--large` has not tested [tables](raftmap::replica::tables). The nodes must have
+    /// written a table, and the clients must have used the *bulk*, the keys that make the map large.
     fn why_tables_are_untested(&self) -> Option<String> {
         if !self.is_large {
             return None;

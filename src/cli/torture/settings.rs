@@ -6,9 +6,9 @@
 //!
 //! - A node's *disk* is simulated by a quota on its data directory, the option `--disk-quota`.
 //! - A *segment* is one file of a node's write-ahead log.
-//! - A run with `--large` gives the nodes little memory, so that they must move the map to *tables*, sorted files on
-//!   disk. It fills the map with the *bulk*, a fixed set of keys with large values, and with many empty keys that have
-//!   a TTL.
+//! - A run with `--large` gives the nodes little memory, so that they must move the map to
+//!   [tables](raftmap::replica::tables). It fills the map with the *bulk*, a fixed set of keys with large values, and
+//!   with many empty keys that have a TTL.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! A guest's side of a shared map's socket. The *host* is the process that runs the node, and a *guest* is another
-//! process that sends it requests.
+//! A guest's side of a shared map's socket. See [`sharing`](super) for the roles.
 //!
 //! [`HostConnection::open`] sends a hello together with a *proof*: an open descriptor of the map's file `NODE`, whose
 //! mode shows whether this process may write. The host answers with a *welcome* or a refusal. After a welcome, the

@@ -1,10 +1,9 @@
-//! Counts and limits what one guest of a shared map holds at its host. The *host* is the process that runs the node,
-//! and a *guest* is another process that sends it requests.
+//! Counts and limits what one guest of a shared map holds at its host. See [`sharing`](super) for the roles.
 //!
 //! A guest's *holdings* are:
 //!
 //! - its requests that have no response yet, including watches;
-//! - its *sessions*, in which the node records a client's writes to detect retries;
+//! - its [sessions](crate::kv::SessionId);
 //! - its *read snapshots*, past states of the map that the node keeps for it;
 //! - its *turns*, which give a transaction its keys to itself for a moment.
 //!

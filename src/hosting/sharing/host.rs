@@ -1,5 +1,4 @@
-//! The host's side of a shared map's socket. The *host* is the process that runs the node, and the other processes, its
-//! *guests*, connect to it.
+//! The host's side of a shared map's socket. The [guests](super) connect to it.
 //!
 //! Each connection has a task, which takes these steps:
 //!
@@ -7,8 +6,7 @@
 //!    that descriptor shows whether the guest may write the map's files, or only read them.
 //! 2. Check the proof and take one of the limited *places* for guests. Then send a welcome, or the reason for a
 //!    refusal.
-//! 3. Serve requests. A read is answered at once if possible, from the *lent map*, a clone of the map that the replica
-//!    publishes for readers in its process. Every other
+//! 3. Serve requests. A read is answered at once if possible, from the [lent map](crate::kv::LentMap). Every other
 //!    request is queued for the replica, which responds through [`Guest`].
 //! 4. Once the guest has left, release its [`Holdings`]: its sessions, read snapshots and transaction turns.
 //!

@@ -1,4 +1,4 @@
-//! Explains why a process has found no *host*, the process that runs a shared map for the others.
+//! Explains why a process has found no [host](crate::hosting::sharing).
 //!
 //! A failed connection says little, so this module asks [`DirectoryUse`] who holds the directory instead, and what
 //! would help. The result is either the error of an open, or the message with which the calls of an open map fail.

@@ -1,8 +1,7 @@
 //! The task that runs one process's side of a shared map, from the open to the close.
 //!
-//! Several processes can open the same directory, but only one of them, the *host*, runs the node. The others are
-//! *guests*, which send their requests to the host over a Unix socket. The host is whichever process holds the
-//! directory's locks, so each process repeats these steps:
+//! The [host](crate::hosting::sharing) is whichever process holds the directory's locks, so each process repeats these
+//! steps:
 //!
 //! 1. Try to take the directory's locks and its socket, which together are the [`Seat`]. On success, open the node, and
 //!    serve guests until the map is closed or the node stops.

@@ -1,5 +1,5 @@
 //! Takes the *seat* of a shared map: the directory's locks and its listening socket. The process that has the seat is
-//! the *host*, which runs the map for all other processes, its *guests*.
+//! the [host](crate::hosting::sharing).
 //!
 //! A process takes the seat with [`Seat::try_take`], and then opens the map with [`Seat::recover`]. The socket listens
 //! before the recovery begins, so guests wait in its backlog however long the recovery takes.

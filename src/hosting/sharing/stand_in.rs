@@ -1,8 +1,8 @@
-//! Lets the `raftmap` command write to a map that has no *host*, the process that normally runs a shared map.
+//! Lets the `raftmap` command write to a map that has no [host](crate::hosting::sharing).
 //!
 //! The command must then run the map itself. But it may wait for its own input or output for any length of time, and
-//! must not keep a program out of the directory meanwhile. So the command stays a *guest*, a client of a host, and
-//! starts a *stand-in* in its own process: a host that serves no other process.
+//! must not keep a program out of the directory meanwhile. So the command stays a guest, and starts a *stand-in* in its
+//! own process: a host that serves no other process.
 //!
 //! The stand-in listens on the directory's socket like any host, so it hears of each program that starts. It then
 //! *gives way*: it finishes the command's writes, stops its node, and releases the directory. To the command's client,

@@ -1,8 +1,7 @@
 //! Decides what a process of a shared map does while it has no host. This module performs no I/O; `process` carries out
 //! its decisions.
 //!
-//! The *host* is the process that runs the map, and the others are its *guests*. When the host exits, a guest *takes
-//! over*. Every process runs this loop:
+//! When the [host](crate::hosting::sharing) exits, a guest *takes over*. Every process runs this loop:
 //!
 //! ```text
 //! try the directory's lock ── got it ── open ── host until the close

@@ -1,7 +1,8 @@
-//! The layers of a map that is larger than memory: a log-structured merge tree (LSM).
+//! The layers of a map that has tables: a log-structured merge tree (LSM).
 //!
-//! A map that fits in memory is a single tree, and has no [`StorageLayers`]. A larger map consists of these layers,
-//! from newest to oldest:
+//! A map without tables is a single tree, and has no [`StorageLayers`]. A member moves to tables when its map outgrows
+//! memory. A [private map](crate::Node::open) does so at 4 MiB, and may keep a [resident copy](resident) in memory. A
+//! map with tables consists of these layers, from newest to oldest:
 //!
 //! 1. The *active tree* (the memtable) holds the latest changes. All writes go here.
 //! 2. The *frozen tree*, if there is one, is the previous active tree while a snapshot writes it to a table.

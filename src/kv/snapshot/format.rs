@@ -1,7 +1,7 @@
 //! The format of a snapshot's content, and the encoding and decoding of its records.
 //!
 //! The *content* is the map's whole state: its key-value pairs, the client sessions with their cached replies, and the
-//! keys' TTLs. A map that has outgrown memory already keeps its pairs in LSM tables, and so writes a shorter form that
+//! keys' TTLs. A map with [tables](crate::kv::layers) already has its pairs on disk, and so writes a shorter form that
 //! leaves them out. The first byte tells the forms apart.
 //!
 //! Equal states encode to equal bytes, so members can compare their maps by a hash. Integers are little-endian, and the

@@ -15,7 +15,7 @@
 //! the first record, whose counts tell how many records of each kind follow. The *format version* is that of the
 //! content, while a pair's *version* is the log index of its last write.
 //!
-//! A map that is larger than memory keeps its pairs, and possibly its TTLs, in LSM tables. That affects both ends:
+//! A map may keep its pairs, and possibly its TTLs, in [tables](crate::kv::layers). That affects both ends:
 //!
 //! - The content may *omit* the pairs or the TTLs, because they are in table files beside it. Flags in the first byte
 //!   say so.

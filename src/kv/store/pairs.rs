@@ -1,8 +1,8 @@
 //! The key-value pairs of the map, and the effect of each command on them.
 //!
-//! [`PairStore`] hides where a pair lives. A small map keeps all pairs in one in-memory tree. A map that has outgrown
-//! memory keeps only recent changes in that tree, above older LSM *layers*, most of which are tables on disk. Any
-//! access may then fail to read a table, which is why most methods return a [`ReadResult`].
+//! [`PairStore`] hides where a pair lives. A small map keeps all pairs in one in-memory tree. A map with
+//! [tables](crate::kv::layers) keeps only recent changes in that tree, above older layers. Any access may then fail to
+//! read a table, which is why most methods return a [`ReadResult`].
 //!
 //! Every write keeps three more things in step with the pairs: the exact counts of pairs and bytes, the key's TTL, and
 //! the caller's *observer*, a callback that learns of each changed key. A stored key gets the log index of the writing

@@ -1,9 +1,9 @@
 //! Keys that expire.
 //!
-//! A key with a TTL has an expiry time in *log time*, the leader's clock as carried by the log entries. The key is
-//! removed when an entry at or after that time is applied. All members therefore agree on expiry. Each entry removes
-//! only a bounded number of keys, and reads [hide](crate::kv::overdue) the others. To remove more, or if there are no
-//! writes, the leader appends *ticks*, entries that only advance the time.
+//! A key with a TTL has an expiry time in [log time](crate::kv::LogTime). The key is removed when an entry at or after
+//! that time is applied. All members therefore agree on expiry. Each entry removes only a bounded number of keys, and
+//! reads [hide](crate::kv::overdue) the others. To remove more, or if there are no writes, the leader appends *ticks*,
+//! entries that only advance the time.
 //!
 //! TTLs are stored apart from the pairs, so that setting a TTL does not copy the pair's value. Each TTL has a record in
 //! two sorted [key spaces](KeySpace). The *expiries* give the TTL of a key, and the *expiry queue* gives the keys in
@@ -16,9 +16,9 @@
 //!
 //! # Layers
 //!
-//! A map that outgrows memory keeps its older pairs in LSM [layers](crate::kv::layers), mostly tables on disk. From
-//! cluster version 5 on, the layers hold both key spaces too. Removing a record then
-//! leaves a *tombstone*, which hides the record in the older layers. Until then, all TTLs stay in memory.
+//! A map with tables keeps its older pairs in [layers](crate::kv::layers). From cluster version 5 on, the layers hold
+//! both key spaces too. Removing a record then leaves a *tombstone*, which hides the record in the older layers. Until
+//! then, all TTLs stay in memory.
 //!
 //! Most functions therefore have two paths, between which `PairStore::ttl_layers` chooses:
 //!

@@ -1,8 +1,8 @@
 //! Lets an application observe its node: the node's report, its readiness, its metrics, and changes of the cluster.
 //!
-//! A [`Monitor`] gets most answers by sending ordinary requests to the node in its own process. A *shared map* and
-//! a *shared member* are the exceptions. Several processes have them open, and only one runs the node, so their monitors
-//! send the requests to that process.
+//! A [`Monitor`] gets most answers by sending ordinary requests to the node in its own process. A
+//! [shared map](crate::hosting::sharing) and a *shared member* are the exceptions. Several processes have them open,
+//! and only one runs the node, so their monitors send the requests to that process.
 
 mod changes;
 #[cfg(feature = "metrics")]

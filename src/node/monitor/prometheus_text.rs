@@ -298,7 +298,7 @@ fn add_latency_metrics(all: &mut MetricFamilies, shared: &SharedNodeState) {
     all.add_family("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
 }
 
-/// Adds the metrics of a map that is larger than memory, and so keeps its pairs in *tables*, sorted files on disk.
+/// Adds the metrics of a map that has [tables](crate::replica::tables).
 fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
     all.add_unlabelled("tables", "Table files of a map that is larger than memory.", tables.count);
     all.add_unlabelled("table_bytes", "The size of those files.", tables.bytes);

@@ -1,9 +1,9 @@
 //! Rebuilds the newest snapshot from its intact parts, if no source has it whole.
 //!
-//! A small map has its pairs in the snapshot file. A large map keeps them in *tables*, sorted files beside it. A salvage
-//! reads every intact record of either. It fills the holes from other members, and from an older snapshot or backup.
-//! The result is one temporary table, on which the log is replayed as on any other snapshot. [`Doubts`] has the keys
-//! that may be missing from it, or outdated.
+//! A small map has its pairs in the snapshot file. A large map keeps them in [tables](crate::replica::tables) beside
+//! it. A salvage reads every intact record of either. It fills the holes from other members, and from an older snapshot
+//! or backup. The result is one temporary table, on which the log is replayed as on any other snapshot. [`Doubts`] has
+//! the keys that may be missing from it, or outdated.
 //!
 //! | file      | job                                                            |
 //! |-----------|----------------------------------------------------------------|

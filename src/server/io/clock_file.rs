@@ -8,7 +8,7 @@
 //!
 //! This module only stores the data. [`wall_clock`](crate::replica::wall_clock) computes with it.
 //!
-//! - *Log time* is the map's own clock, which log entries carry and in which TTLs are measured.
+//! - [Log time](crate::kv::LogTime) is the clock of the map's TTLs.
 //! - The *anchor* is the file's content: a log time, and what the machine's clocks showed at that moment.
 //! - A *baseline* is an offset between the wall clock and log time. Each jump of the wall clock adds a baseline.
 //! - A *run* lasts from an open to its close. Each run has a higher Raft term than the run before.

@@ -10,9 +10,9 @@
 //! Between iterations the driver sleeps until an input arrives or a tick is due. All this is the job of one task. The
 //! task shares the node's runtime with the network's tasks, so that a request needs no thread switch.
 //!
-//! While the task sleeps, a blocking caller of a *private map* (a map without a network) may run a few iterations
-//! *inline*, in the task's place. A lone write is then proposed, synced and applied on its caller's thread. The
-//! host of a shared map does the same on the thread that has received a guest's request.
+//! While the task sleeps, a blocking caller of a [private map](crate::Node::open) may run a few iterations *inline*, in
+//! the task's place. A lone write is then proposed, synced and applied on its caller's thread. The host of a shared map
+//! does the same on the thread that has received a guest's request.
 
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;

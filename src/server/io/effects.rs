@@ -7,8 +7,8 @@
 //!
 //! The methods use these terms:
 //!
-//! - A *private map* is a node without a network. Its effects on other members do nothing.
-//! - The *lent map* is a clone of the map that the client in this process reads without asking the replica.
+//! - For a [private map](crate::Node::open), the effects on other members do nothing.
+//! - The client in this process reads the [lent map](crate::kv::LentMap) without asking the replica.
 //! - A *read stamp* is a follower's term and disk id, which its client attaches to reads to save the leader a round of
 //!   heartbeats. The stamp and the lent map are both published in `shared.shelf`.
 //! - The *admission* is the set of rules by which the network accepts peers.

@@ -7,7 +7,7 @@
 //! |-----------------|---------------------------------------------------------------------------------------|
 //! | snapshot worker | writes snapshots, starts sending them, computes digests and drops maps, one at a time |
 //! | file worker     | reads evicted log entries for other members, and writes state files                   |
-//! | table threads   | all jobs that work on tables, the sorted files of a map that is larger than memory    |
+//! | table threads   | all jobs that work on [tables](crate::replica::tables)                            |
 //! | backup threads  | each holds one image, and serves its parts                                            |
 //!
 //! An *image* is a copy of the map at one log index, and a *digest* is a hash of an image. *Evicted* entries are in the
@@ -64,7 +64,7 @@ pub struct JobResources<F: Fs> {
     pub guard: DirGuard<F>,
     /// The small files beside the log.
     pub files: StateFiles<F>,
-    /// The tables of a map that outgrows memory.
+    /// The map's tables.
     pub tables: Arc<TableDir<F>>,
     /// The receiver of other members' snapshots.
     pub snapshot_receiver: SnapshotReceiver<F>,

@@ -2,7 +2,7 @@
 //!
 //! The *usable memory* is the smallest of the machine's RAM, the limits of the process's cgroups, what its resource
 //! limits leave (see `address_space`), and the `memory` option. A node derives the sizes of its queues and caches from
-//! that figure, and also its *quota*, the size up to which the map may grow.
+//! that figure, and also its [quota](crate::cluster::Quota).
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

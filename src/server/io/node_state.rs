@@ -53,7 +53,7 @@ pub struct SharedNodeState {
     pub authorities: Mutex<LoadedAuthorities>,
     /// The latencies that the replica has recorded.
     pub latency_histograms: LatencyHistograms,
-    /// Holds the *lent map*: a clone of the map that the client in this process reads without asking the replica.
+    /// Holds the [lent map](crate::kv::LentMap), which the client in this process reads.
     pub(crate) shelf: Arc<LentMapCell>,
     /// The views from which the guests of a shared map read. They are set before the replica starts, or never.
     pub(crate) views: std::sync::OnceLock<Arc<Views>>,

@@ -8,8 +8,8 @@
 //! - A *restricted* client has *rights*: the prefixes of the keys that it may read, and those that it may write.
 //! - A *removed* node may only learn of its removal.
 //!
-//! A *guest* is a process that uses a shared map through the process that runs the map. It has no certificate, and its
-//! file permissions decide whether it may write.
+//! A [guest](crate::hosting::sharing) of a shared map has no certificate, and its file permissions decide whether it
+//! may write.
 
 use bytes::Bytes;
 use raftmap_net::CertificateRole;

@@ -1,4 +1,4 @@
-//! What a *private map*, a map without a network, needs from its machine: the clocks, and the state file `LEASES`.
+//! What a [private map](crate::Node::open) needs from its machine: the clocks, and the state file `LEASES`.
 //!
 //! A *leased* key, such as a lock, has a TTL that its client keeps renewing. A private map cleans up the leased keys of
 //! earlier runs, whose clients are gone. A snapshot does not tell leased keys from other keys with a TTL, so `LEASES`

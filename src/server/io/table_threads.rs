@@ -1,4 +1,4 @@
-//! The threads for jobs on *tables*, the sorted files of a map that is larger than memory.
+//! The threads for jobs on [tables](crate::replica::tables).
 //!
 //! Such jobs block on the disk, and a short read must not wait behind a long merge. So a job first *reserves* a thread,
 //! which is an idle thread or a new one, and then runs on it. The replica bounds how many jobs are running. Only the

@@ -1,8 +1,8 @@
 //! A *worker* processes a queue of items in order, on a background thread.
 //!
 //! [`start_worker`] takes the function to run for each item, and returns a [`WorkSender`] for the queue. A member of a
-//! cluster keeps its workers' threads for good. A private map (a map without a network) starts them on demand, so that
-//! an idle map leaves no such thread in its process.
+//! cluster keeps its workers' threads for good. A [private map](crate::Node::open) starts them on demand, so that an
+//! idle map leaves no such thread in its process.
 //!
 //! A worker has at most one thread at a time. An on-demand thread ends when the queue has been empty for a while, and
 //! leaves the function behind for the next thread.

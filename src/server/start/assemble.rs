@@ -4,8 +4,7 @@
 //! inputs. The parts are started in this order:
 //!
 //! 1. The node's own client, which sends its requests directly to the inbox.
-//! 2. The node's tokio runtime, and on it the network. A *private map*, a single node without a network, has only the
-//!    runtime.
+//! 2. The node's tokio runtime, and on it the network. A [private map](crate::Node::open) has only the runtime.
 //! 3. The threads that write the log, and the workers for slow jobs such as snapshots.
 //! 4. The task that runs the replica. The replica acts through its *effects*, which lead to the parts above.
 //! 5. The supervisor, which stops the threads in order once the replica's task has ended.

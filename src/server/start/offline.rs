@@ -1,4 +1,4 @@
-//! Opens a *private map*: a single node without a network, which needs no port and no certificate.
+//! Opens a [private map](crate::Node::open), which needs no port and no certificate.
 //!
 //! A private map is an ordinary node with the id 1, and the only voter of its cluster. Its open has three steps:
 //!
@@ -6,7 +6,7 @@
 //! 2. `RunningNode::start_private` starts the threads.
 //! 3. `RunningNode::finish_private_open` waits until the node has elected itself and has applied its log.
 //!
-//! A private map that several processes share is opened by `hosting::sharing`. The process that runs the node, the *host*,
+//! A private map that several processes share is opened by `hosting::sharing`. The [host](crate::hosting::sharing)
 //! takes the same steps.
 
 use std::net::Ipv4Addr;

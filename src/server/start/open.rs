@@ -13,13 +13,12 @@
 //! A *member* belongs to a cluster and has a certificate. The certificate and the data directory both hold a
 //! [`ClusterId`], which the comments call the *cluster name*. Two other kinds of node change some steps:
 //!
-//! - A *private map* (`options.private`) is a single node without a network. It has no certificate and no peers. It
-//!   also starts with small log files, and shares its process's memory with other maps.
+//! - A [private map](crate::Node::open) (`options.kind.is_private()`) has no certificate and no peers. It also starts
+//!   with small log files, and shares its process's memory with other maps.
 //! - A *read-only* map keeps whatever it would write in memory, so it neither writes tables nor protects its files from
 //!   deletion.
 //!
-//! *Tables* are the sorted files that hold the pairs of a map that is larger than memory. A *segment* is one of the
-//! log's files, and the log's *bound* is its size limit, the option `max_raft_state`.
+//! A *segment* is one of the log's files, whose size follows from the [log bound](crate::NodeConfig::max_raft_state).
 
 mod build;
 
@@ -73,7 +72,7 @@ pub struct OpenedNode<F: Fs> {
     pub files: StateFiles<F>,
     /// The bytes of memory that the node may use. `None` if no limit was found.
     pub memory: Option<u64>,
-    /// The directory's tables, which hold the pairs of a map that is larger than memory.
+    /// The directory's [tables](crate::replica::tables).
     pub tables: Arc<TableDir<F>>,
     /// The size limits of the tables, as chosen at the start.
     pub table_sizes: TableSizeLimits,

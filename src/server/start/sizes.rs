@@ -71,7 +71,7 @@ pub struct NodeSizeLimits {
     pub history_bytes: usize,
     /// The limits on read snapshots, the past states of the map that the node holds for clients.
     pub read_snapshots: ReadSnapshotLimits,
-    /// The limits for a map that outgrows memory, and keeps its pairs in tables on disk.
+    /// The limits for a map with [tables](crate::replica::tables).
     pub tables: TableSizeLimits,
     /// The usable memory in bytes, from which these sizes were derived. `None` if no limit is known.
     pub memory: Option<u64>,

@@ -1,6 +1,6 @@
 //! Loads the map from the *recorded snapshot*, the snapshot that the log names as its starting point.
 //!
-//! A map keeps its pairs either in memory or in *tables*, sorted files on disk. That gives three cases:
+//! A map keeps its pairs either in memory or in [tables](crate::replica::tables). That gives three cases:
 //!
 //! 1. The snapshot refers to tables. They are opened, and the map continues on them.
 //! 2. The snapshot file holds all pairs, and they are loaded into memory.

@@ -3,7 +3,7 @@
 //! Storage verifies the checksums of the log, but an intact log may still be only a part of the node's data:
 //!
 //! - A restore from a backup was interrupted before it had written the log.
-//! - The log's snapshot refers to *tables*, the files that hold the pairs of a large map, and some are missing.
+//! - The log's snapshot refers to [tables](crate::replica::tables), and some are missing.
 //! - The files were copied from a running node, so that a snapshot or a table is newer than the log.
 //!
 //! The checks run before recovery changes any file, so a directory that is refused stays as it was.

@@ -9,7 +9,7 @@ pub(crate) mod temporary;
 use crate::fs::LOCK;
 use crate::{aside, boots, forgot, node_file, segment, snapshot, stop_mark, table};
 
-/// The file that relates the wall clock to the time in the log of a private map (a map without a network).
+/// The file that relates the wall clock to the time in the log of a private map.
 pub const LOG_CLOCK_FILE: &str = "CLOCK";
 /// The file that holds the cluster id.
 pub const CLUSTER: &str = "CLUSTER";

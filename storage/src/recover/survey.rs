@@ -5,8 +5,8 @@
 //! log's state at the start of the segment. The [walk](super::walk) chooses from these records where to begin reading
 //! the log.
 //!
-//! A *frame* is one checksummed record of the log. Besides segments, the directory may have snapshot files, *tables*
-//! (the sorted files of a map that is larger than memory), and temporary files that a crash has left.
+//! A *frame* is one checksummed record of the log. Besides segments, the directory may have snapshot files,
+//! [tables](crate::table), and temporary files that a crash has left.
 //!
 //! A segment gets its name only once its header is durable, so a bad header is always damage.
 

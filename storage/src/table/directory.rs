@@ -1,7 +1,7 @@
 //! Manages the tables of one data directory: opens, creates, merges and unlinks them in an order that survives crashes.
 //!
-//! A *table* is an immutable sorted file of a map that is larger than memory. Its name is a range of log indexes, and
-//! it holds the keys that changed after the index `after`, up to the index `through`. These terms recur:
+//! The name of a [table](crate::table) is a range of log indexes, and the table holds the keys that changed after the
+//! index `after`, up to the index `through`. These terms recur:
 //!
 //! - The *recorded* snapshot is the latest snapshot whose record in the write-ahead log is durable, and so the one from
 //!   which the node would restart.

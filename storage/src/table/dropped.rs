@@ -1,8 +1,7 @@
 //! Lets a member with a full disk give up its tables, to free space for a copy of its leader's map.
 //!
-//! A map that is larger than memory keeps its pairs in sorted files called *tables*. The *recorded* snapshot, from
-//! which the node would restart, needs the tables up to its log index. Normally, the directory counts as damaged if one
-//! of them is missing.
+//! A map may keep its pairs in [tables](crate::table). The *recorded* snapshot, from which the node would restart,
+//! needs the tables up to its log index. Normally, the directory counts as damaged if one of them is missing.
 //!
 //! A member that drops its tables on purpose therefore first creates the marker file `DROPPED`. With the marker, a
 //! start accepts the missing tables, and the member keeps its log and its vote while it waits for the leader's map. The

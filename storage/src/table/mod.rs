@@ -1,4 +1,5 @@
-//! Tables: the sorted files (SSTables) of a map that is larger than memory.
+//! Tables: the immutable sorted files (SSTables) in which a large map keeps its pairs, even if it also has a copy in
+//! memory.
 //!
 //! Such a map keeps its latest changes in memory, and flushes them to a new table whenever it takes a Raft snapshot. A
 //! table is immutable, and is named after a range of log indexes. It holds every key that changed within that range, as

@@ -8,9 +8,9 @@
 //! change no result, so they may be forgotten at any time. They live in memory, and each new table stores some hints
 //! about older tables in its footer, for the first scan after a restart.
 //!
-//! In this file, a *table* is an immutable sorted file, named after the range of log indexes whose changes it holds
-//! (`after` to `through`). A *tombstone* is its record of a removed key, and a *key space* is one of its separately
-//! sorted sets of keys. An *index* is always a log index.
+//! A [table](crate::table) is named after the range of log indexes whose changes it holds (`after` to `through`). A
+//! *tombstone* is its record of a removed key, and a *key space* is one of its separately sorted sets of keys. An
+//! *index* is always a log index.
 //!
 //! A hint carries the log index of its latest removal. A reader of an older state of the map must not use it, because
 //! that reader still sees some of the records. When a range grows, a few of its earlier hints are therefore kept:

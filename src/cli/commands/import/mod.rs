@@ -67,7 +67,8 @@ until_ms by this machine's clock, and is left out if that time has passed. Witho
 
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
 exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, the import is refused; a \
-piped export may fail only at its end. --max-advance 0 imports without advancing, for data that relies on neither.
+piped export may fail only at its end. --max-advance 0 imports without advancing, for data that relies on neither. \
+With --json, the field `log_behind` then has the distance that is left.
 
 An import that fails or is interrupted part way prints the line to resume from with --from-line. Starting over is also safe.
 

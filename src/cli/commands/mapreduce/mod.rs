@@ -37,7 +37,8 @@ The map command gets a file on standard input and its name in RAFTMAP_FILE, and 
 runs once per output file: it reads such lines, sorted by key and then by value, and its output becomes OUT/mr-out-X. A line \
 without a tab is a key with an empty value. A failing command gets three attempts in all. Only the standard error of the last \
 attempt is shown. A command also fails if a command before one of its `|` fails, unless the next one had stopped reading, as \
-`head` does, or it is a `grep` that matched nothing.
+`head` does, or it is a `grep` that matched nothing. \
+To allow a failure before a `|`, write `{ diff a b || true; } | cut -c3-`.
 
 A text file larger than --split is split at line ends: the command then gets part RAFTMAP_PART (from 1) of RAFTMAP_PARTS. \
 Compressed files, UTF-16 and anything else that is not plain text are never split.

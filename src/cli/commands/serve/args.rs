@@ -72,7 +72,8 @@ On loopback --identity is optional: the node creates a development identity in R
 user's state directory (~/.local/state). Only commands that find the same identity can connect.
 
 You can leave `--replace` on the command line. It applies again only if that member starts as a non-voter: after its removal, or \
-while catching up.
+while catching up. \
+The replaced node exits a few seconds after the new member becomes a voter.
 
 To cancel a replacement, remove the new member. Restarting it without --replace is not enough, because the leader may take ten \
 seconds to learn of its new flags. If node 4 was started with `--replace 3`, and catches up within ten seconds of such a \
@@ -235,7 +236,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_NO_REPAIR")]
     #[arg(help_heading = MAINTENANCE_FLAGS)]
     no_repair: bool,
-    /// The running time in which all tables of a map that is larger than memory are read once, to find damage. Default: a week
+    /// The running time in which all tables of the map are read once, to find damage. Default: a week
     #[arg(long, env = "RAFTMAP_SCRUB_PERIOD", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     #[arg(help_heading = MAINTENANCE_FLAGS)]
     scrub_period: Option<Duration>,

@@ -1,8 +1,8 @@
 //! `raftmap status --dir`: shows who hosts a private map, and what the map holds.
 //!
-//! A *private map* has no network, and lives in a local directory. The process that has it open and shares it with
-//! other processes is its *host*. This command asks the host, or reads the directory itself if there is no host. With
-//! `--json` it prints the same object as for a cluster of one node, with two more fields about the host.
+//! This command asks the [host](raftmap::hosting::sharing) of a [private map](raftmap::Node::open), or reads the
+//! directory itself if there is no host. With `--json` it prints the same object as for a cluster of one node, with two
+//! more fields about the host.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! The part of `raftmap status` about members whose map is larger than their memory.
 //!
-//! Such a member keeps its map in an LSM tree: the latest changes in memory, and the rest in *tables*, which are sorted
-//! files on disk. Its report, a [`TableStatus`], uses these terms:
+//! Such a member keeps its latest changes in memory, and the rest in [tables](raftmap::replica::tables). Its report, a
+//! [`TableStatus`], uses these terms:
 //!
 //! - A *merge* rewrites several tables as one, and frees the bytes of *superseded* (overwritten or deleted) pairs.
 //! - A *cold read* misses the block cache, and goes to the disk.

@@ -1,7 +1,7 @@
 //! Checks what the processes of `raftmap torture --shared` have seen.
 //!
-//! In that test several *workers* use one map. One of the workers is the *host*, which runs the map for the others. The
-//! test runs in *cycles*, each with new workers that are all killed at its end. The map has three types of counters:
+//! In that test several *workers* use one map. One of the workers is the [host](raftmap::hosting::sharing). The test
+//! runs in *cycles*, each with new workers that are all killed at its end. The map has three types of counters:
 //!
 //! - Each worker has its own counter, which is deleted after the cycle.
 //! - The *sum* is shared. Each transaction of a worker adds 1 to the worker's counter, to the sum, and to

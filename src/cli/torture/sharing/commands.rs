@@ -1,9 +1,9 @@
 //! Runs `raftmap` commands with `--dir` on the map of `raftmap torture --shared`, as a user would, and checks their
 //! results.
 //!
-//! Several processes share that map. One of them, the *host*, runs the map, and the others are its *guests*. A command
-//! joins the host, or opens the map itself if there is none. The test keeps killing hosts, but each command must
-//! succeed anyway, and must show every write that was acknowledged before the command started.
+//! Several processes share that map. A command joins the [host](raftmap::hosting::sharing), or opens the map itself if
+//! there is none. The test keeps killing hosts, but each command must succeed anyway, and must show every write that
+//! was acknowledged before the command started.
 //!
 //! The *short* commands are an `add` to a counter of their own, a `get` of the *sum* that all workers add to, and a
 //! `status --ready` as a probe for the host. An `export` is read slowly, so that it spans several hosts.

@@ -1,8 +1,7 @@
 //! `raftmap torture --shared`: a fault test for processes that share one local map, without a cluster.
 //!
-//! When several processes open the same directory as a shared map, the process that holds the directory's lock is the
-//! *host* and runs the map. The others are *guests*, and send their calls to the host. If the host ends, a guest *takes
-//! over*. No call may fail and no write may be lost or applied twice on the way.
+//! If the host of a [shared map](raftmap::hosting::sharing) ends, a guest *takes over*. No call may fail and no write
+//! may be lost or applied twice on the way.
 //!
 //! The processes under test are the *workers* (`worker`), which add to counters, take a lock, and print what they see.
 //! This process supervises them, and sends them *orders* to fork or to close the map. It runs *cycles* until the time

@@ -1,8 +1,7 @@
 //! A *worker*: one of the processes that share a map in `raftmap torture --shared`.
 //!
-//! Of all processes that open a shared map, one is the *host* and runs the map, and the others send it their calls. If
-//! the host ends, another process *takes over*. A worker makes the same calls in either role, and none of its calls may
-//! fail because of a takeover.
+//! If the host of a [shared map](raftmap::hosting::sharing) ends, another process *takes over*. A worker makes the same
+//! calls in either role, and none of its calls may fail because of a takeover.
 //!
 //! The supervising process, here called *the run*, starts each worker with the hidden option `--worker`. The worker
 //! opens the map and does four things concurrently. It adds 1 to its own counter and to a shared sum in one transaction,

@@ -1,10 +1,9 @@
 //! Lets a closing host wait for its guests' *long reads*: backups and counts, which read one state of the map in
 //! several parts.
 //!
-//! The *host* is the process that runs a shared map, and its *guests* are the other processes. The state that a long
-//! read sees ends with its host, so the guest must begin again at the next host. If each host lived for only a moment,
-//! the read would never finish. A host that closes therefore waits a little for the long reads that are under way, and
-//! serves all guests meanwhile.
+//! The state that a long read sees ends with its [host](crate::hosting::sharing), so the guest must begin again at the
+//! next host. If each host lived for only a moment, the read would never finish. A host that closes therefore waits a
+//! little for the long reads that are under way, and serves all guests meanwhile.
 //!
 //! Each connection has a [`LongReadObserver`], which recognizes the requests and responses of long reads, and records
 //! their progress in the host's [`LongReads`].

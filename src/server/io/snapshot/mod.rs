@@ -3,9 +3,9 @@
 //! A *snapshot* is the state of the map at one log index, which lets a node delete its log up to that index. It has one
 //! of two forms:
 //!
-//! - A map that fits in memory is written as one file *with all pairs*.
-//! - A larger map keeps its pairs in *tables*, immutable sorted files. Its snapshot is those tables, and a small file
-//!   *without pairs* that holds the rest, such as the client sessions.
+//! - A map without tables is written as one file *with all pairs*.
+//! - The snapshot of a map with [tables](crate::replica::tables) is those tables, and a small file *without pairs* that
+//!   holds the rest, such as the client sessions.
 //!
 //! A file is written under a temporary name. It is *published* when it is complete and synced, and gets its final name.
 //!

@@ -3,7 +3,7 @@
 //! A *transfer* has one of two forms:
 //!
 //! - A *file* is a snapshot file with all pairs. The map is built from it in memory or, if it is too large, as a
-//!   *table*, a sorted file on disk.
+//!   [table](crate::replica::tables).
 //! - A [*stream*](super::stream) is a snapshot file without pairs, followed by records that go into a table. The
 //!   records are the *whole* map, or only the *changes* after a log index up to which this node has tables.
 //!

@@ -4,9 +4,8 @@
 //! configuration, and then the image's content in chunks. It is written under a temporary name, and *published* under
 //! its final name once it is durable.
 //!
-//! For a map in memory, the content includes all pairs. A map that is larger than memory keeps its pairs in
-//! [tables](super::tables) instead. Its latest changes, the *frozen tree*, are first written as a new table, and the
-//! file leaves the pairs out.
+//! For a map in memory, the content includes all pairs. A large map keeps its pairs in [tables](super::tables) instead.
+//! Its latest changes, the *frozen tree*, are first written as a new table, and the file leaves the pairs out.
 
 use std::path::Path;
 

@@ -3,7 +3,7 @@
 //! The replica has already chosen the snapshot and its form. One attempt then goes like this:
 //!
 //! 1. Open the *body*, the bytes to send. That is a snapshot file with all pairs, or a [stream](super::stream) of
-//!    records from *tables*, the sorted files of a map that is larger than memory.
+//!    records from [tables](crate::replica::tables).
 //! 2. Hand the transport an *offer*. It consists of the *announcement* (the snapshot file's id, the members and this
 //!    leader's term), and says whether the body is a file or a stream. The transport reads the body piece by piece,
 //!    from the offset that the member asks for.

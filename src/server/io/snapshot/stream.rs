@@ -1,5 +1,5 @@
-//! Encodes a *stream*: the transfer of a snapshot whose pairs are in *tables*, the sorted files of a map that is larger
-//! than memory. The submodule `incoming` decodes it.
+//! Encodes a *stream*: the transfer of a snapshot whose pairs are in [tables](crate::replica::tables). The submodule
+//! `incoming` decodes it.
 //!
 //! The sender encodes records straight from its tables, and the receiver writes them straight into one new table, so
 //! neither side needs a temporary copy of the map.

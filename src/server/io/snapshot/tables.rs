@@ -1,8 +1,7 @@
-//! Snapshots of a map that is larger than memory, and conversions between the two forms of a snapshot.
+//! Snapshots of a map with [tables](crate::replica::tables), and conversions between the two forms of a snapshot.
 //!
-//! Such a map keeps its pairs in *tables*, immutable sorted files that each cover a range of log indexes, and only its
-//! latest changes in a tree in memory. For a snapshot, that tree is *frozen* and then *flushed*: written as one more
-//! table. The snapshot file itself is then *without pairs*, and holds the client sessions.
+//! Such a map keeps its latest changes in a tree in memory. For a snapshot, that tree is *frozen* and then *flushed*:
+//! written as one more table. The snapshot file itself is then *without pairs*, and holds the client sessions.
 //!
 //! Tables have two *formats*. The first holds only pairs, so the TTLs stay in memory and in the snapshot file. The
 //! second, which came with cluster version 5, holds each TTL twice: sorted by key, and in the *expiry queue*, sorted by

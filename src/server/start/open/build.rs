@@ -8,7 +8,7 @@
 //!   are the *first voters*: those of the snapshot, or else those of the bootstrap entry.
 //! - A *run* lasts from one start of the node to its stop. The *boot count* is the number of runs from this directory.
 //! - The *hello* is the first message that the node sends on a connection to a peer.
-//! - A *private map* is a single node without a network.
+//! - A [private map](crate::Node::open) has no peers.
 //!
 //! Each component takes its own part of the `NodeOptions`, which the user has given: a `RaftConfig` for Raft, the
 //! membership settings for `Membership` (the replica's part that bootstraps or joins a cluster), and a replica config

@@ -1,5 +1,5 @@
-//! Receives a [stream](super): a leader's snapshot, whose pairs arrive as records and are written to one new *table*, a
-//! sorted file on disk.
+//! Receives a [stream](super): a leader's snapshot, whose pairs arrive as records and are written to one new
+//! [table](crate::replica::tables).
 //!
 //! The bytes arrive in pieces of any length, and have three parts:
 //!
