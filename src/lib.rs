@@ -275,7 +275,7 @@ pub mod settings {
 #[doc = include_str!("../docs/use/watches.md")]
 #[doc = include_str!("../docs/learn/tutorial.md")]
 #[doc = include_str!("../docs/use/reads.md")]
-#[doc = include_str!("../docs/operations/backup-and-restore.md")]
-#[doc = include_str!("../docs/operations/salvage.md")]
+#[doc = include_str!("../docs/use/growing.md")]
+#[doc = include_str!("../docs/use/ttls.md")]
 #[cfg_attr(feature = "json", doc = include_str!("../docs/use/typed.md"))]
 struct ManualDoctests;

@@ -178,7 +178,7 @@ fn tests_that_only_linux_has_are_reported_as_skipped_elsewhere() {
 #[test]
 fn the_manual_names_the_oldest_rust_of_the_manifest() {
     let named = format!("Rust {} ", env!("CARGO_PKG_RUST_VERSION"));
-    for page in ["README.md", "docs/use/python.md"] {
+    for page in ["README.md", "docs/learn/install.md", "docs/use/python.md"] {
         let text = fs::read_to_string(repository_root().join(page)).expect(page);
         assert!(text.contains(&named), "{page} does not say `{named}`");
     }

@@ -118,7 +118,7 @@ A restricted client needs these rights:
   scan, watch, mirror, clearing a range: the whole range within one prefix; results are never filtered
   transaction: read for each condition, write for each step
   lock, semaphore or election `NAME`: write for `NAME/`
-  MapReduce: write for `mapreduce/`, which lets its holder run commands on the workers
+  MapReduce: write for `mapreduce/`
   `export`: read for every key, or for its `--prefix`
   `import`, `delete --prefix`: write for the file's keys, or for the prefix
   `bench`: write for its `--prefix`
