@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use raftmap_storage::types::{NodeId, Term};
 
-use super::private::NodeRun;
 use super::{Replica, ReplicaEnvironment};
 use crate::kv::{LogTime, Proposal};
 use crate::raft::Raft;
@@ -100,6 +99,11 @@ impl Poll {
 }
 
 impl ClusterTime {
+    pub(super) fn new(own: WallClockMapping) -> Self {
+        let reading = ClockReading::new(0, Duration::ZERO);
+        Self { own, reading, certainty: Certainty::Unknown, outage: Duration::ZERO, ask_at: Duration::ZERO }
+    }
+
     /// Forgets what this node knew as a leader, and makes it ask the next leader at once.
     pub(super) fn on_role_changed(&mut self) {
         self.certainty = Certainty::Unknown;
@@ -185,18 +189,6 @@ impl ClusterTime {
 }
 
 impl Replica {
-    /// Gives a node with a network its own time. Must be called before the first input.
-    pub fn keep_own_time(&mut self, own: WallClockMapping) {
-        let reading = ClockReading::new(0, Duration::ZERO);
-        self.run = NodeRun::Member(Some(ClusterTime {
-            own,
-            reading,
-            certainty: Certainty::Unknown,
-            outage: Duration::ZERO,
-            ask_at: Duration::ZERO,
-        }));
-    }
-
     /// Returns whether this node leads, but does not know the time yet.
     #[inline]
     pub(super) fn is_unsure_of_time(&self) -> bool {

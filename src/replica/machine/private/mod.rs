@@ -145,6 +145,11 @@ impl NodeRun {
 }
 
 impl Replica {
+    /// Gives a member its own time. Must be called before the first input.
+    pub fn keep_own_time(&mut self, own: WallClockMapping) {
+        self.run = NodeRun::Member(Some(ClusterTime::new(own)));
+    }
+
     /// Makes this the replica of a private map. Must be called before the first input.
     pub fn start_as_private_map(&mut self, run: PrivateRun) {
         self.expiry.policy = TimeEntryPolicy { expires_sessions: run.is_shared, writes_log_time: false };
