@@ -11,7 +11,7 @@
 //!
 //! There are three entry points with the same effect. [`StateMachine::apply`] takes a decoded proposal.
 //! [`StateMachine::apply_bytes`] takes an encoded proposal, and avoids copying it. [`StateMachine::apply_from_span`]
-//! takes one write of a *span*, a log entry that holds several writes and has a log index for each.
+//! takes one write of a [span](crate::kv::span).
 //!
 //! For example, entry 7 holds a put with the session's sequence number 1. The key gets the entry's index, 7, as its
 //! *version*, and the session caches the reply. If the client retries and entry 9 holds the same put, the key stays at

@@ -7,8 +7,8 @@
 //!
 //! - Alone in a log entry, it is the bincode encoding of a [`Proposal`](super::Proposal): the log time, the request's
 //!   tag, the owner, the request id, and the command or transaction.
-//! - In a *batch* (several writes in one client request) or a *span* (several writes in one log entry), only the
-//!   operation is encoded. The container holds the rest once for many writes.
+//! - In a *batch* (several writes in one client request) or a [span](crate::kv::span), only the operation is encoded.
+//!   The container holds the rest once for many writes.
 
 use bytes::Bytes;
 

@@ -5,8 +5,7 @@
 //!
 //! # Terms
 //!
-//! - The core has no clock. Its *driver*, the code that performs the core's I/O, reports time in *ticks* of a fixed
-//!   length.
+//! - The core has no clock. Its [driver](crate::raft) reports time in *ticks* of a fixed length.
 //! - The *bootstrap entry* is the first entry of the log, which names the voters until a configuration follows.
 //! - The *cluster version* says which features the log may use: see [`Version`].
 //! - The *tail* is the newest part of the log, whose payloads are in memory. Of older entries, only the term and the

@@ -1,8 +1,7 @@
 //! The state that a node keeps in every role: its term and vote, its log, and the commit index.
 //!
 //! [`Raft`](super::Raft) consists of a [`RaftCore`] and the current role. A role changes the log and sends messages
-//! only through the core, which collects the resulting work in a [`Ready`] for the *driver*, the code that performs the
-//! I/O.
+//! only through the core, which collects the resulting work in a [`Ready`] for the [driver](crate::raft).
 //!
 //! An entry is appended in memory, becomes *durable* when the driver has synced it, and is *committed* once it is
 //! durable on a quorum. It is then *delivered* to the driver, which *applies* it to the *map*, the replicated state
@@ -13,7 +12,7 @@
 //!
 //! # Terms
 //!
-//! - An [`Incarnation`] is a node id together with the *disk id* of one data directory.
+//! - A member is known by its [`Incarnation`].
 //! - The *bootstrap entry* is the first entry of the log, which holds the cluster's name and limits.
 //! - The *cluster version* says which features the log may use. In a stored log of version 1, the members are those of
 //!   the bootstrap entry, and are known only by node id.
@@ -98,8 +97,7 @@ pub(super) struct RaftCore {
     pub(super) handover: Handover,
     /// The highest commit index in any append that has arrived.
     pub(super) leader_commit: Index,
-    /// The latest *hello* (connection handshake) of each peer since this process started. Holds at most [`MEMBERS_MAX`]
-    /// peers.
+    /// The latest [hello](crate::raft) of each peer since this process started. Holds at most [`MEMBERS_MAX`] peers.
     pub(super) hellos: BTreeMap<NodeId, PeerHandshakeInfo>,
     /// The state of the [startup check](super::startup_check), which detects stale data directories.
     pub(super) greetings: StartupCheckState,

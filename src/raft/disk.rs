@@ -1,7 +1,7 @@
 //! Tracks which of a node's changes are durable, and holds back the messages that depend on them (thesis 10.2.1).
 //!
-//! The Raft core does no I/O. Its *driver* writes to the disk in the background, so each change passes through three
-//! stages:
+//! The Raft core does no I/O. Its [driver](crate::raft) writes to the disk in the background, so each change passes
+//! through three stages:
 //!
 //! 1. **Pending.** The change, such as a new entry or a vote, exists only in memory.
 //! 2. **Submitted.** [`DurabilityTracker::take_batch`] has collected all pending changes in a numbered batch for the

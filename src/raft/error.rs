@@ -1,4 +1,4 @@
-//! The errors that the Raft core returns to its *driver*, the code that feeds the core and performs its I/O.
+//! The errors that the Raft core returns to its [driver](crate::raft).
 //!
 //! [`ProposeError`], [`ChangeError`] and [`ReadIndexError`] are refusals: the request had no effect, and can often be
 //! retried. [`EvictedReadError`] is a failure of the disk, after which the driver should stop the node.

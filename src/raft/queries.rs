@@ -1,4 +1,4 @@
-//! Read-only questions that the *driver*, the code that performs a Raft node's I/O, can ask about the node's state.
+//! Read-only questions that the [driver](crate::raft) can ask about a Raft node's state.
 //!
 //! The driver uses the answers for status reports, and for decisions that lie outside Raft: when to take a snapshot,
 //! whether it may sleep, or whether the node can stop without harming the cluster. The methods that change the state

@@ -1,4 +1,4 @@
-//! The output of the Raft core: the work that its *driver*, the code that performs the I/O, must carry out.
+//! The output of the Raft core: the work that its [driver](crate::raft) must carry out.
 //!
 //! The core never sends, writes or applies anything itself. It collects that work in a [`Ready`], which the driver
 //! takes with `Raft::ready` after it has passed in some inputs. The driver later reports the results back as further

@@ -2,8 +2,8 @@
 //! corrupt.
 //!
 //! The repair replaces the map with a snapshot from the leader. The member applies nothing meanwhile, but it keeps
-//! voting and replicating, because the quorum may need it. The *driver*, the code around the Raft core, detects the
-//! damage and sends the snapshot.
+//! voting and replicating, because the quorum may need it. The [driver](crate::raft) detects the damage and sends the
+//! snapshot.
 //!
 //! Only an intact leader can repair others, so a damaged leader transfers leadership to an intact voter. That transfer
 //! can keep failing for as long as the term lasts, in three ways:

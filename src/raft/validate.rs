@@ -7,8 +7,8 @@
 //! # Terms
 //!
 //! - A sender is an [`Incarnation`]: a node id together with the id of one data directory.
-//! - In a stored log of *cluster version* 1 the members are fixed, and known only by node id. From version 2 on the
-//!   membership is *dynamic*, and configurations record incarnations.
+//! - In a stored log of [cluster version](crate::raft::membership::version) 1 the members are fixed, and known only by
+//!   node id. From version 2 on the membership is *dynamic*, and configurations record incarnations.
 //! - A *greeting* tells a node that has just connected what its peer remembers of it: the term, the vote and the
 //!   entries that it had.
 //! - A node is *bootstrapped* once it has a log, and so knows the members.

@@ -18,8 +18,7 @@
 //! # Conflicts
 //!
 //! A commit *conflicts* if another member or client has changed one of its keys. That key is then *hot* for a second. A
-//! round on a hot key first waits for a *turn* ([`Turn`]), a short time in which the leader holds back all other writes
-//! to the round's keys.
+//! round on a hot key first waits for a [turn](crate::replica::machine::turns) ([`Turn`]) on the round's keys.
 //!
 //! # Example
 //!

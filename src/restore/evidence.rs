@@ -6,11 +6,11 @@
 //! Two things identify a cluster, and their types have similar names:
 //!
 //! - The *cluster name* (`ClusterId`, in fields named `authority`) comes from the certificate authority.
-//! - The *cluster id* (`ClusterUuid`) is drawn at random for each cluster. The id that a source shows is its *claim*.
+//! - The [cluster id](crate::replica::membership::cluster_id) (`ClusterUuid`) that a source shows is its *claim*.
 //!
-//! Where the id is stored depends on the *cluster version*, which says what features the log may use. From version 2
-//! on, every Raft configuration has the id, as the first half of its field `origin`. At version 1 the id is in the
-//! log's first command, the *id entry*. A node also copies a committed id to the small file `CLUSTER` beside its log.
+//! Where the id is stored depends on the [cluster version](crate::raft::membership::version). From version 2 on, every
+//! Raft configuration has the id, as the first half of its field `origin`. At version 1 the id is in the log's first
+//! command, the *id entry*. A node also copies a committed id to the small file `CLUSTER` beside its log.
 //!
 //! The claim is taken from the first of these places that the source has:
 //!
@@ -433,8 +433,8 @@ fn cluster_id_in_log<F: Fs>(log: &mut SalvagedLog<F>) -> Option<(Position, Clust
     Some((position, id))
 }
 
-/// Returns whether an entry holds a client's write, or several writes (a *span*). A write has a random sequence number,
-/// which makes the entry unique.
+/// Returns whether an entry holds a client's write, or a [span](crate::kv::span) of writes. A write has a random
+/// sequence number, which makes the entry unique.
 fn is_write(entry: &Entry) -> bool {
     if entry::entry_kind(&entry.payload) == Ok(EntryKind::Span) {
         return true;

@@ -6,7 +6,7 @@
 //!
 //! # Terms
 //!
-//! - The *cluster id* is drawn at random at each bootstrap and restore. A source's *claim* is the id that it shows.
+//! - A source's *claim* is the [cluster id](crate::replica::membership::cluster_id) that it shows.
 //! - Two sources are *linked* if they share something random, which two clusters cannot have in common by chance: a
 //!   cluster id, the id of a data directory, a client's write, or a map that was written to.
 //! - Links are transitive, so they divide the sources into *groups*.
@@ -31,9 +31,9 @@
 //!
 //! # Missing and replaced ids
 //!
-//! From *cluster version* 2 on, the id is part of the Raft configuration. At version 1 it is in the log's first
-//! command, and a log that an old release bootstrapped has no id at all. If no source has an id, a damaged source
-//! counts as linked to every source with a configuration.
+//! From [cluster version](crate::raft::membership::version) 2 on, the id is part of the Raft configuration. At version
+//! 1 it is in the log's first command, and a log that an old release bootstrapped has no id at all. If no source has an
+//! id, a damaged source counts as linked to every source with a configuration.
 //!
 //! One cluster can also show two ids. A leader may have died before its id was committed. And a leader of release 0.2.0
 //! draws a new id when it raises the version to 2.

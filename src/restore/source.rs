@@ -12,7 +12,7 @@
 //! its parts are kept for a [salvage](super::salvage).
 //!
 //! The module also applies log entries to a map, as a running node would. An entry holds *proposals*, the commands for
-//! the map: none if it is one of Raft's own entries, and several if it is a *span*.
+//! the map: none if it is one of Raft's own entries, and several if it is a [span](crate::kv::span).
 
 use std::cmp::Reverse;
 use std::io::ErrorKind;

@@ -37,7 +37,7 @@ pub struct MemoryStatus {
 /// directions.
 macro_rules! table_status {
     ($($(#[$doc:meta])* $field:ident: $name:literal,)*) => {
-        /// The state of a node whose map is larger than its memory, from [`Metrics::tables`]. Events are counted since
+        /// The state of a node that keeps its map in tables on disk, from [`Metrics::tables`]. Events are counted since
         /// the node's start.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
         #[non_exhaustive]

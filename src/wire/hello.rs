@@ -5,11 +5,11 @@
 //!
 //! # Terms
 //!
-//! - A *disk id* is the random id of a data directory.
+//! - A data directory is known by its [disk id](crate::replica::membership::peers).
 //! - The *protocol version* says what a member can read, and the *cluster version* what a log may hold: see [`Version`].
 //! - A cluster has two identities. Its *name* (the field `cluster`, despite the type `ClusterId`) comes from its first
-//!   certificate authority. Its *cluster id* (a `ClusterUuid`) is drawn at random at each bootstrap and restore, and is
-//!   stored in the configuration from cluster version 2 on.
+//!   certificate authority. Its [cluster id](crate::replica::membership::cluster_id) (a `ClusterUuid`) is stored in the
+//!   configuration from cluster version 2 on.
 //!
 //! # Packed fields
 //!

@@ -3,9 +3,8 @@
 //! [`Members`] and [`NodeInfo`] are the responses to the client requests of the same names. They are also part of the
 //! public API.
 //!
-//! The *cluster version* is the set of features that all members have agreed on. At version 1 a member is just a node
-//! id. From version 2 on, it is a node id together with one data directory, so a node whose directory was lost must be
-//! added again.
+//! At [cluster version](crate::raft::membership::version) 1 a member is just a node id. From version 2 on, it is a node
+//! id together with one data directory, so a node whose directory was lost must be added again.
 
 use raftmap_storage::types::DiskId;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@
 //!
 //! The content of a file is held as a [`MappedFile`], which is a memory map, an [`OpenFile`] or a copy in memory.
 //! `NODE` is kept apart from the other files, because it changes: it has the directory's format version and cluster,
-//! beside its *disk id*, the random number that tells this directory from any other at the same path.
+//! beside its [disk id](crate::node_file).
 
 use std::collections::BTreeMap;
 use std::io;

@@ -4,7 +4,7 @@
 //! restored from a backup. Log indexes, versions and sessions of the old cluster mean nothing there. So each server
 //! reports which cluster it belongs to: when a connection begins, and again before the first response after a change.
 //!
-//! - The *cluster id* is drawn at random at each bootstrap and each restore. An empty server has none yet.
+//! - An empty server has no [cluster id](crate::replica::membership::cluster_id) yet.
 //! - The *era*, which messages call the *restore epoch*, counts the restores. It tells which of two clusters is the
 //!   later one.
 //! - To *change cluster* is to drop the session and all known log indexes, and to end the calls that depend on the old

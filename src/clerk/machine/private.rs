@@ -293,8 +293,8 @@ impl ClientMachine {
 
     /// Returns whether a read-only client must refuse `call`.
     ///
-    /// A *guest*, which uses a map that another process runs, must even refuse a transaction that changes nothing. That
-    /// transaction needs a session, and opening one would write to the other process's log.
+    /// A [guest](crate::hosting::sharing) must even refuse a transaction that changes nothing. That transaction needs a
+    /// session, and opening one would write to the other process's log.
     pub(super) fn needs_write_access(&self, call: &CallKind) -> bool {
         call.changes_map() || (self.is_guest() && matches!(call, CallKind::Write { .. }))
     }

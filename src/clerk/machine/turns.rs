@@ -2,8 +2,7 @@
 //! has changed.
 //!
 //! Its reads need no quorum, because the commit checks them anyway. After a conflict, the transaction asks the leader
-//! for a *turn*: a moment in which the leader holds back other writes to its keys. The commit then names the turn, and
-//! ends it.
+//! for a [turn](crate::replica::machine::turns). The commit then names the turn, and ends it.
 //!
 //! For example, a transaction increments the key `n`:
 //!

@@ -5,7 +5,7 @@
 //! - The *read set* is what an attempt has read. Each key or range in it becomes a condition of the commit.
 //! - The *write set* is the attempt's writes, which stay in the client until the commit.
 //! - A *conflict* is a change to the read set by another writer.
-//! - A [*turn*](super::turn) is a short time in which the leader holds back other writes to the transaction's keys.
+//! - An attempt may run in a [turn](crate::replica::machine::turns).
 //!
 //! For example, a body increments the key `n`:
 //!

@@ -1,4 +1,4 @@
-//! A transaction's *turn* on its keys: a short time in which the leader holds back other writes to them.
+//! A transaction's [turn](crate::replica::machine::turns) on its keys.
 //!
 //! An optimistic transaction on a busy key could conflict again at every retry. So after a conflict it retries in a
 //! turn:

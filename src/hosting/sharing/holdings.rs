@@ -5,7 +5,7 @@
 //! - its requests that have no response yet, including watches;
 //! - its [sessions](crate::kv::SessionId);
 //! - its *read snapshots*, past states of the map that the node keeps for it;
-//! - its *turns*, which give a transaction its keys to itself for a moment.
+//! - its [turns](crate::replica::machine::turns).
 //!
 //! Each kind has a limit far below the node's own, so that no guest can use up what all guests share. The host shows
 //! every request to [`Holdings::on_request`], and every response to [`Holdings::on_response`]. When the guest has left,

@@ -1,8 +1,8 @@
 //! Looks up a single key in the LSM layers, and updates the newest layer's tombstones and counters as keys are written.
 //!
 //! The layers are the active tree, which takes all writes, a frozen tree that is being flushed, and the tables on disk.
-//! A lookup asks them from newest to oldest, and stops at the first that has either the key or a *tombstone*, the
-//! record of the key's removal. The caller has already searched the active tree's pairs.
+//! A lookup asks them from newest to oldest, and stops at the first that has either the key or a
+//! [tombstone](crate::kv::layers). The caller has already searched the active tree's pairs.
 //!
 //! A write changes only the active tree. It must still look the key up in the older layers, because the map tracks its
 //! exact number of pairs and bytes. Each write also updates two counters, by which the node decides when to flush the
@@ -11,7 +11,7 @@
 //! - `tree_bytes` is the memory of the active tree's pairs and tombstones.
 //! - `replay_cost` estimates the table reads that a restart would repeat, as it rebuilds the active tree from the log.
 //!
-//! A layer has three *key spaces*: the pairs, and two indexes of their TTLs. Each has its own records and tombstones.
+//! A layer has three [key spaces](crate::kv::layers). Each has its own records and tombstones.
 
 use std::borrow::Cow;
 

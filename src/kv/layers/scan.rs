@@ -1,8 +1,8 @@
 //! Scans a range of keys across all layers of the LSM tree.
 //!
 //! The layers are the active tree, a frozen tree that is being flushed, and the tables on disk. Each holds pairs and,
-//! separately, *tombstones*, which record that a key was removed. A layer's *age* is 0 for the newest layer, and higher
-//! for older ones. [`MergedScan`] finds each next pair as follows:
+//! separately, [tombstones](crate::kv::layers). A layer's *age* is 0 for the newest layer, and higher for older ones.
+//! [`MergedScan`] finds each next pair as follows:
 //!
 //! 1. It keeps a cursor over the pairs of each layer, sorted by their next keys. The first cursor has the candidate.
 //! 2. It asks the newer layers for a tombstone of that key. If there is one, it skips the key and starts again.
@@ -12,8 +12,7 @@
 //! that the next holder scans, so iterating would make locks slower and slower.
 //!
 //! A *log index* is the position of an entry in the Raft log, and `index` always means that here. A tombstone stores
-//! the log index of its removal. A *key space* is one of the three sorted collections in each layer: the pairs, the
-//! TTLs by key, and the TTLs by expiry time. A scan reads one key space.
+//! the log index of its removal. A scan reads one [key space](crate::kv::layers).
 //!
 //! # Hints
 //!

@@ -17,8 +17,8 @@
 //! # Layers
 //!
 //! A map with tables keeps its older pairs in [layers](crate::kv::layers). From cluster version 5 on, the layers hold
-//! both key spaces too. Removing a record then leaves a *tombstone*, which hides the record in the older layers. Until
-//! then, all TTLs stay in memory.
+//! both key spaces too. Removing a record then leaves a [tombstone](crate::kv::layers). Until then, all TTLs stay in
+//! memory.
 //!
 //! Most functions therefore have two paths, between which `PairStore::ttl_layers` chooses:
 //!

@@ -1,6 +1,6 @@
 //! Decides whether another entry fits in a node's log.
 //!
-//! An entry can fail to fit in three ways. The *driver*, the code that performs the I/O, reports the last two.
+//! An entry can fail to fit in three ways. The [driver](crate::raft) reports the last two.
 //!
 //! | state               | field                          | effect                                                 |
 //! |---------------------|--------------------------------|--------------------------------------------------------|
@@ -19,8 +19,8 @@
 //! - one entry beyond the applied index, if the node's state machine is *damaged* and waits for a snapshot to repair
 //!   it.
 //!
-//! Sizes count whole *frames*: an entry's payload plus the header and padding that it has on disk. A *span* is a single
-//! entry that carries several writes, with a log index for each.
+//! Sizes count whole *frames*: an entry's payload plus the header and padding that it has on disk. An entry may be a
+//! [span](crate::raft::entry).
 
 use raftmap_storage::types::{Entry, FRAME_ALIGN, Index, frame_len};
 

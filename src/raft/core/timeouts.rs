@@ -4,8 +4,8 @@
 //! disk hangs, on the other hand, should give way to another member. Both decisions rest on the *sync timeout*, which
 //! is three times the slowest recent sync, but from one to eight times the configured minimum election timeout.
 //!
-//! Times are in *ticks*, the fixed unit in which the *driver*, the code that performs the I/O, reports time. For
-//! example, with a configured election timeout of 25 to 50 ticks:
+//! Times are in *ticks*, the fixed unit in which the [driver](crate::raft) reports time. For example, with a configured
+//! election timeout of 25 to 50 ticks:
 //!
 //! | slowest recent sync | sync timeout | election timeout | after one failed election |
 //! |---------------------|--------------|------------------|---------------------------|

@@ -2,8 +2,8 @@
 //!
 //! A request describes a goal, which may take several configurations to reach. The leader stores no requests. Instead
 //! the client repeats its request, to this leader or the next, and each repetition takes at most one step. For example,
-//! node 3 has lost its disk and asks to join with an empty data directory. The new directory has a new *disk id*, which
-//! makes the node a new *incarnation*:
+//! node 3 has lost its disk and asks to join with an empty data directory. The new directory has a new disk id, which
+//! makes the node a new [incarnation](crate::raft::Incarnation):
 //!
 //! 1. The leader refuses until the old incarnation of node 3 has been silent for long enough.
 //! 2. The leader removes the old incarnation by joint consensus, and answers [`AdminError::UnderWay`].

@@ -4,14 +4,14 @@
 //! refuses all proposals, and appends the raise as soon as its no-op has committed. A quorum is enough, because no peer
 //! that lacks that version is admitted. Applying an entry does not depend on the version, so no file is converted.
 //!
-//! **Any later version needs all members.** Each announces the newest version that it supports in its *hello*, the
-//! handshake that opens a connection. The leader raises the version once all members respond and support it.
+//! **Any later version needs all members.** Each announces the newest version that it supports in its
+//! [hello](crate::raft). The leader raises the version once all members respond and support it.
 //!
 //! # Leaving version 1
 //!
 //! At version 1 the log's first entry, the *bootstrap entry*, lists the voters by node id alone. The raise must add each
-//! voter's *disk id*, the id of its data directory, which the leader knows only of voters that have connected. So it
-//! waits for the *missing* voters, until they connect or an operator gives them up.
+//! voter's [disk id](crate::raft::Incarnation), which the leader knows only of voters that have connected. So it waits
+//! for the *missing* voters, until they connect or an operator gives them up.
 //!
 //! This module only builds the configurations. The [`change`](super::change) module appends them.
 

@@ -19,10 +19,10 @@
 //!
 //! # Terms
 //!
-//! - The *driver* is the code that performs the node's I/O, and reports time in *ticks*. The [`RaftCore`] holds the log
-//!   and the other state that every role shares.
+//! - The [driver](crate::raft) reports time in *ticks*. The [`RaftCore`] holds the log and the other state that every
+//!   role shares.
 //! - The *no-op* is the empty entry with which a leader begins its term, at index [`Leader::first`].
-//! - An [`Incarnation`] is a node id together with the *disk id* of one data directory.
+//! - A member is known by its [`Incarnation`].
 
 mod acknowledgements;
 mod appends;

@@ -7,8 +7,8 @@
 //!    each rejection.
 //! 2. **Replicate.** An append was accepted. The leader pipelines further appends, up to a *window* of unacknowledged
 //!    appends. A rejection leads back to probing.
-//! 3. **Snapshot.** The entries that the follower needs have been compacted. The leader waits while its *driver*, the
-//!    code that performs the I/O, sends a snapshot.
+//! 3. **Snapshot.** The entries that the follower needs have been compacted. The leader waits while its
+//!    [driver](crate::raft) sends a snapshot.
 //!
 //! Messages may be lost or reordered. So every response is first checked against the current state, and an append that
 //! stays unanswered for a heartbeat interval is followed up when the follower next answers a heartbeat.

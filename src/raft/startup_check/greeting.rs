@@ -32,7 +32,7 @@
 //! - A *run* is one process of a node, from its start to its exit. Its `NodeRunId` consists of a *boot counter*, which
 //!   the data directory stores and each start raises, and a random number. `config.start` is the id of this node's run.
 //! - An [`Incarnation`] is a node id together with the id of one data directory.
-//! - A *hello* is the handshake that opens a connection. `core.hellos` has the hellos of the peers.
+//! - `core.hellos` has the [hellos](crate::raft) of the peers.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

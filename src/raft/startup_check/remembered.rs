@@ -5,9 +5,9 @@
 //! of that durable before reporting it, and none of it is ever undone, so an intact directory still has it. For
 //! example, a peer that acknowledged committed entry 90 and restarts with a log that ends at 80 has lost data.
 //!
-//! A node also remembers which *run* (one process, from start to exit) of the peer last *took part* in Raft, by voting
-//! or responding. That reveals two processes that run from a directory and its copy. Each run has a boot counter and a
-//! random mark. A run that asks for a greeting is *superseded*, and must stop, in two cases:
+//! A node also remembers which [run](crate::raft::startup_check::greeting) of the peer last *took part* in Raft, by
+//! voting or responding. That reveals two processes that run from a directory and its copy. Each run has a boot counter
+//! and a random mark. A run that asks for a greeting is *superseded*, and must stop, in two cases:
 //!
 //! - A run with a higher boot counter has taken part. For example, run 7 has voted, and then run 5 connects.
 //! - The run has taken part, another has done so since, and now the first is back. This catches two copies that both

@@ -7,7 +7,7 @@
 //! 2. [`Replica::propose_write`] checks it against the size limits, the free disk space, and the [`bounds`] on the
 //!    map's growth, such as the quota.
 //! 3. It gets its [log time](crate::replica::machine::expiry) and a log index. The writes of a round usually share one
-//!    entry, called a *span* ([`spans`]).
+//!    entry, a [span](crate::kv::span) ([`spans`]).
 //! 4. It waits among the pending requests until its entry is applied, and its client is then sent the outcome.
 //!
 //! A write that fails a check gets a [`Refusal`] and does not enter the log.

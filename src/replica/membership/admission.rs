@@ -14,8 +14,8 @@
 //! 3. `checks` admits or refuses the peer's handshake, and lists the submodules that have the single checks.
 //! 4. `replacement` decides which connection stays if two connections have the same node id.
 //!
-//! Two random ids matter throughout. A *cluster id* names one log, and is new at each bootstrap and each restore from a
-//! backup. A *disk id* names one data directory.
+//! Two random ids matter throughout: the [cluster id](crate::replica::membership::cluster_id) and the
+//! [disk id](crate::replica::membership::peers).
 
 mod callers;
 mod checks;

@@ -1,6 +1,7 @@
 //! How this node learns its cluster's id from the log or from a snapshot, and records it in the file `CLUSTER`.
 //!
-//! The *cluster id* is a random number that tells the logs of separately bootstrapped clusters apart.
+//! The *cluster id* is a random number that tells the logs of separately bootstrapped clusters apart. It is new at each
+//! bootstrap and each restore from a backup.
 //!
 //! Where the log keeps the id depends on its format, the [cluster version](crate::replica::membership::versions):
 //!

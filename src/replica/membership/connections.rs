@@ -14,11 +14,10 @@
 //!
 //! # Terms
 //!
-//! - A *handshake* has two parts: the *hello*, with the node's ids and versions, and the *extension*.
+//! - A *handshake* has two parts: the [hello](crate::wire::hello) and the *extension*.
 //! - A `contact` is a peer's handshake together with the connection on which it arrived.
 //! - A node *bootstraps* by writing the first entry of a new cluster's log.
-//! - A *restored* cluster was made from a backup. Clusters that were restored from the same original are *siblings*,
-//!   and only one of them may serve.
+//! - A *restored* cluster was made from a backup. It may have [siblings](crate::replica::membership::siblings).
 //!
 //! # Raft messages
 //!

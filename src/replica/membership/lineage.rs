@@ -1,10 +1,9 @@
 //! The file `LINEAGE`: records what a restored data directory was made from, and whether clients have written to it
 //! since.
 //!
-//! If one backup is restored on several machines, the resulting clusters are *siblings*, and only one of them may go
-//! on. The others *give way*: they set their data aside and join the remaining cluster. That is safe only for a node
-//! without writes of its own, and whose source was no newer than the source of the remaining cluster. `LINEAGE` keeps
-//! both facts across restarts.
+//! Of several [siblings](crate::replica::membership::siblings), only one may go on. The others *give way*: they set
+//! their data aside and join the remaining cluster. That is safe only for a node without writes of its own, and whose
+//! source was no newer than the source of the remaining cluster. `LINEAGE` keeps both facts across restarts.
 //!
 //! The file makes no claim about the log after [`RestoreLineage::no_writes_through`], and a starting node checks those
 //! entries itself. A write therefore never waits for the file, and a release that does not know the file may safely

@@ -9,7 +9,7 @@
 //!
 //! 1. *Admission*: the node exchanges handshakes with each peer, and refuses peers of other clusters (`admission`).
 //! 2. *Bootstrap*: if the node is *empty*, which means that it has no log, `init` may ask it to write the first entries of
-//!    a new log (`init`). The new cluster gets a random *cluster id* (`cluster_id`).
+//!    a new log (`init`). The new cluster gets a [cluster id](crate::replica::membership::cluster_id).
 //! 3. *Join*: if a cluster exists, the node asks the leader to add it instead (`join`).
 //! 4. If a peer proves that this node's log conflicts with the cluster's log, the node is *fenced*: it stops, keeps its
 //!    files, and refuses to start again.

@@ -5,8 +5,8 @@
 //! event.
 //!
 //! Each data directory has a random *disk id*. A node id together with a disk id is an *incarnation*, so a node whose
-//! disk was wiped comes back as a new incarnation. A *run* lasts from one start of this node to its stop, and times are
-//! ticks of 10 ms since that start.
+//! disk was wiped comes back as a new incarnation. Times are ticks of 10 ms since the start of this node's
+//! [run](crate::replica::machine::private).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -6,7 +6,7 @@
 //! - The command `init` begins a cluster with one voter, and then adds the other initial members. The cluster serves
 //!   once they all vote.
 //! - A node that was *restored* from a backup waits while another node that was restored from the same cluster, a
-//!   *sibling*, may be serving.
+//!   [sibling](crate::replica::membership::siblings), may be serving.
 
 use raftmap_storage::types::NodeId;
 

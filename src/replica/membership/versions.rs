@@ -1,4 +1,4 @@
-//! Reports on the *cluster version*, which says what features the log may use.
+//! Reports on the [cluster version](crate::raft::membership::version).
 //!
 //! The leader raises the version once every member supports a later one, and the rise cannot be undone.
 

@@ -7,7 +7,7 @@
 //! The replica first calls [`apply_to_clone`] itself, with only the block cache. After a cache miss, a background job
 //! calls [`ApplyBatch::run`], which may wait for the disk.
 //!
-//! An entry holds either one command, or a *span*: several writes, each with its own log index.
+//! An entry holds either one command, or a [span](crate::kv::span).
 
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Entry, Position};

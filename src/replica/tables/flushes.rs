@@ -174,16 +174,15 @@ impl Tables {
         self.snapshots.is_latest_whole && !self.sizes().is_read_only
     }
 
-    /// Returns the *log bound* of a map with tables, the size in bytes that its log should stay below, or `None` if the
-    /// map is in memory. The bound follows the size of the tree, because a restart applies the whole log to the tree.
+    /// Returns the [log bound](crate::replica::log_bound) of a map with tables, in bytes, or `None` if the map is in
+    /// memory. The bound follows the size of the tree, because a restart applies the whole log to the tree.
     #[inline]
     pub fn log_bound(&self, map: &StateMachine) -> Option<u64> {
         let configured = self.config.max_raft_state.unwrap_or(u64::MAX);
         map.has_tables().then(|| configured.min(self.sizes().log_bytes))
     }
 
-    /// Returns the limits of the *trailing log*: the entries that a snapshot covers, but that are kept for followers
-    /// that lag.
+    /// Returns the limits of the [trailing log](crate::replica::machine::snapshots).
     ///
     /// The Raft core normally sizes that log by the snapshot's file, which is what a follower would otherwise be sent.
     /// For a map in memory that works, and the limit in bytes here is 0. With tables the file has no pairs, and is far

@@ -11,7 +11,7 @@
 //! - [Log time](crate::kv::LogTime) is the clock of the map's TTLs.
 //! - The *anchor* is the file's content: a log time, and what the machine's clocks showed at that moment.
 //! - A *baseline* is an offset between the wall clock and log time. Each jump of the wall clock adds a baseline.
-//! - A *run* lasts from an open to its close. Each run has a higher Raft term than the run before.
+//! - Each [run](crate::replica::machine::private) has a higher Raft term than the run before.
 //!
 //! # Layout
 //!

@@ -9,8 +9,7 @@
 //!
 //! - For a [private map](crate::Node::open), the effects on other members do nothing.
 //! - The client in this process reads the [lent map](crate::kv::LentMap) without asking the replica.
-//! - A *read stamp* is a follower's term and disk id, which its client attaches to reads to save the leader a round of
-//!   heartbeats. The stamp and the lent map are both published in `shared.shelf`.
+//! - The [read stamp](crate::raft::stamp) and the lent map are both published in `shared.shelf`.
 //! - The *admission* is the set of rules by which the network accepts peers.
 //! - The *quarantine* is the subdirectory `damaged/`, which holds a node's old files while the node is rebuilt.
 

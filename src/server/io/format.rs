@@ -7,7 +7,7 @@
 //!
 //! Storage raises the format for cluster version 2 by itself, when it stores the first configuration. This module maps
 //! the later versions to their formats. Every open also catches up on the format, because release 0.3.0 raised it only
-//! with the first *span*, an entry with several writes.
+//! with the first [span](crate::kv::span).
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;

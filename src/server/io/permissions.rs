@@ -222,7 +222,7 @@ impl KeyPermissionChecker<'_> {
         steps.iter().try_for_each(|step| self.check_step(step))
     }
 
-    /// Checks a request about a *turn*, in which a transaction has some keys to itself. A turn delays other writers of
+    /// Checks a request about a [turn](crate::replica::machine::turns) on some keys. A turn delays other writers of
     /// those keys, so only a client that may write them can take it.
     fn check_transaction_turn(self, request: &TransactionTurnRequest) -> Result<(), Refusal> {
         match request {

@@ -12,8 +12,8 @@
 //! A member also keeps the files that `membership::records` lists.
 //!
 //! A file is either *replaced*, by renaming a synced temporary file, or *overwritten* in place, which needs no disk
-//! space. All files but `PEERS` name the *disk id*, the random id of their data directory. A file that was copied to
-//! another directory is therefore ignored there.
+//! space. All files but `PEERS` name the [disk id](crate::replica::membership::peers) of their data directory. A file
+//! that was copied to another directory is therefore ignored there.
 //!
 //! [`membership::files`](crate::replica::membership::files) encodes the content. The modules `clock_file` and
 //! `private_files` add two files for maps without a network, and `member_note` one for members. Two more files belong

@@ -496,9 +496,9 @@ impl<F: Fs> NodeOpener<'_, F> {
     /// Returns whether the node keeps the directory's files.
     ///
     /// Suppose that an operator restores backups of one cluster on two nodes. Each node then begins a cluster of its
-    /// own. These clusters are *siblings*, and only one may continue. When they meet, a node without writes of its own
-    /// *gives way*: it sets `has_yielded` in its lineage, and stops. At its next start, this method tells it to set its
-    /// files aside, so that it can join the sibling.
+    /// own. These clusters are [siblings](crate::replica::membership::siblings), and only one may continue. When they
+    /// meet, a node without writes of its own *gives way*: it sets `has_yielded` in its lineage, and stops. At its next
+    /// start, this method tells it to set its files aside, so that it can join the sibling.
     fn update_lineage(
         &self,
         recovered: &mut RecoveredDirectory<F>,

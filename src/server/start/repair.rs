@@ -8,7 +8,8 @@
 //!
 //! - They have answered a request for their list of members, so a quorum without this node has just confirmed a leader.
 //! - Their membership can change, which requires cluster version 2.
-//! - Their configuration lists this very data directory, identified by its *disk id*, at this node's address.
+//! - Their configuration lists this very data directory, identified by its
+//!   [disk id](crate::replica::membership::peers), at this node's address.
 //!
 //! A rebuild replaces an earlier quarantine, so it is refused while that holds writes which the cluster lacks.
 

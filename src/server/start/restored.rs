@@ -1,9 +1,9 @@
 //! The extra steps in the start of a node whose data directory was restored from a backup.
 //!
 //! A restore creates a new cluster with a single voter. If an operator restores on several machines, the resulting
-//! clusters are *siblings*, and only one of them may continue. The others *give way*: each stops, moves its files aside
-//! at its next start, and joins the remaining cluster. That is safe only for a copy that has accepted no write since
-//! its restore.
+//! clusters are [siblings](crate::replica::membership::siblings), and only one of them may continue. The others *give
+//! way*: each stops, moves its files aside at its next start, and joins the remaining cluster. That is safe only for a
+//! copy that has accepted no write since its restore.
 //!
 //! The directory's *lineage*, which is stored in the file `LINEAGE`, records what the directory was restored from, and
 //! up to which log index it is known to have no writes. The choice among siblings is made by the running node, in

@@ -1,5 +1,5 @@
-//! Translates a node's options and sizes into the settings of its parts: the Raft core, the replica, and the *hello*,
-//! the first message that the node sends to each peer.
+//! Translates a node's options and sizes into the settings of its parts: the Raft core, the replica, and the
+//! [hello](crate::wire::hello).
 //!
 //! The *log's bound* is the option `max_raft_state`. A snapshot is taken before the log reaches its bound, and the log
 //! never grows beyond twice the bound.

@@ -186,7 +186,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
     ) -> Result<bool, SnapshotLoadError> {
         let free_memory = self.sizes.memory_bytes.saturating_sub(others.others_bytes);
 
-        // `merges_enabled` is false exactly for a read-only map, which cannot write a table.
+        // A read-only map cannot write a table.
         if self.sizes.is_read_only {
             MemoryNeed::ReadOnly.check(size.loaded_bytes, free_memory)?;
             return Ok(true);

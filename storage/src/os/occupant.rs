@@ -1,8 +1,8 @@
 //! Infers from a data directory's [locks](super::lock) who has the directory open.
 //!
-//! A map that several processes share has one *host*, which writes the files, and *guests*, which send it requests.
-//! Each kind of process holds a different combination of three locks: those of the directory and of its files
-//! `RAFTMAP-HOST` and `LOCK`. Probing the locks therefore reveals the kind.
+//! A map that several processes share has one [host](crate::os::lock), and guests. Each kind of process holds a
+//! different combination of three locks: those of the directory and of its files `RAFTMAP-HOST` and `LOCK`. Probing the
+//! locks therefore reveals the kind.
 //!
 //! The answer can be out of date at once. It is good enough for error messages and for readers, but must never be the
 //! reason why a process starts to write.

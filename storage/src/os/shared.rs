@@ -1,8 +1,7 @@
 //! A data directory that several processes share.
 //!
-//! One process, the *host*, runs the map and writes its files. The others are *guests*, which send their requests to
-//! the host over a Unix socket in the directory. When the host exits, a guest takes over. This module has the file
-//! system's part of that scheme. It never waits for a lock: the caller retries.
+//! One process is the [host](crate::os::lock), and the others are its guests. This module has the file system's part of
+//! that scheme. It never waits for a lock: the caller retries.
 //!
 //! A process becomes the host in two steps:
 //!

@@ -14,7 +14,7 @@
 //! | NODE, no snapshot, and no frame but the first OPEN | perhaps incomplete: create it again, with the same id |
 //! | NODE, and anything else | a log: open it as it is |
 //!
-//! A *frame* is one record of the log. The *disk id* is the random number that identifies a data directory.
+//! A *frame* is one record of the log. A data directory is known by its [disk id](crate::node_file).
 
 use std::path::Path;
 

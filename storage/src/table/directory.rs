@@ -6,8 +6,7 @@
 //! - The *recorded* snapshot is the latest snapshot whose record in the write-ahead log is durable, and so the one from
 //!   which the node would restart.
 //! - A *cover* of a snapshot is a set of tables whose ranges reach from 0 to the snapshot's index without a gap.
-//! - A *tombstone* records that a key was removed. A table's *horizon* is the log index up to which it may lack
-//!   tombstones.
+//! - A table's *horizon* is the log index up to which it may lack [tombstones](crate::table).
 //! - A *hint* names a range of a table whose records have all been removed, so that scans can skip it.
 //!
 //! There is no manifest. Instead, these rules ensure that a crash at any point leaves a cover of the recorded snapshot:

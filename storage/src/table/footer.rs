@@ -18,7 +18,7 @@
 //! A *varint* is a LEB128 number, and a key is stored as its length (varint) and its bytes. The other fields mean:
 //!
 //! - `after` and `through`: the table holds the changes after the first of these log indexes, up to the second.
-//! - `horizon`: the log index up to which a merge may have dropped *tombstones*, the records of removed keys.
+//! - `horizon`: the log index up to which a merge may have dropped [tombstones](crate::table).
 //! - `floor`: a lower bound on the keys of the *expiry queue*, the part that lists keys by their expiry time.
 //! - `hint`: a range of an older table whose records have all been removed, so that scans can skip it.
 //!

@@ -13,8 +13,7 @@
 //! index 150. With the horizon 100, their view has the new `a` and the tombstone. With the horizon 200 it has only the
 //! new `a`, so a member at index 120 could not learn from it that `b` is gone.
 //!
-//! A table has several *key spaces*, separately sorted sets of keys: the pairs, and two for TTLs. They are merged one
-//! after the other.
+//! A table has several [key spaces](crate::table::parts). They are merged one after the other.
 
 use super::cursor::{Direction, TableCursor};
 use super::name::TableName;

@@ -2,7 +2,7 @@
 //!
 //! A map keeps three independently sorted sets of keys, its *key spaces*: one for the key-value pairs, and two for
 //! TTLs. For each key space, a table has two *parts* with separate indexes. One part holds the keys that exist, and the
-//! other holds *tombstones* for the keys that were removed.
+//! other holds [tombstones](crate::table).
 
 /// A set of keys that are sorted and looked up together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,7 +17,7 @@
 //!
 //! Some further terms:
 //!
-//! - A *tombstone* is the record of a removed key, and a record's *version* is the log index of its change.
+//! - A record may be a [tombstone](crate::table). A record's *version* is the log index of its change.
 //! - The *stored* bytes of a block or value may be *packed* (compressed). Its *content* is those bytes after they have
 //!   been checked and unpacked.
 //! - To *announce* a block is to ask the operating system to start reading it in the background.

@@ -4,8 +4,8 @@
 //! Configurations are log entries, and a configuration takes effect when it is appended, committed or not. This module
 //! defines the quorums of a configuration, and which configuration may follow which.
 //!
-//! A vote belongs to an [`Incarnation`]: a node id together with the *disk id* of one data directory. A node with a new
-//! data directory has forgotten its votes and entries, so it counts as a different member.
+//! A vote belongs to an [`Incarnation`]. A node with a new data directory has forgotten its votes and entries, so it
+//! counts as a different member.
 //!
 //! Voters change by joint consensus (thesis 4.3). For example, to replace node 3 by node 4, the leader appends:
 //!

@@ -4,9 +4,8 @@
 //! the preceding entry. The leader records either response in the follower's [`FollowerProgress`]. After a rejection it
 //! backs up, a term at a time, until it finds the point where the two logs match (Raft paper 5.3).
 //!
-//! The sender of a response is an [`Incarnation`]: a node id together with the *disk id* of one data directory. A
-//! response that cannot be valid is ignored, and counted in `core.dropped`. An entry with several writes has a log
-//! index for each, so an index may lie *inside* an entry.
+//! The sender of a response is an [`Incarnation`]. A response that cannot be valid is ignored, and counted in
+//! `core.dropped`. An entry with several writes has a log index for each, so an index may lie *inside* an entry.
 
 use raftmap_storage::types::{Index, Position};
 

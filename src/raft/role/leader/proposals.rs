@@ -3,7 +3,7 @@
 //! Nothing is sent from here. An entry stays in the *backlog* until it is both committed and synced to this node's
 //! disk. The backlog is limited, so that clients cannot write faster than the disks and the network can follow.
 //!
-//! A [*span*](entry) is a single entry that carries several writes, with a log index for each.
+//! An entry may be a [span](crate::raft::entry).
 
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, Position};

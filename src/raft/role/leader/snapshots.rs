@@ -1,11 +1,11 @@
 //! Requests snapshots for the followers that the leader's log cannot bring up to date (Raft paper 7).
 //!
 //! A follower needs a snapshot if its next entry has been compacted, or if it has no log at all. The leader sends no
-//! snapshot itself. It asks the *driver*, the code that performs the node's I/O, and the driver reports the result.
-//! Meanwhile the leader keeps the entries that the follower will need after the snapshot.
+//! snapshot itself. It asks the [driver](crate::raft), and the driver reports the result. Meanwhile the leader keeps
+//! the entries that the follower will need after the snapshot.
 //!
-//! A snapshot is meant for one [`Incarnation`]: a node id together with the *disk id* of one data directory. A node
-//! that has lost its disk comes back as another incarnation, with an empty log.
+//! A snapshot is meant for one [`Incarnation`]. A node that has lost its disk comes back as another incarnation, with
+//! an empty log.
 
 use raftmap_storage::types::{NodeId, SnapshotId};
 

@@ -15,8 +15,8 @@
 //!
 //! Checks that a peer belongs to this node's cluster.
 //!
-//! Each cluster draws a random *cluster id* when it is created or restored from a backup, and a handshake carries that
-//! id. Equal ids mean one cluster, and different ids mean two. There are two special cases:
+//! A handshake carries the [cluster id](crate::replica::membership::cluster_id). Equal ids mean one cluster, and
+//! different ids mean two. There are two special cases:
 //!
 //! - One side has no id yet. `without_id` then decides by weaker evidence.
 //! - An upgrade has replaced the id, and one side still reports the earlier id. See

@@ -3,8 +3,8 @@
 //! The network answers handshakes on its own task, and cannot look into Raft. `Membership` therefore copies the few
 //! facts that matter into an [`AdmissionLogSummary`], and passes the summary on whenever it has changed.
 //!
-//! Most facts come from a *configuration*, the log entry that lists the members. The *cluster id* is the random id that
-//! tells this log from the logs of other clusters. To *bootstrap* is to write the first entry of a new log.
+//! Most facts come from a *configuration*, the log entry that lists the members. The log may also have a
+//! [cluster id](crate::replica::membership::cluster_id). To *bootstrap* is to write the first entry of a new log.
 
 use std::sync::Arc;
 

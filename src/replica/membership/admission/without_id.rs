@@ -1,8 +1,9 @@
-//! Tells the logs of different clusters apart when their random *cluster ids* cannot be compared.
+//! Tells the logs of different clusters apart when their [cluster ids](crate::replica::membership::cluster_id) cannot
+//! be compared.
 //!
 //! Admission normally compares the ids in two handshakes. It falls back on [`check_same_cluster`] if one side has no
-//! id: its log is empty, or is a stored log of cluster version 1. The *hello*, the first part of a handshake, then
-//! offers three kinds of evidence, from the strongest to the weakest:
+//! id: its log is empty, or is a stored log of cluster version 1. The [hello](crate::wire::hello) then offers three
+//! kinds of evidence, from the strongest to the weakest:
 //!
 //! 1. A *fingerprint*, which is 19 bits of the cluster id, once the sender's committed configuration has an id.
 //! 2. The hash of the log's first entry, the *bootstrap* entry. Clusters with the same initial members and settings
@@ -14,11 +15,11 @@
 //!
 //! # Disk history
 //!
-//! Recognizes a peer of another cluster by its data directory, when the random *cluster ids* cannot be compared.
+//! Recognizes a peer of another cluster by its data directory, when the cluster ids cannot be compared.
 //!
-//! A node remembers the [disk id](crate::replica::membership::peers) with which each peer last connected. A *hello*,
-//! the first part of a handshake, carries two disk ids: the sender's own (`disk`), and the one that the sender
-//! remembers for the receiver (`receiver_disk`).
+//! A node remembers the [disk id](crate::replica::membership::peers) with which each peer last connected. A hello
+//! carries two disk ids: the sender's own (`disk`), and the one that the sender remembers for the receiver
+//! (`receiver_disk`).
 //!
 //! Suppose that this node, on disk A, has met a peer on disk B. The peer returns on disk C, and has a log. Its hello
 //! shows where that log came from:
@@ -40,7 +41,7 @@
 //! Uses what a node remembers of its peers' data directories to notice that a peer has lost writes.
 //!
 //! A node keeps a *start record* of each peer in the file `PEERS`. The record has two values from the peer's latest
-//! *hello*, the first part of its handshake:
+//! hello:
 //!
 //! - The disk id, which changes if the peer's data directory is wiped or exchanged.
 //! - The *boot counter*, which rises with each start from one directory. It falls if an older copy is put back.

@@ -1,7 +1,7 @@
 //! Remembers the nodes of other restored clusters that this node has found by dialling.
 //!
 //! A *restore* makes a new cluster from the backup of an original cluster. Clusters that were restored from the same
-//! original, their *parent*, are *siblings*. Only one of them may serve, or their data would diverge.
+//! original, their *parent*, are [siblings](crate::replica::membership::siblings).
 //!
 //! A node learns of another restored cluster in two ways:
 //!

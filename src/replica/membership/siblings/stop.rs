@@ -1,4 +1,4 @@
-//! Stops a restored node in favour of a *sibling*, another cluster that was restored from the same original.
+//! Stops a restored node in favour of a [sibling](crate::replica::membership::siblings).
 //!
 //! The node stops in one of two ways:
 //!

@@ -1,7 +1,7 @@
 //! Decides what a restored node does about one other restored cluster: serve, wait or stop.
 //!
-//! Clusters that were restored from the same original are *siblings*, and only the sibling with the highest
-//! [rank](Rank) should go on. [`judge`] applies that rule with two precautions:
+//! Of several [siblings](crate::replica::membership::siblings), only the one with the highest [rank](Rank) should go
+//! on. [`judge`] applies that rule with two precautions:
 //!
 //! - A node stops only for a working sibling that dials it. No member dials a restore that merely tests a backup,
 //!   so that restore is never drawn into the real cluster.
@@ -14,7 +14,7 @@
 //! Tells from a peer's handshake how its restored cluster is related to this node's restored cluster.
 //!
 //! A restore gives the new cluster a new id, and records the id of the original cluster, its *parent*. It also raises
-//! the configuration's `era`, which thus counts the restores. Clusters with the same parent and era are *siblings*.
+//! the configuration's `era`, which thus counts the restores. Clusters with the same parent and era are siblings.
 //!
 //! ```text
 //! era 0        A

@@ -1,9 +1,8 @@
 //! Keeps a restored node from serving while another cluster may go on in its place, and tells the operator why.
 //!
-//! The same backup may have been restored on several machines. Only one of the resulting clusters, the *siblings*, may
-//! serve. They find each other by dialling their *seeds*, the addresses on their command lines. The sibling with the
-//! highest *rank* goes on. A cluster ranks higher if it has gained members or writes, and otherwise if its backup was
-//! newer.
+//! Only one of several [siblings](crate::replica::membership::siblings) may serve. They find each other by dialling
+//! their *seeds*, the addresses on their command lines. The sibling with the highest *rank* goes on. A cluster ranks
+//! higher if it has gained members or writes, and otherwise if its backup was newer.
 //!
 //! On every tick and after every event about a peer, a restored node takes the first state that applies:
 //!

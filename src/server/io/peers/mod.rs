@@ -2,7 +2,7 @@
 //!
 //! The transport (`raftmap_net`) moves opaque bytes, and calls [`InboundPeerHandler`] for everything that arrives:
 //!
-//! - **Handshakes.** Each side of a new connection sends a *hello* that describes it. The handler answers and checks
+//! - **Handshakes.** Each side of a new connection sends a [hello](crate::wire::hello). The handler answers and checks
 //!   hellos without waiting for the replica, from the *admission*: the rules for accepting peers that the replica has
 //!   last published.
 //! - **Messages.** Raft messages and *notes*, which are messages outside of Raft, are decoded and put into the
@@ -12,9 +12,9 @@
 //! Three more terms occur:
 //!
 //! - *Discovery* dials the *seed* addresses, which are configured addresses at which any node may answer.
-//! - A *sibling* is another cluster that was restored from the same original cluster. Only one of the two may continue,
-//!   so a restored node does not serve before it has heard who runs at its seed addresses.
-//! - A *disk id* identifies a data directory. A node id and a disk id together are an *incarnation*.
+//! - Only one of several [siblings](crate::replica::membership::siblings) may continue, so a restored node does not
+//!   serve before it has heard who runs at its seed addresses.
+//! - A peer is known by its [incarnation](crate::replica::membership::peers), which includes its disk id.
 //!
 //! [`PeerSender`] handles the other direction.
 

@@ -6,8 +6,8 @@
 //!   values.
 //! - *Configurations* are the log entries that define the members from cluster version 2 on. Without any, the members
 //!   are the *first voters*: those of the snapshot, or else those of the bootstrap entry.
-//! - A *run* lasts from one start of the node to its stop. The *boot count* is the number of runs from this directory.
-//! - The *hello* is the first message that the node sends on a connection to a peer.
+//! - The *boot count* is the number of [runs](crate::replica::machine::private) from this directory.
+//! - The node sends its [hello](crate::wire::hello) to each peer.
 //! - A [private map](crate::Node::open) has no peers.
 //!
 //! Each component takes its own part of the `NodeOptions`, which the user has given: a `RaftConfig` for Raft, the

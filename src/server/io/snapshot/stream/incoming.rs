@@ -8,8 +8,8 @@
 //!    With a base of 0 they are the whole map. Each record is checked, and added to the table.
 //! 3. A CRC-32 of the records.
 //!
-//! A record belongs to a *key space*: the pairs, the TTLs by key, or the TTLs by expiry time. Its *version* is the log
-//! index at which its key was last changed, and a *tombstone* is the record of a removed key.
+//! A record belongs to a [key space](crate::kv::layers), and may be a tombstone. Its *version* is the log index at
+//! which its key was last changed.
 //!
 //! Both files have temporary names until they are *published*. The table is published last, once the records have been
 //! found to agree with the snapshot file.
