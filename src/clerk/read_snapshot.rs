@@ -45,6 +45,7 @@ const KEYS_OF_SMALL_COUNT_MAX: u32 = 256;
 /// The snapshots of a [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in
 /// memory until it is dropped. The snapshots of a [shared](crate::OpenOptions::shared) map may expire as a member's do.
 /// They outlive the process that hosts the map if they are read from shared memory, as they usually are on Linux.
+/// Those that the host takes without a request do not count against the limit on memory.
 ///
 /// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The
 /// quota does not count this memory, which is up to one copy of the map per snapshot. If the map has tables on disk, a

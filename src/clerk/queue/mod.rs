@@ -134,6 +134,8 @@ impl<F: Format> Queue<F> {
 
     /// As [`push`](Self::push), but no worker gets the job before `delay` has passed.
     ///
+    /// A worker stops searching after 32 delayed jobs that are not due, so a job can be late if the pushers' clocks differ.
+    ///
     /// # Errors
     /// As [`push`](Self::push).
     pub fn push_after<V: JobValue<F>>(

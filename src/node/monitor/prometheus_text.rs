@@ -300,7 +300,7 @@ fn add_latency_metrics(all: &mut MetricFamilies, shared: &SharedNodeState) {
 
 /// Adds the metrics of a map that has [tables](crate::replica::tables).
 fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
-    all.add_unlabelled("tables", "Table files of a map that is larger than memory.", tables.count);
+    all.add_unlabelled("tables", "Table files of a large map.", tables.count);
     all.add_unlabelled("table_bytes", "The size of those files.", tables.bytes);
     all.add_unlabelled(
         "table_superseded_bytes",
