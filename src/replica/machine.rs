@@ -70,8 +70,8 @@ use self::leaving::ShutdownTimers;
 use self::members::MemberListRequests;
 use self::no_lead::LeaderTransferSchedule;
 use self::pending::PendingRequests;
-use self::private::NodeRun;
 pub use self::private::PrivateRun;
+use self::private::RunKind;
 use self::process_share::ProcessShareState;
 use self::reads::cold_reads::ColdReads;
 use self::reads::lending::Loan;
@@ -183,7 +183,7 @@ pub struct Replica {
     /// Whether a client has just been promised its session, whose entry has not gone to the disk yet.
     expects_first_write: bool,
     /// Whether this is a member or a private map, and what only that kind of node keeps.
-    run: NodeRun,
+    run: RunKind,
     /// When a node that should not lead next tries to transfer leadership.
     no_lead: LeaderTransferSchedule,
     /// The writes that wait for the next replication round.
@@ -342,7 +342,7 @@ impl Replica {
             expiry,
             removals: RemovalPace::default(),
             expects_first_write: false,
-            run: NodeRun::Member(None),
+            run: RunKind::Member(None),
             snapshot: SnapshotState::new(latest),
             compaction: CompactionState::default(),
             received_snapshots: ReceivedSnapshots::default(),

@@ -17,16 +17,16 @@ pub(crate) enum NodeKind {
     /// A member of a cluster, which has a network.
     Member,
     /// A private map that its process has to itself.
-    Owner(Opener),
+    Owner(PrivateOpen),
     /// A private map that its process also serves to [guests](crate::hosting::sharing).
-    Host(Opener),
+    Host(PrivateOpen),
     /// A private map that is only read. Its writes to files stay in memory.
-    Reader(Opener),
+    ReadOnly(PrivateOpen),
 }
 
 /// Who opens a private map, and in what circumstances.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Opener {
+pub(crate) struct PrivateOpen {
     /// Whether it is the `raftmap` command, which must never keep a program out of its directory.
     pub(crate) is_command: bool,
     /// Whether the sessions and leases in the map must be kept, because other running processes may hold them.
@@ -38,35 +38,33 @@ pub(crate) struct Opener {
 impl NodeKind {
     /// Returns the kind of node that runs a private map with these options.
     pub(crate) fn of_private_map(options: &OpenOptions) -> Self {
-        let opener = Opener {
+        let open = PrivateOpen {
             is_command: options.command_timeout.is_some(),
             keeps_clients: false,
             lock_timeout: options.lock_timeout,
         };
         if options.is_read_only {
-            Self::Reader(opener)
+            Self::ReadOnly(open)
         } else if options.is_shared {
-            Self::Host(opener)
+            Self::Host(open)
         } else {
-            Self::Owner(opener)
+            Self::Owner(open)
         }
     }
 
     /// Returns who opens the private map, or `None` for a member.
-    pub(crate) fn opener(self) -> Option<Opener> {
+    pub(crate) fn private_open(self) -> Option<PrivateOpen> {
         match self {
             Self::Member => None,
-            Self::Owner(opener) | Self::Host(opener) | Self::Reader(opener) => Some(opener),
+            Self::Owner(open) | Self::Host(open) | Self::ReadOnly(open) => Some(open),
         }
     }
 
-    /// Sets [`Opener::keeps_clients`] for a private map.
+    /// Sets [`PrivateOpen::keeps_clients`] for a private map.
     pub(crate) fn set_keeps_clients(&mut self, keeps_clients: bool) {
         match self {
             Self::Member => {}
-            Self::Owner(opener) | Self::Host(opener) | Self::Reader(opener) => {
-                opener.keeps_clients = keeps_clients
-            }
+            Self::Owner(open) | Self::Host(open) | Self::ReadOnly(open) => open.keeps_clients = keeps_clients,
         }
     }
 
@@ -105,7 +103,7 @@ impl NodeKind {
             Self::Member => usual,
             Self::Host(_) => ReadSnapshotLimits { limits_kept_bytes: false, ..usual },
             // The only client is in the same process, and decides how long it holds them.
-            Self::Owner(_) | Self::Reader(_) => usual.without_expiry(),
+            Self::Owner(_) | Self::ReadOnly(_) => usual.without_expiry(),
         }
     }
 }

@@ -514,7 +514,7 @@ impl NodeOptions {
 impl NodeOptions {
     /// Returns whether these are the options of a read-only private map.
     pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self.kind, NodeKind::Reader(_))
+        matches!(self.kind, NodeKind::ReadOnly(_))
     }
 }
 

@@ -86,14 +86,8 @@ impl RemovalPace {
         (now < self.idle_from).then_some(keys.min(SHORT_TICK_KEYS_MAX as u128) as usize)
     }
 
-    /// Returns whether the next entry must wait: the latest removal is still unapplied, or the pause after it goes on.
-    fn must_wait(&mut self, now: Duration, map: &StateMachine) -> bool {
-        self.note_applied(now, map.applied_index());
-        self.is_pausing(now, map.has_expired_keys())
-    }
-
-    /// Returns the same, as of the last note. `has_left_keys` says that the map still has expired keys.
-    fn is_pausing(&self, now: Duration, has_left_keys: bool) -> bool {
+    /// Returns whether the next entry must wait for the latest removal. `has_left_keys` says that the map still has expired keys.
+    fn must_wait(&self, now: Duration, has_left_keys: bool) -> bool {
         self.unapplied.is_some() || (has_left_keys && now < self.paused_until)
     }
 
@@ -117,7 +111,10 @@ impl Replica {
 
         // A leader must read its clock at each tick.
         self.expiry.log_time_at(now);
-        if self.removals.must_wait(now, &self.map) || !self.expiry.poll_time_entry(&self.map) {
+        self.removals.note_applied(now, self.map.applied_index());
+        if self.removals.must_wait(now, self.map.has_expired_keys())
+            || !self.expiry.poll_time_entry(&self.map)
+        {
             return;
         }
         sometimes!("a leader proposed an entry only to advance log time");
@@ -166,7 +163,11 @@ impl Replica {
         let Some(keys @ KEYS_WITH_WRITES_MIN..) = self.removals.short_tick_keys(now, &self.map) else {
             return;
         };
-        if !self.may_expire_keys() || self.removals.must_wait(now, &self.map) {
+        if !self.may_expire_keys() {
+            return;
+        }
+        self.removals.note_applied(now, self.map.applied_index());
+        if self.removals.must_wait(now, self.map.has_expired_keys()) {
             return;
         }
 
@@ -201,9 +202,9 @@ mod tests {
         let millis = Duration::from_millis;
         pace.on_proposed(millis(100), Index(7));
         pace.note_applied(millis(150), Index(6));
-        assert!(pace.is_pausing(millis(9_000), true));
+        assert!(pace.must_wait(millis(9_000), true));
         pace.note_applied(millis(160), Index(7));
-        assert!(pace.is_pausing(millis(200), true));
-        assert!(!pace.is_pausing(millis(210), true));
+        assert!(pace.must_wait(millis(200), true));
+        assert!(!pace.must_wait(millis(210), true));
     }
 }

@@ -43,16 +43,16 @@ where
     config.identity = config.identity.as_deref().map(absolute_path_if_accessible);
 
     let mut dir = PinnedDirFs::new(&config.dir);
-    if let Some(timeout) = options.kind.opener().and_then(|opener| opener.lock_timeout) {
+    if let Some(timeout) = options.kind.private_open().and_then(|open| open.lock_timeout) {
         dir = dir.lock_timeout(timeout);
     }
 
     // A read-only map recovers like any other map, but its writes to files stay in memory.
-    if let NodeKind::Reader(opener) = options.kind {
+    if let NodeKind::ReadOnly(open) = options.kind {
         dir = dir.read_only_with_memory_overlay();
 
         // The `raftmap` command reads without a lock, so that it never keeps a program out of its directory.
-        if opener.is_command {
+        if open.is_command {
             dir = dir.unlocked();
         }
     }

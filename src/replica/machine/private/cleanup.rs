@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Position;
 
-use super::{NodeRun, PrivateRun};
+use super::{PrivateRun, RunKind};
 use crate::kv::{
     Command, LeaseKind, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine,
     Transact, Transaction, Write,
@@ -141,7 +141,7 @@ impl PrivateRun {
     }
 }
 
-impl NodeRun {
+impl RunKind {
     #[inline]
     fn cleanup(&self) -> Option<&StartupCleanup> {
         self.private()?.cleanup.as_ref()
@@ -180,9 +180,9 @@ impl Replica {
     /// Returns whether the log may still have leases that [`PrivateRun::spare_earlier_leases`] is to spare.
     pub(crate) fn has_leases_to_spare(&self) -> bool {
         match &self.run {
-            NodeRun::Private(run) => run.cleanup.is_some_and(|cleanup| cleanup.spares_leases),
+            RunKind::Private(run) => run.cleanup.is_some_and(|cleanup| cleanup.spares_leases),
             // A member has no cleanup. The leases stay until their TTLs end, or a later private map spares them.
-            NodeRun::Member(_) => {
+            RunKind::Member(_) => {
                 self.map.applied_index() < self.raft.last_index()
                     || self.map.leased_keys(LeaseKind::Private).next().is_some()
             }

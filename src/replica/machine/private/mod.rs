@@ -26,7 +26,7 @@ use crate::replica::wall_clock::WallClockMapping;
 
 /// Whether a replica runs a member or a private map, with the state that only that kind has.
 #[derive(Debug)]
-pub(super) enum NodeRun {
+pub(super) enum RunKind {
     /// The node has a network. It has no time of its own until [`Replica::keep_own_time`] is called.
     Member(Option<ClusterTime>),
     Private(PrivateRun),
@@ -71,7 +71,7 @@ impl PrivateRun {
     }
 }
 
-impl NodeRun {
+impl RunKind {
     #[inline]
     pub(super) fn private(&self) -> Option<&PrivateRun> {
         match self {
@@ -147,13 +147,13 @@ impl NodeRun {
 impl Replica {
     /// Gives a member its own time. Must be called before the first input.
     pub fn keep_own_time(&mut self, own: WallClockMapping) {
-        self.run = NodeRun::Member(Some(ClusterTime::new(own)));
+        self.run = RunKind::Member(Some(ClusterTime::new(own)));
     }
 
     /// Makes this the replica of a private map. Must be called before the first input.
     pub fn start_as_private_map(&mut self, run: PrivateRun) {
         self.expiry.policy = TimeEntryPolicy { expires_sessions: run.is_shared, writes_log_time: false };
         self.tables.inherit_tables();
-        self.run = NodeRun::Private(run);
+        self.run = RunKind::Private(run);
     }
 }

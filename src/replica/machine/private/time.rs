@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{NodeRun, PrivateRun};
+use super::{PrivateRun, RunKind};
 use crate::kv::{Command, LentClock, LogTime, Proposal, Request, RequestId, StateMachine, Write};
 use crate::replica::machine::expiry::{LOG_CLOCK_STEP_MAX, LogClock};
 use crate::replica::machine::{Replica, ReplicaEnvironment};
@@ -125,7 +125,7 @@ impl PrivateRun {
     }
 }
 
-impl NodeRun {
+impl RunKind {
     /// Returns how long this node may sleep before a key or a session needs a tick to expire. `None` means for ever.
     fn time_until_expiry_check(&self, clock: &LogClock, map: &StateMachine) -> Option<Duration> {
         let sleep = clock.time_until_entry(map)?;
@@ -180,7 +180,7 @@ impl Replica {
 
         let before = self.expiry.latest();
         let log = self.log_progress(before);
-        let NodeRun::Private(run) = &mut self.run else { return self.update_cluster_time(now, effects) };
+        let RunKind::Private(run) = &mut self.run else { return self.update_cluster_time(now, effects) };
         if let Err(fault) = run.clocks.follow_machine(now, &mut self.expiry, &self.map, log, effects) {
             self.fault = Some(fault);
         }
@@ -216,7 +216,7 @@ impl Replica {
             for request in renewals(&self.map.clone()) {
                 self.append_proposal(Proposal { at, request })?;
             }
-            if let NodeRun::Private(run) = &mut self.run {
+            if let RunKind::Private(run) = &mut self.run {
                 run.clocks.sessions_renewed_at = Some(at);
             }
         }

@@ -91,7 +91,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         let mut raft = restore_raft(raft_config, log, first_voters, configurations, leaderships)?;
 
         // A map stays open to the last release while that may still run: beside a takeover, or after the command.
-        if has_log && options.kind.opener().is_some_and(|opener| opener.keeps_clients || opener.is_command) {
+        if has_log && options.kind.private_open().is_some_and(|open| open.keeps_clients || open.is_command) {
             raft.allow_version(Version::OLDEST_RUNNING);
         }
 
@@ -168,7 +168,7 @@ fn begin_run<F: Fs>(
     let version = replica.raft().configuration().cluster_version;
     let (boot, reading) = options.clocks_at_open.unwrap_or_else(read_machine_clocks);
 
-    let Some(opener) = options.kind.opener() else {
+    let Some(open) = options.kind.private_open() else {
         let stored = files.read_clock_anchor(status.last.term, version);
         let term = stored.as_ref().map_or(Term(0), |anchor| anchor.term);
         replica.keep_own_time(WallClockMapping::begin_run(stored, (term, status.last.index), boot, reading));
@@ -179,8 +179,8 @@ fn begin_run<F: Fs>(
 
     // A shared map also serves other processes. `keeps_clients` says that such processes may still be running from
     // before this open, so the sessions and leases in the map must stay.
-    if options.kind.is_host() || opener.keeps_clients {
-        run.share(opener.keeps_clients);
+    if options.kind.is_host() || open.keeps_clients {
+        run.share(open.keeps_clients);
     }
     if spares_leases {
         run.spare_earlier_leases();
