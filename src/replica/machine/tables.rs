@@ -22,11 +22,10 @@
 use std::time::Duration;
 
 use raftmap_storage::table::{DiskUsage, Table, TableError};
-use raftmap_storage::types::NodeId;
 
 use super::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::kv::{ReadResult, ResidentCopy};
-use crate::raft::Raft;
+use crate::raft::{Incarnation, Raft};
 use crate::replica::membership::Membership;
 use crate::replica::membership::files::StateFileWrite;
 use crate::replica::stop::{StopReason, chain};
@@ -45,20 +44,22 @@ struct OtherVoters<'a> {
 }
 
 impl OtherVoters<'_> {
-    /// Returns whether `voter` is connected and has reported no damage.
-    fn is_sound(&self, voter: NodeId) -> bool {
-        self.membership.is_connected_peer(voter) && !self.transfers.is_damaged(voter)
+    /// Returns whether `voter` is connected from its own data directory, and has reported no damage.
+    fn is_sound(&self, voter: Incarnation) -> bool {
+        self.membership.is_connected_peer(voter.id)
+            && !self.raft.is_superseded_incarnation(voter)
+            && !self.transfers.is_damaged(voter.id)
     }
 
     /// Returns whether the other voters could rebuild this member, if it were restarted without its tables.
     fn are_sound_quorum(&self) -> bool {
-        self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id))
+        self.raft.configuration().is_quorum(|voter| self.is_sound(voter))
     }
 
     /// Returns whether the other voters are a sound quorum that also has the disk space to go on taking writes.
     fn are_quorum_with_free_space(&self) -> bool {
         let has_free_space = |voter| !self.transfers.report_of(voter).is_low_on_space;
-        self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id) && has_free_space(voter.id))
+        self.raft.configuration().is_quorum(|voter| self.is_sound(voter) && has_free_space(voter.id))
     }
 }
 

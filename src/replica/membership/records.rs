@@ -12,6 +12,7 @@ use crate::raft::{Leadership, Raft, RoleKind, SuspectWait, WitnessedMembers};
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::StopReason;
 use crate::wire::handshake::PeerNote;
+use raftmap_storage::types::NodeId;
 
 /// The ticks between two updates of what is known of the members (1 s).
 const WITNESS_INTERVAL_TICKS: u64 = 100;
@@ -97,13 +98,20 @@ impl Membership {
         self.records.witnessed = raft.witnessed().clone();
         let records: Vec<_> = self.records.witnessed.clone().into_iter().collect();
         if raft.soft_state().role == RoleKind::Leader {
-            for peer in
-                self.admission.peers.connected().filter(|peer| peer.hello().protocol_max.has_witnesses())
-            {
-                effects.send_peer_control_message(peer.id, PeerNote::Witnessed(records.clone()));
+            for peer in self.connected_peers() {
+                self.send_witnessed(peer, effects);
             }
         }
         let _only_accuses_less_if_lost = effects.store_state_file(StateFileWrite::Witnessed(records));
+    }
+
+    /// Sends what was last stored of the members to `peer`, if it is connected and reads such records.
+    pub fn send_witnessed(&self, peer: NodeId, effects: &mut impl MembershipEffects) {
+        let mut connected = self.admission.peers.connected();
+        if connected.any(|it| it.id == peer && it.hello().protocol_max.has_witnesses()) {
+            let records = self.records.witnessed.clone().into_iter().collect();
+            effects.send_peer_control_message(peer, PeerNote::Witnessed(records));
+        }
     }
 
     /// Describes why this node is suspect, what it waits for, and what to do. Returns `None` if it is not suspect.

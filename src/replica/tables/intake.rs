@@ -8,7 +8,8 @@
 //! 2. It asks for the whole map in place of changes. The whole map replaces all tables, so it needs no merge
 //!    afterwards.
 //! 3. It *drops* its tables, that is, deletes their files, and [awaits repair](Tables::awaits_repair) as if they were
-//!    damaged. This needs a leader with a later map, and a quorum of other members with intact tables.
+//!    damaged. This needs a leader with a later map, and a quorum of other members that have intact tables and all
+//!    entries that this member has applied.
 //!
 //! A member is *stuck* if its own tables have grown too large to be merged on its disk. A stuck member also awaits
 //! repair, so that the leader sends it the whole map.
@@ -141,7 +142,7 @@ impl Tables {
     }
 
     /// Gives up the files of all tables, which the next sweep deletes. The caller must have made sure that a quorum of
-    /// the other members can replace the tables.
+    /// the other members holds all entries in the tables.
     pub fn drop_all(&mut self, map: &mut StateMachine) {
         sometimes!("a full member dropped its tables for the whole map");
         tracing::warn!(
@@ -221,7 +222,7 @@ impl Tables {
 fn shortage_message(what: &str, available: u64, needed: u64) -> String {
     format!(
         "this node waits for room on its disk, which has {} MiB for {what}, and needs {} MiB; if that lasts, free some space, \
-         or replace this member",
+         or start the other members, let them catch up, and only then replace this member",
         available / MEBIBYTE,
         needed.div_ceil(MEBIBYTE)
     )

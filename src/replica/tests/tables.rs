@@ -200,7 +200,7 @@ impl TableCluster {
             for at in 0..self.disks.len() {
                 for (to, note) in std::mem::take(&mut self.cluster.nodes[at].1.notes) {
                     let to = to.0 as usize - 1;
-                    if let (PeerNote::Tables(_) | PeerNote::Health(_), false) =
+                    if let (PeerNote::Tables(_) | PeerNote::Health(_) | PeerNote::Witnessed(_), false) =
                         (&note, self.cluster.partitioned.iter().any(|it| [at, to].contains(it)))
                     {
                         self.cluster

@@ -203,7 +203,11 @@ impl Replica {
                 // A repair needs a snapshot beyond the member's applied `index`. An idle cluster would never produce
                 // one, so append an entry without effect.
                 RepairStep::ExtendLog(index) => self.raft.extend_log_beyond(index),
-                RepairStep::Send(peer) => self.send_snapshot(peer, effects),
+                RepairStep::Send(peer) => {
+                    // A member without room for the snapshot needs these records to drop its tables, and may have missed them.
+                    self.membership.send_witnessed(peer.id, effects);
+                    self.send_snapshot(peer, effects);
+                }
             }
         }
     }

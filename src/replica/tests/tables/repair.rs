@@ -247,3 +247,36 @@ fn a_damaged_member_reports_that_its_disk_has_no_space_for_the_repair() {
     };
     assert!(info.waits_for.unwrap().contains("has 1 MiB for the leader's snapshot, and needs 3 MiB"));
 }
+
+#[test]
+fn a_damaged_member_without_room_keeps_its_tables_until_it_learns_that_the_others_hold_their_entries() {
+    let mut cluster = TableCluster::of_three();
+    let [damaged, lagging] = cluster.followers();
+    cluster.cluster.partitioned = vec![lagging];
+    cluster.write(put("zz", "only two members have this"));
+    cluster.run_ticks_with_reports(20);
+    cluster.damage_table(damaged);
+
+    // The member refuses each attempt at a repair. Returns whether it has dropped its tables.
+    let refuse_repair = |cluster: &mut TableCluster| {
+        cluster.run_ticks_with_reports(600);
+        let BackgroundJob::SendSnapshot { peer, snapshot, .. } = cluster.take_transfer() else {
+            unreachable!()
+        };
+        assert_eq!(peer.id, member_at(damaged).id);
+
+        let index = snapshot.position.index;
+        let refused = RefusedSnapshot { index, is_whole: true, length: 1, needed: 1, free: 0 };
+        cluster.cluster.step(damaged, ReplicaInput::SnapshotRefused(refused));
+        cluster.cluster.step(cluster.leader, ReplicaInput::SnapshotSent { peer, result: Err(()) });
+        cluster.replica(damaged).map().tables()[0].lacks_file()
+    };
+    assert!(!refuse_repair(&mut cluster));
+    assert!(!refuse_repair(&mut cluster));
+
+    // The damaged member misses the news that the third has caught up, and nothing is written afterwards.
+    cluster.cluster.partitioned.clear();
+    cluster.cluster.run_ticks(300);
+    cluster.cluster.nodes[cluster.leader].1.notes.clear();
+    assert!((0..2).any(|_| refuse_repair(&mut cluster)));
+}
