@@ -1,4 +1,4 @@
-//! Administration: queries to a single server, and [`init`], which bootstraps a cluster.
+//! Administration: queries to a single server, and [`init()`], which bootstraps a cluster.
 //!
 //! A [`Clerk`] finds the leader and retries. The queries here instead ask exactly the server that is named, whether it
 //! leads or not, for its status, its metrics or the digest of its map. Each query opens a connection of its own, and

@@ -87,7 +87,7 @@ mod links;
 mod members;
 mod opener;
 mod private;
-mod read_snapshots;
+pub(crate) mod read_snapshots;
 mod reads;
 mod responses;
 mod search;

@@ -75,7 +75,7 @@ mod quorum;
 pub mod ready;
 mod repair;
 mod role;
-mod stamp;
+pub(crate) mod stamp;
 mod startup_check;
 mod status;
 #[cfg(test)]

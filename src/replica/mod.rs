@@ -20,6 +20,11 @@
 //! Work that needs the disk is described by a value, called a *job*. The code of some jobs is here too, beside
 //! the code that asks for them, but only a thread of the server or the simulator runs that code.
 
+#![allow(
+    rustdoc::private_intra_doc_links,
+    reason = "this module is hidden, and its comments link to the homes of terms"
+)]
+
 mod backoff;
 mod bounds;
 pub mod cluster_view;

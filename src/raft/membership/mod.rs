@@ -15,5 +15,5 @@ pub mod configuration;
 pub mod history;
 pub mod request;
 mod upgrade;
-pub(super) mod version;
+pub(crate) mod version;
 mod waiting;

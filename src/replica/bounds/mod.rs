@@ -20,7 +20,7 @@ mod current;
 mod headroom;
 mod kinds;
 mod near;
-mod quota;
+pub(super) mod quota;
 mod refusals;
 mod reservations;
 #[cfg(test)]

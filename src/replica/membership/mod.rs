@@ -40,7 +40,7 @@ mod addresses;
 mod admin_requests;
 mod admission;
 mod cluster_file;
-mod cluster_id;
+pub(crate) mod cluster_id;
 mod cluster_name;
 mod commit_mark;
 mod connections;
@@ -51,20 +51,20 @@ mod init;
 mod join;
 pub mod lineage;
 mod peer_errors;
-mod peers;
+pub(crate) mod peers;
 mod records;
 mod refresh;
 mod repair;
 mod resources;
 pub(crate) mod revocation;
 mod roster;
-mod siblings;
+pub(crate) mod siblings;
 mod start;
 mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tick;
-mod versions;
+pub(crate) mod versions;
 
 use std::sync::Arc;
 

@@ -12,7 +12,7 @@
 //! The host of a [shared map](crate::hosting::sharing) *hands over* to another process when it closes. The others keep
 //! writing meanwhile, so the host finishes only the work on the entries that its log had when it began to hand over.
 
-mod cleanup;
+pub(crate) mod cleanup;
 mod time;
 
 use raftmap_storage::types::Index;
