@@ -84,7 +84,7 @@ impl Version {
     }
 
     /// Returns the version that clients see in
-    /// [`Members::client_visible_version`](crate::cluster::Members::client_visible_version). It is capped at 2, as the
+    /// [`Members::level`](crate::cluster::Members::level). It is capped at 2, as the
     /// manual promises.
     pub fn client_visible_version(self) -> u16 {
         self.min(Self::V2).to_u16()
