@@ -116,7 +116,10 @@ fn a_leader_pauses_a_stream_that_a_full_member_keeps_refusing() {
 /// The next leader had no room for a merge, and refused each retry of a put that was applied.
 #[test]
 fn a_write_in_doubt_gets_its_reply_although_a_bound_would_refuse_it() {
-    assert_shared_world_reaches(4_001_003, "a retry that a bound would refuse was answered from its session");
+    assert_reaches(
+        redrawn(4_001_003, 4_014_443),
+        "a retry that a bound would refuse was answered from its session",
+    );
 }
 
 /// The leader kept the stream, and with it the tables that merges had replaced since.
