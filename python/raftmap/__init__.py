@@ -117,7 +117,8 @@ def open(
 
     A Rust program can share the map with `OpenOptions::new().shared()`, as
     examples/beside_python.rs shows. If root opens a map in another user's directory, that user owns the map's
-    files. A secret or a backup that root creates still belongs to root.
+    files. So if gunicorn starts as root with `--preload --user app`, put the map in a directory that `app`
+    owns. A secret or a backup that root creates still belongs to root.
     """
     place = Directory(_absolute(path), memory, may_create=not read_only, timeout=timeout)
     return _connected(Map(Client(place, timeout, reads, read_only, resolve_timeout), values))

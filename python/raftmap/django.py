@@ -91,14 +91,19 @@ class Cache(BaseCache):
     Entries from `set`, `set_many` and `get_or_set` are evicted first, from all caches of the map, when it passes
     75 % of its quota. Sessions and entries from `add` and `incr` are *state*. State is evicted only for other
     state, when it passes 75 % of the space that the program's own keys leave. Large values then go before
-    counters, and sessions last. Within each kind the oldest write goes first, also for `MAX_ENTRIES`.
+    counters, and sessions last. Within each kind the oldest write goes first, also for `MAX_ENTRIES`. An
+    eviction of state logs a warning.
 
     A write that needs space waits for an eviction for up to `timeout`, or five seconds if there is none. If it is
     dropped, then as with memcached `set` removes the old value, `add` returns `False`, and `set_many` returns the
     key. `incr` raises instead. If the disk is so full that deletes fail too, the old value may stay.
 
     A map on a path has no timeout unless you set one. The setting `DJANGO_REDIS_IGNORE_EXCEPTIONS` is the default
-    for the option `IGNORE_EXCEPTIONS`. Each ignored failure is logged.
+    for the option `IGNORE_EXCEPTIONS`. Each ignored failure is logged. A session's failures are never
+    ignored, because Django would log the user out, or confirm a logout that has not happened.
+
+    You can also open the map as a dict, with `raftmap.open`. The dict neither lists nor clears the cache's
+    entries.
 
     Options for Redis, such as `CLIENT_CLASS`, are ignored with a warning. A `SERIALIZER` other than pickle is
     refused.

@@ -30,6 +30,8 @@ impl Map {
     /// Opens or creates the map in `dir`, and returns once the map accepts calls. Only this process can use the map,
     /// because it has no socket and the directory is locked. [`Node::open`] has the details.
     ///
+    /// For forks and signals, see [`Node::open`].
+    ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// use raftmap::blocking::Map;

@@ -237,6 +237,8 @@ pub enum Error {
     /// The limit on memory is 1/32 of the member's memory, from 4 MiB to 256 MiB. If the map is served from disk, the limit
     /// rises by the size of map that the member could keep in memory.
     ///
+    /// A member keeps at most 4,096 snapshots for its clients. A long `range` call uses one of them.
+    ///
     /// A private map's snapshots expire only if the map is [shared](crate::OpenOptions::shared).
     #[error(
         "the read snapshot has expired, so the map cannot be read as it was: the snapshot was not used for five minutes, later \
@@ -350,6 +352,11 @@ pub enum Error {
     /// The call needs a damaged block of a map that has no other member to repair it. The call had no effect, and calls
     /// that need other blocks still work. Do what the message says. `raftmap status --dir` names the damaged file too,
     /// once a process that writes to the map has met the damage.
+    ///
+    /// Until the map is salvaged, backups fail, and writes are slower and take more disk space. If the damaged block
+    /// lists the keys that expire next, all writes fail once one of those keys has expired. The map cannot be opened
+    /// again if a table's first or last bytes are damaged, or if replaying the log needs the damaged block. A private
+    /// map that has all its pairs in memory never returns this error, because it rewrites its files from memory.
     #[error("the map is damaged: {why}")]
     #[non_exhaustive]
     Damaged {

@@ -15,6 +15,9 @@ impl Clerk {
     /// Returns a handle to the same client that prepends `prefix` to all keys, including the keys of transactions,
     /// mirrors and locks. Keys are returned without the prefix.
     ///
+    /// The prefix counts towards the key's length limit. It is not access control, because a handle without the prefix
+    /// sees all keys.
+    ///
     /// The condition [`Lock::held`](crate::Lock::held) keeps the prefix of its lease.
     ///
     /// ```

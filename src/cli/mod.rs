@@ -76,6 +76,8 @@ With --json, a command line that cannot be parsed is still reported as plain tex
 You may read only part of the output, as in `raftmap scan user/ | head`, even under `set -o pipefail`.
 
 Sizes: 4096, 64KiB, 512Mi, 1.5GiB, 2GB. Durations: 500ms, 1.5s, 1h30m, 7d.
+A size needs a unit, if only B, below 16MiB for --memory, 1MiB for --disk-quota, 64KiB for `quota`, 1KiB for --split, \
+64B for --limit-value, and 16B for --limit-key.
 Logs go to standard error; RAFTMAP_LOG sets their level, for example `debug` or `warn,raftmap=debug`.";
 
 /// A replicated map on Raft: every acknowledged write is on the disks of a quorum, and is applied exactly once.

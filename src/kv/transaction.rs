@@ -66,7 +66,9 @@ pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 ///
 /// All conditions are tested first. Steps run in the order in which they were added, and each sees the effects of
 /// earlier ones. A transaction holds up to 4,096 conditions and 4,096 steps, and as many bytes as
-/// the longest key plus the longest value.
+/// the longest key plus the longest value. The values that it stores may total the longest value plus 64 KiB, which is
+/// 1,088 KiB by default. An `append` stores the whole value again, so one transaction cannot append to two values of
+/// 600 KiB.
 ///
 /// With the feature `json`, `put_in`, `when_absent` and their like take the keys and values
 /// of typed maps.

@@ -19,7 +19,8 @@ impl Node {
     /// [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] for more settings.
     ///
     /// Returns once the node runs, even if it is still catching up; [`wait_serving`](Self::wait_serving) tells when it can
-    /// serve. The network has its own runtime, and calls wait on the caller's runtime.
+    /// serve. The network has its own runtime, and calls wait on the caller's runtime. The node has its own threads, so
+    /// busy tasks in the program cannot stall it. It stops when the tokio runtime that started it ends.
     ///
     /// A node with an empty directory never creates a cluster by itself, because its volume may just be missing. It joins the
     /// cluster of its [peers](crate::NodeConfig::peers) or [join addresses](NodeOptions::join), or waits for
@@ -102,6 +103,9 @@ impl Node {
     /// A large map from release 0.7.0 or earlier is loaded in full, and then moved to tables. A read-only open, such as that of
     /// `raftmap get --dir`, changes no file. It therefore repeats this load every time, and likewise the replay after a crash.
     ///
+    /// If the disk has too little space to create the tables, the map stays without them, and every open loads all its
+    /// data.
+    ///
     /// # Writes with an unknown outcome
     ///
     /// A call that cannot succeed, for example after a close, fails at once. Without a deadline, the outcome of a write stays unknown
@@ -133,6 +137,10 @@ impl Node {
     ///
     /// A daemon may close all its descriptors and then open a map again. It may do so in the child, or once `blocking::Map::close` has
     /// returned. A standard stream that it leaves closed becomes `/dev/null`.
+    ///
+    /// # Signals
+    ///
+    /// raftmap's threads block signals such as `SIGTERM`, so the program can handle them as usual, even with `sigwait`.
     ///
     /// # Errors
     /// As [`start`](Self::start). [`StartError::NotAlone`]: the directory belongs to a cluster with other members,

@@ -91,7 +91,12 @@ pub struct NodeConfig {
     /// [`new_cluster`](crate::net::identity::new_cluster) creates and from which the node issues its own certificate,
     /// or a directory with `ca.pem`, `cert.pem` and `key.pem`.
     ///
-    /// `None` uses the development identity, which works on loopback addresses only and can open any cluster's log.
+    /// `None` uses the development identity, which works on loopback addresses only and can open any cluster's log. The
+    /// data does not depend on the development identity's files.
+    ///
+    /// A node's certificate is checked against a fixed date, 15 January 2027, so that a wrong clock cannot stop a
+    /// cluster. A certificate that expires before that date is refused. A client's certificate expires by each node's
+    /// own clock, and the node then also closes that client's open connections.
     pub identity: Option<PathBuf>,
     /// The limits on keys, values and sessions, which are the same on all members.
     pub limits: Limits,
@@ -108,6 +113,9 @@ pub struct Timing {
     /// heartbeats. Default 250 ms.
     pub election_min: Duration,
     /// The longest election timeout. Each follower draws a new random timeout from the range each time. Default 500 ms.
+    ///
+    /// Two other waits grow in proportion: the startup check, and the silence after which a member can be replaced.
+    /// Doubling this doubles both.
     pub election_max: Duration,
 }
 

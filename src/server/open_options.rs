@@ -70,11 +70,13 @@ impl OpenOptions {
     ///
     /// The [view](Self::shared) of a shared map takes one file descriptor in the host. A guest may hold one for each table.
     ///
-    /// Each table holds a file descriptor, and a private map holds six more. The maps divide up to a quarter of the
-    /// open-file limit among their tables, from 1 to 96 for each map. A map with more tables than its part merges them,
-    /// even in a run that only reads, and an open may wait for that. With a limit of 256 open files, one private map
-    /// may keep 64 tables, and ten may keep 6 each. With one table, a map rewrites all its pairs each time that it
-    /// saves its latest changes. A read-only map merges nothing.
+    /// Each table holds a file descriptor. A private map holds six more, and a shared map twelve. The maps divide
+    /// up to a quarter of the open-file limit among their tables, from 1 to 96 for each map. A map with more tables
+    /// than its part merges them, even in a run that only reads, and an open may wait for that. With a limit of 256
+    /// open files, one private map may keep 64 tables, and ten may keep 6 each. That limit is just enough for 34
+    /// private maps with tables, or for 16 shared ones. With one table, a map rewrites all its pairs each time that it
+    /// saves its latest changes. A read-only map merges nothing. A program that embeds a map of gigabytes on macOS must
+    /// raise the default limit of 256.
     ///
     /// After ten seconds without a free descriptor, writes fail with `Error::Busy`, whose limit is
     /// `Limit::Descriptors`, and writes that are in the log already end as `Error::Unknown`. Writes resume by
@@ -173,6 +175,8 @@ impl OpenOptions {
     /// | a guest's waiting watches and mirrors | 4 MiB, counted in the same way; further ones pause and retry |
     /// | a guest's read snapshots | 1,024; further ones fail with `Error::Busy` |
     /// | a guest's sessions | 16; a further one closes the oldest |
+    /// | guests that may write | 3/8 of the host's limit on open files, up to 4,096 |
+    /// | read-only guests | 1/16 of that limit, up to 682 |
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -195,6 +199,8 @@ impl OpenOptions {
     /// - If there is no host for [`lock_timeout`](Self::lock_timeout), unanswered writes end with an unknown outcome. This also
     ///   happens if takeovers keep failing.
     /// - A slow sync in the host can delay scans, `len`, and the open of a new guest.
+    /// - Running processes keep their locks through a takeover, unless it lasts so long that they cannot renew them in
+    ///   time.
     ///
     /// # The view
     ///
@@ -202,6 +208,10 @@ impl OpenOptions {
     /// host's metrics do not count those reads. If the host is suspended, they go on until half a second after the next
     /// key expires. The view takes up to half of the memory that the host reserves for its process. Its pages count in
     /// the resident size of each process that reads them, but exist only once.
+    ///
+    /// The view's size is a quarter of `memory`, up to 256 MiB. Entries may fill 80 % of it, and each takes 76 bytes
+    /// besides its key and value. If the map is too large for the view, each guest reads the rest from the map's files,
+    /// with a cache of 2 MiB.
     ///
     /// These reads go to the host although there is a view:
     ///
@@ -240,7 +250,8 @@ impl OpenOptions {
     /// - If your program opens the map without `shared()`, the import waits for the program to close the map. It gives up after
     ///   three quarters of its `--timeout`, which is 3.75 s by default.
     ///
-    /// `export --from` is different: it locks the directory until it begins to print.
+    /// `export --from` and `restore` are different: the program must wait while they read the directory.
+    /// `export --from` unlocks it when it begins to print.
     #[doc(alias("multiprocess", "multi_process"))]
     #[must_use]
     pub fn shared(self) -> Self {

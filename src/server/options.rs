@@ -28,6 +28,8 @@ const DEFAULT_SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// All options of a node. [`Node::start`](crate::Node::start) also takes a plain [`NodeConfig`].
 ///
+/// These options cover most flags of `raftmap serve`, but not `--disk-quota`.
+///
 /// A fourth member for a cluster of three:
 ///
 /// ```
@@ -253,6 +255,8 @@ impl NodeOptions {
     /// Makes this voter transfer leadership as soon as another voter can take it: for a small or distant machine that is there to
     /// complete a quorum. It still holds all data, and leads while no other voter has caught up.
     ///
+    /// While one of the fast voters is down, every write waits for this node's disk.
+    ///
     /// Writes pause briefly for the transfer, as in a rolling restart. A leader that stops or is removed chooses this node only
     /// if no other voter can take over, and a requested transfer of leadership never does.
     #[must_use]
@@ -283,6 +287,9 @@ impl NodeOptions {
     /// A reboot, or the removal of the container, then deletes the node's data. If that happens to most members at once,
     /// **acknowledged writes are lost**. So use this only for data that you can lose, as in a test, or for an overlay
     /// that you know to be permanent.
+    ///
+    /// A Redis listener beyond loopback needs this too. Other nodes and private maps accept such storage, because they
+    /// are often temporary. They log an error if the directory is in memory.
     #[must_use]
     pub fn allow_ephemeral_storage(self) -> Self {
         Self { allows_ephemeral_storage: true, ..self }
@@ -343,7 +350,7 @@ impl NodeOptions {
 
     /// Sets the bytes of memory that this node may use, for a node that shares its process or its machine. The default
     /// and the maximum are the smallest of the machine's RAM, the cgroup's limit and the process's resource limits. The
-    /// minimum is 16 MiB.
+    /// minimum is 16 MiB. The kernel's cache of the map's files does not count towards this memory.
     ///
     /// The bounds of the node's queues and a cluster's [quota](crate::Clerk::quota) are derived from this value. So is
     /// the size at which a member's map moves to tables on disk. Besides the map, a node uses this memory:

@@ -156,7 +156,8 @@ impl Clerk {
     /// A map has no record if it was imported, or written by release 0.8.0 or to a cluster with a member of that release. It
     /// gets one at the first write of a new handle. Until then, only a key type that cannot decode the stored keys is noticed.
     /// Such maps may overlap, and both stay readable. Once the longer name has a record, a call on the shorter one that would
-    /// reach its keys fails with [`TypedError::Overlap`].
+    /// reach its keys fails with [`TypedError::Overlap`]. To end an overlap, copy the map with the longer name to a new
+    /// name, and delete its old pairs.
     ///
     /// If the keys consist of integers and strings, `raftmap get` and `raftmap delete` accept a key as an error names it.
     /// Other commands take and show the encoded key.

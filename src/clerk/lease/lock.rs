@@ -96,8 +96,9 @@ enum LockKind {
 
 impl Lease {
     /// Acquires the lock `name`. Waits without a time limit, first come, first served. Dropping the future leaves the
-    /// wait queue. A free lock takes one round trip. No range, count, clear or watch of the map's keys reaches a lock. A
-    /// restricted client needs the rights to the keys that begin with `name` and a slash.
+    /// wait queue. A free lock takes one round trip. No range, count, clear or watch of the map's keys reaches a lock.
+    /// Exports omit locks, semaphores and elections. A restricted client needs the rights to the keys that begin with
+    /// `name` and a slash.
     ///
     /// A caller that finds the lock held joins the queue with a second round trip, and is woken by a watch. A release
     /// takes one round trip. A name segment that begins with `0000` or `~` is escaped with a leading `~`.

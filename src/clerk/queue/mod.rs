@@ -83,6 +83,9 @@ impl Clerk {
     /// No range, count, clear or watch of the map's keys reaches a job. Backups and exports have the jobs. A restricted client
     /// needs the rights to read and write the keys that begin with `name` and a slash. To push, it only needs to write them.
     /// A job's value may be as large as any other value.
+    ///
+    /// Jobs count towards the map's quota. A full map refuses a push, but workers can still take and finish jobs. If
+    /// the result that a worker stores does not fit, the job uses up one attempt.
     #[doc(alias("jobs", "tasks"))]
     pub fn queue(&self, name: impl AsRef<[u8]>) -> Queue {
         let untyped = Untyped {
@@ -154,7 +157,7 @@ impl<F: Format> Queue<F> {
     }
 
     /// Takes the first job that is due, and holds it until it is finished or dropped. Waits without a time limit, and
-    /// without polling. This method is cancel-safe.
+    /// without polling. This method is cancel-safe. One process can hold up to 10,000 jobs of a queue at once.
     ///
     /// # Errors
     /// As [`Clerk::commit`], but an outage is not an error once the client has reached its cluster. If a job does not fit the

@@ -84,6 +84,8 @@ pub enum Event {
     /// - It was idle and lost its member while the whole map changed by more than 0.8 MiB/s. An idle watch learns the current
     ///   index only every 5 s, so this gap may hide no change.
     /// - It starts beyond the end of the log. The gap's `until` is then lower than the requested index.
+    /// - It resumes from an index from before the map was closed or the cluster was restarted, which empties the
+    ///   history.
     /// - The client switched clusters.
     Gap {
         /// All changes up to this index were delivered.

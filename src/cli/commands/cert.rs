@@ -79,7 +79,11 @@ pub(crate) enum CertSubcommand {
         out: PathBuf,
     },
     /// Start a CA rotation: a new CA signs from now on, and the previous CA is still trusted
-    #[command(after_help = "Example: raftmap cert new-authority --cluster secrets/cluster")]
+    #[command(after_help = "\
+        If nobody has a separate certificate, you can run `cert drop-authority` at once, and copy the files only \
+        afterwards. Running members stay connected, but other connections can fail until every machine has loaded \
+        the new files.\n\n\
+        Example: raftmap cert new-authority --cluster secrets/cluster")]
     NewAuthority {
         /// The CA's directory
         #[arg(long, value_name = "DIR")]

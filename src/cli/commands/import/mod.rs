@@ -59,7 +59,7 @@ const IMPORT_BATCH_BYTES: usize = 4 << 20;
 const IMPORT_HELP: &str = "\
 FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. The whole file is validated before the first put, so a file with an error, or with a \
 pair above the map's limits, changes nothing. A piped export, or piped JSON lines with --partial, are imported as they arrive; any other pipe \
-goes through a temporary file.
+goes through a temporary file. If the pipe breaks, repeat the import.
 
 An export or a scan is refused if one of its keys has another value in the map, which may be newer. Say with --if-absent or \
 --overwrite which value counts. The other formats overwrite existing keys, as `raftmap put` does. A key expires at its \
@@ -67,8 +67,10 @@ until_ms by this machine's clock, and is left out if that time has passed. Witho
 
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
 exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, the import is refused; a \
-piped export may fail only at its end. --max-advance 0 imports without advancing, for data that relies on neither. \
-With --json, the field `log_behind` then has the distance that is left.
+piped export may fail only at its end, when its keys are already stored. --max-advance 0 imports without advancing, \
+for data that relies on neither. With --json, the field `log_behind` then has the distance that is left.
+
+A job that was running at the export returns to its queue, as if its worker had died.
 
 An import that fails or is interrupted part way prints the line to resume from with --from-line. Starting over is also safe.
 

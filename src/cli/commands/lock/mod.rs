@@ -55,7 +55,7 @@ Exit codes: the command's own; 1 with --try or --wait, another client holds the 
 4 the lock could not be requested.
 
 Descendants are watched only on Linux, and killing them with `raftmap lock` needs /bin/sh. Ctrl-Z suspends them and the lease \
-renewals; if the lock has expired by `fg`, they are killed.
+renewals; if the lock has expired by `fg`, they are killed. On macOS, SIGHUP is forwarded even under nohup.
 
 Examples:
   raftmap lock jobs/report -- ./report.sh

@@ -61,6 +61,8 @@ If the job is already done, `run` says so, provided that its input, its output a
 Without servers, `work` and `status` use this machine's `raftmap serve` node, and `run` starts its own node in \
 OUT/.raftmap/node, which stays to record completion. If that process crashes, the job waits until you run it again.
 
+To reuse the name of a finished job in a cluster, run `raftmap delete mapreduce/job/NAME`.
+
 Examples:
   raftmap mapreduce run --map 'tr -cs A-Za-z \"\\n\"' --reduce 'uniq -c' --out results books/*.txt
   raftmap mapreduce run --map ./map.py --reduce ./reduce.py --reducers 4 --out results logs/*";
@@ -144,7 +146,9 @@ pub(crate) struct MapReduceRunArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The job's files and folders must have the same paths on this machine. Start the worker in the \
-                        directory in which `run` was started.\n\
+                        directory in which `run` was started.\n\n\
+                        A worker runs only the commands on its own command line, so other clients of the cluster \
+                        cannot make it run code. They can still stop a job, or corrupt its record of progress.\n\n\
                         Example: raftmap mapreduce work --job results --map ./map.py --reduce ./reduce.py --servers 10.0.0.1:7001 --identity secrets/app"
 )]
 pub(crate) struct MapReduceWorkArgs {

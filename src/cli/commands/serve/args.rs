@@ -56,7 +56,12 @@ Each flag can be given as its variable instead; an empty variable counts as unse
 listens, and its readiness as STATUS.
 
 The node also stops when its terminal closes, unless it was started with nohup. Without a terminal SIGHUP is ignored; SIGUSR1 \
-and SIGUSR2 always are. Logging never blocks the node: lines that are not read in time are dropped and counted.
+and SIGUSR2 always are. Logging never blocks the node: lines that are not read in time are dropped and counted. With \
+--log-format json, each line has the fields timestamp, level, message and target.
+
+The node raises its soft limit on open files by itself.
+
+With --no-repair the node never deletes its tables, not even to make space for the leader's map.
 
 On several machines, start each member with --join or --peers and the addresses of all members, then run `raftmap init` once. A \
 node with --id and an empty data directory waits for that, or for its cluster to add it, even if it lists nobody. To add a member, \

@@ -51,7 +51,8 @@ responded, or none has the id given by --cluster-id.
 
 With --ready, 0 means that the next member of a rolling restart may stop: each server is ready, and `tolerates` is at least 1 unless \
 the cluster has only one or two voters. A ready server is a voter or a learner, has a leader that a quorum has just confirmed, and has \
-applied every acknowledged write. The command must be able to reach the leader too.
+applied every acknowledged write. The command must be able to reach the leader too. Each server must also be connected \
+to every running voter, and a server in --servers that is down fails the check.
 
 With --dir it prints which process hosts that private map, and what the map holds. --ready then exits with 1 if none does.
 
@@ -60,7 +61,9 @@ full disk as long as the node lacks no write. Probes allow a second for the chec
 
 `tolerates` counts a voter only if it answers a fresh heartbeat, from its configured data directory, with a working disk and all \
 committed entries. A voter does not count while it is short of disk space, or has failed to apply entries for five seconds. The \
-check takes at most about 200 ms and errs low. During joint consensus, the lower count applies.
+check takes at most about 200 ms and errs low. During joint consensus, the lower count applies. A full disk is noticed \
+within seconds, and a hanging one at the next write. If one of three voters is always more than 200 ms away, \
+`tolerates` stays 0, and --ready never passes.
 
 With --json, these fields are worth an alert:
   `leader` is null: no quorum is up and connected
