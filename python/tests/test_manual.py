@@ -67,9 +67,11 @@ def test_the_example_of_a_growing_map_runs_on_three_machines(tmp_path):
 
     with raftmap.open(tmp_path / "1/data/map") as m:
         m["color"] = "green"
-    new_secret = "cert new-cluster --for-dir 1/data/map --out secret".split()
+    new_secret = ["cert", "new-cluster", "--for-dir", "1/data/map", "--out", "secret"]
     modules = {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-    subprocess.run([sys.executable, "-m", "raftmap", *new_secret], cwd=tmp_path, env=os.environ | modules, check=True)
+    subprocess.run(
+        [sys.executable, "-m", "raftmap", *new_secret], cwd=tmp_path, env=os.environ | modules, check=True
+    )
 
     with ExitStack() as stack:
         members = []
