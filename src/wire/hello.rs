@@ -5,10 +5,10 @@
 //!
 //! # Terms
 //!
-//! - A data directory is known by its [disk id](crate::replica::membership::peers).
+//! - A data directory is known by its disk id (see `replica::membership::peers`).
 //! - The *protocol version* says what a member can read, and the *cluster version* what a log may hold: see [`Version`].
 //! - A cluster has two identities. Its *name* (the field `cluster`, despite the type `ClusterId`) comes from its first
-//!   certificate authority. Its [cluster id](crate::replica::membership::cluster_id) (a `ClusterUuid`) is stored in the
+//!   certificate authority. Its cluster id (a `ClusterUuid`, see `replica::membership::cluster_id`) is stored in the
 //!   configuration from cluster version 2 on.
 //!
 //! # Packed fields

@@ -3,7 +3,7 @@
 //! [`Members`] and [`NodeInfo`] are the responses to the client requests of the same names. They are also part of the
 //! public API.
 //!
-//! At [cluster version](crate::raft::membership::version) 1 a member is just a node id. From version 2 on, it is a node
+//! At cluster version 1 (see `raft::membership::version`) a member is just a node id. From version 2 on, it is a node
 //! id together with one data directory, so a node whose directory was lost must be added again.
 
 use raftmap_storage::types::DiskId;

@@ -1,7 +1,7 @@
 //! The part of a hello that describes a restored cluster.
 //!
 //! A restore turns a backup, or the directories of lost members, into a new cluster with one member. An operator who
-//! restores on every machine thus creates several [siblings](crate::replica::membership::siblings). Only one of them
+//! restores on every machine thus creates several siblings (see `replica::membership::siblings`). Only one of them
 //! may go on. Their members exchange a [`RestoredClusterInfo`], by which they rank the siblings and agree on the
 //! survivor.
 //!

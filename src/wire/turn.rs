@@ -1,7 +1,7 @@
 //! Turns: how a transaction that has met a conflict gets its keys to itself for a moment.
 //!
 //! Transactions are optimistic, so one that uses busy keys could fail again and again. After a conflict, the client
-//! therefore asks the leader for a [turn](crate::replica::machine::turns):
+//! therefore asks the leader for a turn (see `replica::machine::turns`):
 //!
 //! 1. The client sends [`TransactionTurnRequest::Take`], and waits in the leader's queue.
 //! 2. When the turn begins, the leader responds with the values of the keys, and holds back other writes to them.

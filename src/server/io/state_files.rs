@@ -12,7 +12,7 @@
 //! A member also keeps the files that `membership::records` lists.
 //!
 //! A file is either *replaced*, by renaming a synced temporary file, or *overwritten* in place, which needs no disk
-//! space. All files but `PEERS` name the [disk id](crate::replica::membership::peers) of their data directory. A file
+//! space. All files but `PEERS` name the disk id (see `replica::membership::peers`) of their data directory. A file
 //! that was copied to another directory is therefore ignored there.
 //!
 //! [`membership::files`](crate::replica::membership::files) encodes the content. The modules `clock_file` and

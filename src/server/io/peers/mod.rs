@@ -12,9 +12,9 @@
 //! Three more terms occur:
 //!
 //! - *Discovery* dials the *seed* addresses, which are configured addresses at which any node may answer.
-//! - Only one of several [siblings](crate::replica::membership::siblings) may continue, so a restored node does not
+//! - Only one of several siblings (see `replica::membership::siblings`) may continue, so a restored node does not
 //!   serve before it has heard who runs at its seed addresses.
-//! - A peer is known by its [incarnation](crate::replica::membership::peers), which includes its disk id.
+//! - A peer is known by its incarnation (see `replica::membership::peers`), which includes its disk id.
 //!
 //! [`PeerSender`] handles the other direction.
 

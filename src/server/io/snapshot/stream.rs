@@ -19,7 +19,7 @@
 //! - A record's *version* is the log index at which its key was last changed.
 //! - A *key space* is a set of keys that are sorted together: the pairs, the TTLs by key, or the TTLs by expiry time.
 //!   The key spaces follow each other, and within each the keys rise.
-//! - A value length of 2^32 - 1 marks a [tombstone](crate::kv::layers).
+//! - A value length of 2^32 - 1 marks a tombstone (see `kv::layers`).
 //!
 //! For example, a member has tables up to index 2,000, and the leader's snapshot is at index 9,000. The base is then
 //! 2,000, and the stream has one record for each key that has changed since. The member writes these records to a table
