@@ -171,6 +171,7 @@ impl Drop for Contest {
 
 fn take_turn(build: Build, place: &[String], folder: &Path) {
     let job = ["--", "sh", "-c", HOLD, "sh", folder.to_str().unwrap(), &format!("{build:?}")];
-    let args = [&["lock", "jobs/report", "--ttl", "10m", "--timeout", TIMEOUT][..], &as_strs(place), &job];
+    // The command gives up a release after five seconds, as in a slow election. The lock must then expire within a wait for turns.
+    let args = [&["lock", "jobs/report", "--ttl", "30s", "--timeout", TIMEOUT][..], &as_strs(place), &job];
     build.command().run(&args.concat()).expect_code(0);
 }
