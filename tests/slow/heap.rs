@@ -1,5 +1,7 @@
 //! The heap of a whole cluster after a load.
 
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
 use std::time::Duration;
 
 use support::{Nodes, TIMING, eventually, pause};
@@ -9,6 +11,8 @@ use crate::counted::{HEAP, ran_in_own_process};
 use crate::slow_fs::{SlowFs, spawn_on, start_nodes_on};
 
 const MIB: usize = 1 << 20;
+/// Each member's client may have a socket for each of the other two members, and one for new connections.
+const CLIENT_SOCKETS_MAX: usize = 3 * 3;
 
 /// Writes to the same few keys, many at a time, while a member is away for half of them; then all are alike
 /// again.
@@ -37,6 +41,11 @@ async fn settled_heap() -> usize {
     HEAP.current_usage()
 }
 
+fn open_sockets() -> usize {
+    let files = fs::read_dir("/dev/fd").unwrap().filter_map(|entry| fs::metadata(entry.ok()?.path()).ok());
+    files.filter(|file| file.file_type().is_socket()).count()
+}
+
 /// Queues, windows, the log's tail and pending requests are freed after the load.
 #[test]
 fn the_heap_of_a_cluster_returns_to_its_baseline_after_a_load() {
@@ -59,11 +68,18 @@ fn the_heap_of_a_cluster_returns_to_its_baseline_after_a_load() {
         for _ in 0..2 {
             write_burst_with_outage(&mut nodes).await;
         }
-        let base = settled_heap().await;
+        let (mut base, mut sockets) = (settled_heap().await, open_sockets());
+        let sockets_max = sockets + CLIENT_SOCKETS_MAX;
         let mut later = Vec::new();
-        for _ in 0..5 {
+        while later.len() < 5 {
             write_burst_with_outage(&mut nodes).await;
             later.push(settled_heap().await);
+
+            // A client that fails to reach member 3 opens another socket, so the measurement starts over.
+            if open_sockets() > sockets {
+                (base, sockets, later) = (HEAP.current_usage(), open_sockets(), Vec::new());
+                assert!(sockets <= sockets_max, "{sockets} sockets are open");
+            }
         }
         // Some loads leave a megabyte that the next one gives back. A leak raises the lowest reading too.
         eventually(&format!("the heap to be back at {base} bytes after {later:?}"), async || {
