@@ -1,5 +1,5 @@
 //! Runs every fuzz target over its corpus in `fuzz/corpus`: what fuzzing once found stays found, without
-//! nightly. One test only, because the heap that it watches is its own.
+//! cargo-fuzz. One test only, because the heap that it watches is its own.
 
 #![allow(
     clippy::panic,
@@ -31,7 +31,8 @@ fn every_input_of_the_corpora_passes() {
         for (input, data) in inputs {
             let target = target.name;
             if catch_unwind(|| raftmap_fuzz_targets::run(target, &data)).is_err() {
-                failed.push(format!("cargo +nightly fuzz run {target} fuzz/corpus/{target}/{input}"));
+                failed
+                    .push(format!("RUSTC_BOOTSTRAP=1 cargo fuzz run {target} fuzz/corpus/{target}/{input}"));
             }
         }
     }

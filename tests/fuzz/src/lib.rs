@@ -1,5 +1,5 @@
-//! The bodies of the fuzz targets, in ordinary code: `fuzz/` runs them on nightly, and
-//! `tests/fuzz_corpora.rs` replays `fuzz/corpus` through them on stable. Each takes any bytes, and panics
+//! The bodies of the fuzz targets, in ordinary code: `fuzz/` runs them under libFuzzer, and
+//! `tests/fuzz_corpora.rs` replays `fuzz/corpus` through them. Each takes any bytes, and panics
 //! where the code is wrong.
 //!
 //! Linking this crate installs a counting allocator (see [`memory`]), so the targets run one at a time.
