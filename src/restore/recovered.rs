@@ -170,7 +170,10 @@ fn merge_restore_sources<F: Fs>(
 
     state.replay_past_gaps(&mut used)?;
     state.adopt_later_bans(&used);
-    state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
+
+    // A salvage that has found no configuration makes one up, whose origin is all zeros.
+    let configured_id = state.configuration.cluster_id().filter(|_| state.configuration.origin != [0; 32]);
+    state.cluster_id = configured_id.or(comparison.cluster_id());
 
     // The highest offset gives the lowest age, so that one wrong clock expires nothing early.
     let (logged, version) = (state.map.applied().term, state.configuration.cluster_version);
