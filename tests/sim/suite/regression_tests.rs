@@ -30,10 +30,7 @@ fn a_member_keeps_its_tables_until_a_quorum_of_the_others_holds_their_entries() 
 }
 
 /// The only snapshot's header was damaged. The restored cluster named no parent, and so could not fence the old members.
-///
-/// The world checks the parent at the restore. It then ends at the next start, because of the known bug U69.
 #[test]
-#[should_panic(expected = "bootstrapped with different settings")]
 fn a_restore_that_has_lost_the_configuration_keeps_the_cluster_id_of_its_sources() {
     assert_reaches(Setup::draw(304_976_860_760), "a cluster was restored");
 }

@@ -225,6 +225,8 @@ impl World {
             ..self.nodes[at].config.clone()
         };
         let parent = found.cluster_id();
+        let mut reports = found.sources().iter().filter_map(|source| source.damage.as_ref());
+        self.ledger.has_reset_limits |= reports.any(|report| report.contains("the map's limits"));
         found.restore(&config.into(), AcceptLostWrites).expect("the disk is well");
         let restored = ModelFs::new(self.rngs.disk.draw());
         for path in disk.files().into_iter().filter(|path| path.starts_with("/disk")) {

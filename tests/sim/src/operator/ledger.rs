@@ -100,6 +100,8 @@ pub struct ClusterLedger {
     pub(super) copied_disks: BTreeSet<DiskId>,
     /// Disk ids whose files were moved to another disk.
     pub(super) moved_disks: BTreeSet<DiskId>,
+    /// Whether a restore has reported that damage may have reset the map's limits.
+    pub(super) has_reset_limits: bool,
     /// The unmounted volumes, each with its node id; `None` for a volume that was mounted again.
     pub(super) unmounted: Vec<Option<(NodeId, ModelFs, Volume)>>,
     /// Which cluster gave each response that is on its way, by connection and request.

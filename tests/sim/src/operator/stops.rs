@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftmap::kv::Limits;
 use raftmap::raft::MessageBody;
 use raftmap::replica::membership::{MemberRecord, PeerHandshake, check_may_quarantine};
 use raftmap::storage::types::{Index, NodeId, Term};
@@ -299,6 +300,10 @@ impl World {
         if why.contains("is fenced") {
             self.trace.sometimes("a fenced node refused to start");
             self.mark_unstartable(node_index);
+        } else if why.contains("different settings") && self.ledger.has_reset_limits {
+            // The operator removes the limits from the configuration, so that the node takes those of its map.
+            self.nodes[node_index].config.limits = Limits::default();
+            self.schedule_start_within(node_index, Duration::from_secs(2));
         } else if why.contains("offset")
             && (self.nodes[node_index].volume.is_damaged || why.contains("FORGOT"))
         {
