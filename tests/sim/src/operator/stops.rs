@@ -300,7 +300,10 @@ impl World {
         if why.contains("is fenced") {
             self.trace.sometimes("a fenced node refused to start");
             self.mark_unstartable(node_index);
-        } else if why.contains("different settings") && self.ledger.has_reset_limits {
+        } else if why.contains("different settings")
+            && self.ledger.has_reset_limits
+            && self.nodes[node_index].config.limits != Limits::default()
+        {
             // The operator removes the limits from the configuration, so that the node takes those of its map.
             self.nodes[node_index].config.limits = Limits::default();
             self.schedule_start_within(node_index, Duration::from_secs(2));
