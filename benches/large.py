@@ -68,7 +68,7 @@ def parse_options() -> argparse.Namespace:
     add("--seconds", float, "4", "for which they count")
     add("--fjall-cache", float, "0.25", "its share of the memory")
     add("--redb-cache", float, "0.25", "its share of the memory")
-    add("--turns", int, "1000000", "of the lock")
+    add("--turns", int, "100000", "of the lock")
     add("--items", int, "2000000", "of the queue")
     add("--small-data", size, "128MiB", "the map that holds the lock or the queue")
     add("--small-memory", size, "96MiB", "the limit of that map")

@@ -17,7 +17,7 @@ use crate::pairs::{Key, Random, Result, Value, check, key, pair};
 use crate::{Figures, Settings};
 
 const THREADS: usize = 16;
-pub const TASKS: u64 = 256;
+const TASKS: u64 = 256;
 
 /// The time ends with the last acknowledgement. The background work after that has a figure of its own.
 pub fn load(engine: &impl Engine, settings: &Settings) -> Result<Figures> {
@@ -83,7 +83,7 @@ fn window(settings: &Settings, calls: impl Fn() -> u64) -> Result<Figures> {
 }
 
 /// One thread runs all tasks, and leaves the other cores to the engine.
-pub fn runtime() -> Result<Runtime> {
+fn runtime() -> Result<Runtime> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }
 

@@ -1,7 +1,7 @@
 //! A lock and a queue, whose scans pass the place of every key that they have removed.
 //!
-//! A lone caller waits for a sync at each step, so only samples of a thousand are taken that way. The steps between them share
-//! syncs, and leave the same keys and tombstones behind.
+//! A lone caller waits for a sync at each step, so only samples of a thousand are timed. Between them, the queue's steps share
+//! syncs, and leave the same tombstones behind.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,6 @@ use raftmap::results::Scan;
 use raftmap::{Condition, Keys, Transaction};
 
 use crate::engines::{BATCH, Engine};
-use crate::loads::{TASKS, runtime};
 use crate::meter::{self, Meter};
 use crate::pairs::{Result, check, value};
 use crate::{Figures, Settings};
@@ -19,9 +18,8 @@ const SAMPLE: u64 = 1_000;
 /// A sample that takes longer is cut short, and its rate is that of the steps so far.
 const SAMPLE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The name of the lock, and the prefix of the keys of its turns. Both prefixes lie amid the map's keys.
-const LOCK: &str = "key-000000001000-lock";
-const TURNS: &str = "key-000000001000-lock/";
+const LOCK: &str = "lock";
+/// This prefix lies amid the map's keys.
 const QUEUE: &str = "key-000000001000-queue/";
 const TTL: Duration = Duration::from_secs(60);
 
@@ -53,51 +51,18 @@ fn sample(mut step: impl FnMut() -> Result<()>) -> Result<Sample> {
 pub fn lock(settings: &Settings) -> Result<Figures> {
     let map = <Map as Engine>::open(settings)?;
     let lease = map.lease(TTL)?;
-    let turn = || Ok(lease.lock(LOCK)?.release()?);
-    let held = lease.lock(LOCK)?;
-    let found: Vec<_> = map.pairs(Keys::prefix(TURNS)).map(|pair| Ok(pair?.key)).collect::<Result<_>>()?;
-    if found != Transaction::new().push(TURNS, "").pushed_keys(held.token()) {
-        return Err(format!("the key of a turn is not a pushed one: {found:?}").into());
-    }
-    held.release()?;
+    let turn = || -> Result<()> { Ok(lease.lock(LOCK)?.release()?) };
     meter::rest(meter::SHORT_REST)?;
 
     let meter = Meter::now()?;
     let first = sample(turn)?;
-    let handovers = hand_over(&map, settings.count.saturating_sub(first.steps))?;
+    let between = settings.count.saturating_sub(first.steps);
+    (0..between).try_for_each(|_| turn())?;
     let last = sample(turn)?;
-    let mut figures = meter.figures(first.steps + handovers + last.steps)?;
+    let mut figures = meter.figures(first.steps + between + last.steps)?;
     meter::rest(meter::SHORT_REST)?;
     figures.extend([first.figures("first"), last.figures("last"), sample(turn)?.figures("at_rest")].concat());
     Ok(figures)
-}
-
-/// One turn in one log entry: it removes the holder's key, and inserts the next one's. As under a lone caller, the lock never has
-/// two keys. They differ from a real turn's in the last digit, which numbers the step.
-fn handover() -> Transaction {
-    Transaction::new().clear(Keys::prefix(TURNS)).push_for(TURNS, "", TTL)
-}
-
-/// Takes at least `turns` turns from many tasks, and returns their number. The lock is free afterwards.
-fn hand_over(map: &Map, turns: u64) -> Result<u64> {
-    let each = turns.div_ceil(TASKS);
-    runtime()?.block_on(async {
-        let mut tasks = tokio::task::JoinSet::<Result<()>>::new();
-        for _ in 0..TASKS {
-            let map = map.clerk().clone();
-            tasks.spawn(async move {
-                for _ in 0..each {
-                    map.apply(handover()).await?;
-                }
-                Ok(())
-            });
-        }
-        tasks.join_all().await.into_iter().collect::<Result<()>>()
-    })?;
-    match map.delete_all(Keys::prefix(TURNS))? {
-        0 | 1 => Ok(each * TASKS),
-        left => Err(format!("the handovers have left {left} keys").into()),
-    }
 }
 
 /// Pushes `count` items, and drains them. Times the first thousand, the last, and one at each eighth between them.
