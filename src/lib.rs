@@ -81,7 +81,7 @@
 //! A call to a cluster fails if it has no answer by its [deadline](Clerk::with_deadline), which is five seconds by default. A wait
 //! for a lock has no deadline.
 //!
-//! Most errors mean that the call had no effect. Check [`Error::is_in_doubt`] before you repeat a write. `docs/use/calls.md` lists the
+//! Most errors mean that the call had no effect. Check [`Error::is_in_doubt`] before you repeat a write. `docs/use/errors.md` lists the
 //! errors after which a write may have happened, and says how to handle each.
 //!
 //! # What a call costs
@@ -268,7 +268,11 @@ pub mod settings {
 #[doc = include_str!("../docs/use/private-maps.md")]
 #[doc = include_str!("../docs/use/sharing.md")]
 #[doc = include_str!("../docs/use/embedding.md")]
+#[doc = include_str!("../docs/use/deploying.md")]
+#[doc = include_str!("../docs/use/clients.md")]
+#[doc = include_str!("../docs/use/testing.md")]
 #[doc = include_str!("../docs/use/calls.md")]
+#[doc = include_str!("../docs/use/errors.md")]
 #[doc = include_str!("../docs/use/transactions.md")]
 #[doc = include_str!("../docs/use/locks.md")]
 #[doc = include_str!("../docs/use/queues.md")]

@@ -5,8 +5,9 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 from conftest import free_ports
@@ -14,17 +15,17 @@ from conftest import free_ports
 import raftmap
 
 REPOSITORY = Path(__file__).parents[2]
+ENVIRONMENT = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
 
 
 @pytest.fixture
 def run_examples(tmp_path, monkeypatch):
     """A function that runs a page's `python` blocks in an empty directory, and returns their variables."""
     monkeypatch.chdir(tmp_path)
-    ports = dict(zip(["7001", "7002", "7003"], map(str, free_ports(3)), strict=True))
     variables = {"__name__": "manual", "__file__": __file__}
 
     def run(page):
-        text = re.sub(r"\b700[123]\b", lambda port: ports[port[0]], (REPOSITORY / page).read_text("utf-8"))
+        text = (REPOSITORY / page).read_text("utf-8")
         blocks = list(re.finditer(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL))
         assert len(blocks) == text.count("```python") > 0
 
@@ -35,7 +36,7 @@ def run_examples(tmp_path, monkeypatch):
         return variables
 
     yield run
-    for value in [*variables.values(), *variables.get("running", [])]:
+    for value in variables.values():
         if isinstance(value, raftmap.Map):
             value.close()
 
@@ -45,7 +46,7 @@ def test_the_examples_of_the_manual_run(run_examples, tmp_path, capsys):
 
     assert capsys.readouterr().out == "user/ada admin\n"
     assert (tmp_path / "map.backup").is_file()
-    assert variables["running"][2]["leader"] == "ada"
+    assert variables["m"]["greeting"] == "hello"
 
 
 def test_the_example_of_the_readme_runs(run_examples):
@@ -57,34 +58,60 @@ def test_the_example_of_a_queue_runs(run_examples, capsys):
     assert capsys.readouterr().out == "{'item': 'tea'} 1\n"
 
 
-def test_the_example_of_a_growing_map_runs_on_three_machines(tmp_path):
-    page = (REPOSITORY / "docs/use/growing.md").read_text("utf-8")
-    [example] = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+def with_free_ports(page):
+    """The page's text, with loopback addresses in place of its three machines."""
+    text = (REPOSITORY / page).read_text("utf-8")
     for number, port in enumerate(free_ports(3), 1):
-        example = example.replace(f"db-{number}:7001", f"127.0.0.1:{port}")
+        text = text.replace(f"db-{number}:7001", f"127.0.0.1:{port}")
+    return text
+
+
+def blocks_in(text, language):
+    return [dedent(block) for block in re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)]
+
+
+def run_command(line, directory):
+    subprocess.run([sys.executable, "-m", *line.split()], cwd=directory, env=ENVIRONMENT, check=True)
+
+
+@contextmanager
+def three_machines(directory, example, key):
+    """Runs the example on each machine, with a copy of `secret`. Each process then prints the key's value."""
     # Each process stays until all have answered.
-    program = f"{example}print(m['color'], flush=True)\ninput()\n"
-
-    with raftmap.open(tmp_path / "1/data/map") as m:
-        m["color"] = "green"
-    new_secret = ["cert", "new-cluster", "--for-dir", "1/data/map", "--out", "secret"]
-    modules = {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-    subprocess.run(
-        [sys.executable, "-m", "raftmap", *new_secret], cwd=tmp_path, env=os.environ | modules, check=True
-    )
-
+    program = f"{example}print(m[{key!r}], flush=True)\ninput()\n"
     with ExitStack() as stack:
         members = []
         for machine in "123":
-            shutil.copytree(tmp_path / "secret", tmp_path / machine / "secret")
+            shutil.copytree(directory / "secret", directory / machine / "secret")
             member = subprocess.Popen(
                 [sys.executable, "-c", program],
-                cwd=tmp_path / machine,
-                env=os.environ | modules | {"MEMBER_ID": machine},
+                cwd=directory / machine,
+                env=ENVIRONMENT | {"MEMBER_ID": machine},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
             )
             members.append(stack.enter_context(member))
             stack.callback(member.kill)
+        yield members
+
+
+def test_the_example_of_a_new_cluster_runs_on_three_machines(tmp_path):
+    page = with_free_ports("docs/use/python-cluster.md")
+    [example] = blocks_in(page, "python")
+    new_secret, init = blocks_in(page, "sh")
+
+    run_command(new_secret, tmp_path)
+    with three_machines(tmp_path, example, "greeting") as members:
+        run_command(init, tmp_path)
+        assert [member.stdout.readline() for member in members] == ["hello\n"] * 3
+
+
+def test_the_example_of_a_growing_map_runs_on_three_machines(tmp_path):
+    [example] = blocks_in(with_free_ports("docs/use/growing.md"), "python")
+    with raftmap.open(tmp_path / "1/data/map") as m:
+        m["color"] = "green"
+
+    run_command("raftmap cert new-cluster --for-dir 1/data/map --out secret", tmp_path)
+    with three_machines(tmp_path, example, "color") as members:
         assert [member.stdout.readline() for member in members] == ["green\n"] * 3

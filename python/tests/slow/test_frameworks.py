@@ -1,4 +1,4 @@
-"""A new Django project and a new Flask project, with the settings that docs/use/frameworks.md gives them.
+"""A new Django project and a new Flask project, with the settings that the manual gives them.
 
 Each serves logins and a rate limit from four workers while those are killed, and again after a restore.
 """
@@ -17,8 +17,14 @@ from pathlib import Path
 import pytest
 from support import PATIENCE, Programs, host_of, wait_for
 
-MANUAL = (Path(__file__).parents[3] / "docs/use/frameworks.md").read_text("utf-8")
-DJANGO_SETTINGS, FLASK_SETUP = re.findall(r"^```python\n(.*?)^```$", MANUAL, re.MULTILINE | re.DOTALL)[:2]
+
+def first_example(page):
+    text = (Path(__file__).parents[3] / "docs/use" / page).read_text("utf-8")
+    return re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)[0]
+
+
+DJANGO_SETTINGS = first_example("django.md")
+FLASK_SETUP = first_example("rate-limits.md")
 LIMIT = 100
 
 DJANGO_URLS = f"""

@@ -1,4 +1,4 @@
-"""A team's year with an embedded member, as docs/use/embedding.md tells it. `run` starts this in namespaces of its own.
+"""A team's year with an embedded member, as docs/use/deploying.md tells it. `run` starts this in namespaces of its own.
 
 Three machines with four web workers each count under load, and go through every step. Nothing sleeps: a step goes
 on when a member is ready, a process has ended, or more requests have been served. Only takeovers are timed.
