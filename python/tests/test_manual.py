@@ -58,10 +58,10 @@ def test_the_example_of_a_queue_runs(run_examples, capsys):
     assert capsys.readouterr().out == "{'item': 'tea'} 1\n"
 
 
-def with_free_ports(page):
+def with_ports(page, ports):
     """The page's text, with loopback addresses in place of its three machines."""
     text = (REPOSITORY / page).read_text("utf-8")
-    for number, port in enumerate(free_ports(3), 1):
+    for number, port in enumerate(ports, 1):
         text = text.replace(f"db-{number}:7001", f"127.0.0.1:{port}")
     return text
 
@@ -75,10 +75,10 @@ def run_command(line, directory):
 
 
 @contextmanager
-def three_machines(directory, example, key):
-    """Runs the example on each machine, with a copy of `secret`. Each process then prints the key's value."""
+def three_machines(directory, example, expression):
+    """Runs the example on each machine, with a copy of `secret`. Each process then prints the expression."""
     # Each process stays until all have answered.
-    program = f"{example}print(m[{key!r}], flush=True)\ninput()\n"
+    program = f"{example}print({expression}, flush=True)\ninput()\n"
     with ExitStack() as stack:
         members = []
         for machine in "123":
@@ -96,22 +96,29 @@ def three_machines(directory, example, key):
         yield members
 
 
-def test_the_example_of_a_new_cluster_runs_on_three_machines(tmp_path):
-    page = with_free_ports("docs/use/python-cluster.md")
+def test_the_examples_of_a_new_cluster_and_its_client_run_on_three_machines(tmp_path):
+    ports = free_ports(3)
+    page = with_ports("docs/use/python-cluster.md", ports)
     [example] = blocks_in(page, "python")
     new_secret, init = blocks_in(page, "sh")
+    [client] = blocks_in(with_ports("docs/use/clients.md", ports), "python")
 
     run_command(new_secret, tmp_path)
-    with three_machines(tmp_path, example, "greeting") as members:
+    run_command("raftmap cert client --cluster secret --name app --out certificates/app", tmp_path)
+    with three_machines(tmp_path, example, "m.incr('starts')") as members:
         run_command(init, tmp_path)
-        assert [member.stdout.readline() for member in members] == ["hello\n"] * 3
+        assert sorted(member.stdout.readline() for member in members) == ["1\n", "2\n", "3\n"]
+
+        program = f"{client}print(m['greeting'], m['starts'])"
+        seen = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=ENVIRONMENT)
+        assert seen == b"hello 3\n"
 
 
 def test_the_example_of_a_growing_map_runs_on_three_machines(tmp_path):
-    [example] = blocks_in(with_free_ports("docs/use/growing.md"), "python")
+    [example] = blocks_in(with_ports("docs/use/growing.md", free_ports(3)), "python")
     with raftmap.open(tmp_path / "1/data/map") as m:
         m["color"] = "green"
 
     run_command("raftmap cert new-cluster --for-dir 1/data/map --out secret", tmp_path)
-    with three_machines(tmp_path, example, "color") as members:
+    with three_machines(tmp_path, example, "m['color']") as members:
         assert [member.stdout.readline() for member in members] == ["green\n"] * 3

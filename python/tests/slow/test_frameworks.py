@@ -15,16 +15,19 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+from conftest import started_members
 from support import PATIENCE, Programs, host_of, wait_for
 
+import raftmap
 
-def first_example(page):
+
+def examples_of(page):
     text = (Path(__file__).parents[3] / "docs/use" / page).read_text("utf-8")
-    return re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)[0]
+    return re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-DJANGO_SETTINGS = first_example("django.md")
-FLASK_SETUP = first_example("rate-limits.md")
+DJANGO_SETTINGS = examples_of("django.md")[0]
+FLASK_SETUP, FLASK_ON_A_CLUSTER = examples_of("rate-limits.md")
 LIMIT = 100
 
 DJANGO_URLS = f"""
@@ -130,3 +133,18 @@ def test_logins_and_a_rate_limit_outlast_kills_and_a_restore(tmp_path, project):
     python(tmp_path, "-m", "raftmap", "restore", "--from", "backup", *place, "--accept-lost-writes")
     with serving(tmp_path, application) as get:
         assert (get("/who", cookies["ada"])[1], get("/limited")[0]) == ("ada", 429)
+
+
+def test_two_sites_share_a_rate_limit_through_a_cluster(tmp_path):
+    with started_members(tmp_path, 3) as (members, secret, _):
+        raftmap.init(members, identity=secret, timeout=PATIENCE)
+        limiter = FLASK_ON_A_CLUSTER.replace("/etc/raftmap/app", str(secret))
+        for id, address in members.items():
+            limiter = limiter.replace(f"db-{id}:7001", address)
+        setup = FLASK_SETUP.partition("limiter = ")[0] + limiter
+
+        for site, status in [("first", 200), ("second", 429)]:
+            (tmp_path / site).mkdir()
+            route = "app.get('/')(limiter.limit('1/hour')(lambda: ''))"
+            check = f"assert app.test_client().get('/').status_code == {status}"
+            python(tmp_path / site, "-c", f"{setup}{route}\n{check}")
