@@ -1,7 +1,10 @@
 //! `restore` and `export` on a private map's backup and on its damaged directory.
 
+use std::fs;
+use std::process::Stdio;
+
 use raftmap::blocking::Map;
-use support::{CommandOutput, RottingMap, raftmap_command};
+use support::{CommandOutput, RottingMap, free_address, raftmap_command};
 
 #[test]
 fn a_private_map_is_restored_without_an_id_and_its_uncertain_keys_are_named() {
@@ -42,5 +45,31 @@ fn a_private_map_is_restored_without_an_id_and_its_uncertain_keys_are_named() {
     assert_eq!(
         run("export --from map backup").expect_code(0).stdout_text().lines().count(),
         map.pairs.len() + 1
+    );
+}
+
+#[test]
+fn a_damaged_single_node_does_not_blame_other_members() {
+    let map = RottingMap::create();
+    let command = |args: String| {
+        let mut command = raftmap_command(&Vec::from_iter(args.split(' ')));
+        command.current_dir(&map.home);
+        command
+    };
+    let node = format!("--dir node --id 1 --listen {}", free_address());
+    CommandOutput::run(&mut command(format!("restore --from backup {node} --accept-lost-writes")))
+        .expect_code(0);
+    let mut files = fs::read_dir(map.home.path().join("node")).unwrap().map(|file| file.unwrap().path());
+    let snapshot = files.find(|path| path.extension().is_some_and(|extension| extension == "snap")).unwrap();
+    fs::write(snapshot, "overwritten").unwrap();
+
+    let mut serve =
+        command(format!("serve {node}")).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The end of its standard input would stop the node, perhaps before it has found the damage.
+    let _input = serve.stdin.take();
+    let ended = CommandOutput::from_output(serve.wait_with_output().unwrap()).expect_code(5);
+    assert!(
+        ended.stderr.contains("knows no other member") && !ended.stderr.contains("no leader"),
+        "{ended:?}"
     );
 }

@@ -88,11 +88,16 @@ pub(crate) async fn members_to_rebuild_from<F: Fs>(
     let usable_answer = answer.filter(|(members, _)| members.cluster_version().has_dynamic_membership());
     let Some((members, cluster_id)) = usable_answer else {
         let configured = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
+        let why = if others.is_empty() {
+            "it knows no other member"
+        } else {
+            "the other members have no leader, or their membership cannot change yet"
+        };
         tracing::warn!(
             target: "raftmap::node::start::repair",
             node, %dir, %damage, asked = configured,
-            "cannot rebuild this node: the other members have no leader, or their membership cannot change yet; nothing was \
-             touched; if the members are at other addresses, name one with `NodeOptions::join`"
+            "cannot rebuild this node: {why}; nothing was touched; if it has members at other addresses, name one with \
+             `NodeOptions::join`"
         );
         return Err(error);
     };
