@@ -183,6 +183,7 @@ impl Clerk {
 
 /// The result of [`Clerk::compare_and_put`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use = "the value was stored only if this is `Swapped`"]
 pub enum Compared {
     /// The version matched; the value is stored.
     Swapped {

@@ -17,6 +17,7 @@ type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
+#[expect(unused_must_use, reason = "the manual of 0.8.0 ignored a mismatch of `compare_and_put`")]
 fn the_basic_calls() -> Outcome {
     let map = Map::temporary()?;
     let version = map.put("user/ada", "admin")?;
