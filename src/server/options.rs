@@ -377,6 +377,9 @@ impl NodeOptions {
     /// that much less. Under `ulimit -v`, glibc reserves another 64 MiB for each thread. `raftmap serve` prevents that by
     /// restarting itself with `MALLOC_ARENA_MAX=1`. Start a program that embeds a node with that variable: otherwise the quota is
     /// much smaller, and the program's own threads may still use up the limit.
+    ///
+    /// glibc also keeps the freed buffers of values of nearly 1 MiB, which can exhaust a limit of 512 MiB or less. To prevent that,
+    /// start the program with `MALLOC_MMAP_THRESHOLD_=524288` and `MALLOC_TRIM_THRESHOLD_=4194304` in its environment.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }

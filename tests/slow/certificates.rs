@@ -1,4 +1,4 @@
-//! Certificate rotation in a running cluster, by the commands of docs/operations/rotate-certificates.md.
+//! Certificate rotation in a running cluster, by the commands of the manual.
 
 use std::collections::BTreeMap;
 use std::error::Error;

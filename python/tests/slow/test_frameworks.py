@@ -13,9 +13,10 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
-from conftest import started_members
+from conftest import free_ports, started_members
 from support import PATIENCE, Programs, host_of, wait_for
 
 import raftmap
@@ -23,7 +24,7 @@ import raftmap
 
 def examples_of(page):
     text = (Path(__file__).parents[3] / "docs/use" / page).read_text("utf-8")
-    return re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    return [dedent(block) for block in re.findall(r"```python\n(.*?)```", text, re.DOTALL)]
 
 
 DJANGO_SETTINGS = examples_of("django.md")[0]
@@ -148,3 +149,31 @@ def test_two_sites_share_a_rate_limit_through_a_cluster(tmp_path):
             route = "app.get('/')(limiter.limit('1/hour')(lambda: ''))"
             check = f"assert app.test_client().get('/').status_code == {status}"
             python(tmp_path / site, "-c", f"{setup}{route}\n{check}")
+
+
+def test_a_django_client_reads_what_a_member_inside_django_has_cached(tmp_path):
+    client, member, start_member = examples_of("django-cluster.md")
+    members = {id: f"127.0.0.1:{port}" for id, port in enumerate(free_ports(3), 1)}
+    secret = tmp_path / "secret"
+    raftmap.new_secret(secret)
+    issue = "cert", "client", "--cluster", "secret", "--name", "shop", "--out", "certificate"
+    python(tmp_path, "-m", "raftmap", *issue)
+
+    def run_django(setting, *lines):
+        setting = re.sub(r"(?:db|web)-(\d):7001", lambda found: members[int(found[1])], setting)
+        configure = "from django.conf import settings; settings.configure(CACHES={'default': RAFTMAP})"
+        program = [
+            setting.replace("/srv/shop", str(tmp_path)),
+            configure,
+            "from django.core.cache import cache",
+        ]
+        python(tmp_path, "-c", "\n".join([*program, *lines]))
+
+    with (
+        raftmap.start(tmp_path / "2", id=2, members=members, identity=secret) as second,
+        raftmap.start(tmp_path / "3", id=3, members=members, identity=secret),
+    ):
+        init = f"raftmap.init({members}, identity='secret', timeout={PATIENCE})"
+        run_django(member, start_member, init, "cache.set('color', 'green')")
+        second.wait_serving(PATIENCE)
+        run_django(client, "assert cache.get('color') == 'green'")

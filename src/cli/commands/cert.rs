@@ -45,9 +45,12 @@ pub(crate) enum CertSubcommand {
         out: PathBuf,
     },
     /// Issue a node's identity: its certificate and key
-    #[command(
-        after_help = "Example: raftmap cert node --cluster secrets/cluster --id 1 --out secrets/node-1"
-    )]
+    #[command(after_help = "\
+To move a running member from the secret to its own certificate, copy the new files into its --identity directory, and delete \
+ca-key.pem there. Move one member at a time. After the last, rotate the secret with `cert new-authority`, so that its old copies \
+stop working. To move a member back, copy in the secret's ca.pem and ca-key.pem, and delete cert.pem and key.pem.
+
+Example: raftmap cert node --cluster secrets/cluster --id 1 --out secrets/node-1")]
     Node {
         /// The CA's directory
         #[arg(long, value_name = "DIR")]

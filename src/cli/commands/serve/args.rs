@@ -76,6 +76,10 @@ also where commands without --servers connect.
 On loopback --identity is optional: the node creates a development identity in RAFTMAP_DEV_DIR, or else in raftmap/dev in the \
 user's state directory (~/.local/state). Only commands that find the same identity can connect.
 
+All members must give a Redis database the same prefix, or clients would see different keys on each. A member that disagrees closes \
+its Redis port. To change a prefix, restart each member with --redis and the new prefix, even one that has served Redis only in the \
+past. The ports reopen after the last restart. Existing keys stay under the old prefix.
+
 You can leave `--replace` on the command line. It applies again only if that member starts as a non-voter: after its removal, or \
 while catching up. \
 The replaced node exits a few seconds after the new member becomes a voter.
