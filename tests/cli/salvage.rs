@@ -51,25 +51,20 @@ fn a_private_map_is_restored_without_an_id_and_its_uncertain_keys_are_named() {
 #[test]
 fn a_damaged_single_node_does_not_blame_other_members() {
     let map = RottingMap::create();
-    let command = |args: String| {
-        let mut command = raftmap_command(&Vec::from_iter(args.split(' ')));
-        command.current_dir(&map.home);
-        command
+    // The end of its standard input would stop a node, perhaps before it has found the damage.
+    let run = |args: String| {
+        let mut command = raftmap_command(&Vec::from_iter(args.split_whitespace()));
+        CommandOutput::run(command.current_dir(&map.home).stdin(Stdio::piped()))
     };
-    let node = format!("--dir node --id 1 --listen {}", free_address());
-    CommandOutput::run(&mut command(format!("restore --from backup {node} --accept-lost-writes")))
-        .expect_code(0);
+    let address = free_address();
+    let node = format!("--dir node --id 1 --listen {address}");
+    run(format!("restore --from backup {node} --accept-lost-writes")).expect_code(0);
     let mut files = fs::read_dir(map.home.path().join("node")).unwrap().map(|file| file.unwrap().path());
     let snapshot = files.find(|path| path.extension().is_some_and(|extension| extension == "snap")).unwrap();
     fs::write(snapshot, "overwritten").unwrap();
 
-    let mut serve =
-        command(format!("serve {node}")).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // The end of its standard input would stop the node, perhaps before it has found the damage.
-    let _input = serve.stdin.take();
-    let ended = CommandOutput::from_output(serve.wait_with_output().unwrap()).expect_code(5);
-    assert!(
-        ended.stderr.contains("knows no other member") && !ended.stderr.contains("no leader"),
-        "{ended:?}"
-    );
+    for join in [String::new(), format!("--join {address}")] {
+        let log = run(format!("serve {node} {join}")).expect_code(5).stderr;
+        assert!(log.contains("knows no other member") && !log.contains("no leader"), "{join}: {log}");
+    }
 }

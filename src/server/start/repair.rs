@@ -142,7 +142,9 @@ async fn other_member_addresses<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Add
     let logged = configurations.iter().flat_map(Configuration::members_and_leaving_voters);
     let logged = logged.filter_map(|(id, member)| Some((*id, member.address.clone()?)));
     let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
-    deduplicate(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
+    let own = options.advertised_address();
+    let joined = options.join.iter().filter(|address| **address != own).cloned();
+    deduplicate(joined.chain(others.map(|(_, address)| address)))
 }
 
 /// Returns the configurations that can still be read from the damaged directory `dir`: the last one in its log, and
