@@ -61,7 +61,12 @@ async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_rises_once_there_i
         disk.set_quota(None);
         disk.heal();
         support::eventually("a write", async || within_deadline(node.put("new", "")).await).await;
-        assert_eq!(version_in(&node.metrics().await.unwrap()), NEWEST_VERSION, "{name}");
+
+        // Writes wait only for the raise to version 6. The next raise is an entry of its own.
+        let version = async || version_in(&node.metrics().await.unwrap());
+        let at_first_write = version().await;
+        assert!(at_first_write >= 6, "{name}: {at_first_write}");
+        support::eventually("the newest version", async || version().await == NEWEST_VERSION).await;
     }
 }
 
