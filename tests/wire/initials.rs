@@ -10,7 +10,7 @@ use raftmap_net::{TransportLimits, identity};
 use rustls::Side;
 use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::quic::{ClientConnection, Suite, Version};
-use support::{eventually_blocking, pause_blocking};
+use support::{eventually_blocking, free_address, pause_blocking};
 
 use crate::bare::CLIENT_ALPN;
 use crate::world::ServerFixture;
@@ -93,7 +93,8 @@ fn server_with_short_handshake_timeout() -> ServerFixture {
 /// Sends it from an address of its own, and waits for an answer. Returns the socket, which does not block, with the answer in it.
 #[track_caller]
 fn send_and_await_response(target: SocketAddr, packet: &[u8]) -> UdpSocket {
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("an address");
+    // An ephemeral port may have been another test's, whose server still retransmits to it.
+    let socket = UdpSocket::bind(free_address()).expect("an address");
     socket.set_nonblocking(true).expect("settable");
     socket.send_to(packet, target).expect("sent");
     eventually_blocking("an answer", || socket.peek(&mut [0; 2_048]));

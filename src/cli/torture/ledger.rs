@@ -200,7 +200,9 @@ mod tests {
     /// The test delays the sync. No datagram may reach the server before the sync is done.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_client_sends_a_write_only_after_its_ledger_line_is_synced() {
-        let server = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
+        // An ephemeral port could get a packet that is meant for its previous owner.
+        let server =
+            std::net::UdpSocket::bind(raftmap::free_addresses(1).expect("a port")[&1]).expect("a socket");
         let (sender, mut receiver) = mpsc::channel(8);
         let address = server.local_addr().expect("bound");
         let clerk = Clerk::connect(&[address], &ConnectOptions::default()).expect("a clerk");
