@@ -7,7 +7,9 @@
 use raftmap_storage::types::{Index, Position};
 
 use super::log::EntryBatchLimits;
-use super::{EvictedEntries, EvictedReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState};
+use super::{
+    EvictedEntries, EvictedReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState, Version,
+};
 
 /// The result of looking up a position (an index and a term) in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,7 +171,13 @@ impl Raft {
         matches!(&self.role, RaftRole::Leader(leader) if leader.peers().is_empty())
             && core.committed == core.log.last().index
             && !configuration.is_joint()
-            && configuration.cluster_version >= core.config.max_protocol
+            && self.next_cluster_version().is_none()
+    }
+
+    /// Returns the version to which this node may still raise the cluster, if any.
+    pub fn next_cluster_version(&self) -> Option<Version> {
+        let allowed = self.core.config.max_protocol;
+        (self.core.configuration().cluster_version < allowed).then_some(allowed)
     }
 
     /// Returns the number of members with a lower id than this node's.

@@ -4,7 +4,8 @@
 //!
 //! 1. [`recover_private_map`] locks the directory, recovers the log and loads the snapshot.
 //! 2. `RunningNode::start_private` starts the threads.
-//! 3. `RunningNode::finish_private_open` waits until the node has elected itself and has applied its log.
+//! 3. `RunningNode::finish_private_open` waits until the node has elected itself and has applied its log. For a map
+//!    of an earlier release, it also waits for the [raise](crate::raft::membership::upgrade) of the cluster version.
 //!
 //! A private map that several processes share is opened by `hosting::sharing`. The [host](crate::hosting::sharing)
 //! takes the same steps.
@@ -23,6 +24,8 @@ use super::assemble;
 use super::blocking::open_on_blocking_thread;
 use super::directory::{self, StartFuture};
 use super::open::OpenedNode;
+use crate::clerk::DEFAULT_DEADLINE;
+use crate::raft::Version;
 use crate::replica::machine::{LogGrowthPolicy, ReplicaInput};
 use crate::replica::stop::{StopReason, chain};
 use crate::server::config::NodeConfig;
@@ -33,7 +36,10 @@ use crate::server::kind::NodeKind;
 use crate::server::open_options::OpenOptions;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
-use crate::wire::client::RequestBody;
+use crate::wire::client::{RequestBody, ResponseBody};
+
+/// How often an open asks whether the cluster version has risen.
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl RunningNode {
     /// Begins to open a private map that is not shared.
@@ -74,7 +80,9 @@ impl RunningNode {
         options: NodeOptions,
         recovered: OpenedNode<F>,
     ) -> Result<Self, StartError> {
-        let node = assemble::start_node(fs, options, None, recovered)?;
+        let rises_to = recovered.replica.raft().next_cluster_version().filter(|_| !options.is_read_only());
+        let mut node = assemble::start_node(fs, options, None, recovered)?;
+        node.rises_to = rises_to;
         if node.options.is_read_only() {
             node.clerk.refuse_writes();
         }
@@ -105,11 +113,32 @@ impl RunningNode {
             });
         }
 
+        if let Some(version) = self.rises_to.take() {
+            self.wait_for_version(version).await;
+        }
+
         // The host of a shared map compacts later, so that it can serve the other processes meanwhile.
         if !self.options.kind.is_host() {
             self.compact_if_wasteful().await;
         }
         Ok(())
+    }
+
+    /// Waits until the map has risen to `version`, so that its first calls already get that version's rules. For
+    /// example, a lock that was taken before would be an ordinary key.
+    ///
+    /// A map must open even if it cannot be written, so a full disk or a timeout ends the wait.
+    async fn wait_for_version(&self, version: Version) {
+        let poll = async {
+            while let Ok(ResponseBody::Metrics(metrics)) = self.link.request(RequestBody::Metrics).await
+                && metrics.settled_cluster_version() < version
+                && let Ok(ResponseBody::Status(status)) = self.link.request(RequestBody::Status).await
+                && !status.no_space
+            {
+                tokio::time::sleep(VERSION_POLL_INTERVAL).await;
+            }
+        };
+        let _rises_later = tokio::time::timeout(DEFAULT_DEADLINE, poll).await;
     }
 }
 

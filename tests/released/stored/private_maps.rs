@@ -1,9 +1,9 @@
-//! A private map of an older cluster version rises at its first writing open. Nothing else waits for that.
+//! A private map of an older cluster version rises during its first writing open. A full disk only delays the rise.
 
 use std::fs;
 use std::path::Path;
 
-use raftmap::{Node, OpenOptions};
+use raftmap::{Keys, Node, OpenOptions};
 use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use support::{DEADLINE, read_data_files, within_deadline};
 
@@ -29,6 +29,23 @@ fn a_read_only_open_of_an_old_map_serves_everything_and_changes_no_file() {
         map.block_on(assert_has_pairs(map.clerk(), &written));
         map.close().unwrap();
         assert!(read_data_files(&dir) == before, "{name}");
+    }
+}
+
+/// Below cluster version 7, a lock is an ordinary key, which a clear would delete.
+#[test]
+fn the_first_lock_after_the_open_of_an_old_map_is_hidden_from_its_keys() {
+    for options in [OpenOptions::new(), OpenOptions::new().shared()] {
+        for (folder, name) in [
+            (v0_3::unpack(), v0_3::PRIVATE_MAP_DIR),
+            (v0_8::unpack(), SHARED_CLOSED),
+            (v0_8::unpack(), v0_8::PRIVATE_IN_TABLES),
+        ] {
+            let map = open_private_map(&folder.path().join(name), options.clone());
+            let lease = map.lease(DEADLINE).unwrap();
+            let _lock = lease.lock("first").unwrap();
+            assert_eq!(map.count(Keys::prefix("first")).unwrap(), 0, "{name}");
+        }
     }
 }
 
@@ -62,7 +79,7 @@ async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_rises_once_there_i
         disk.heal();
         support::eventually("a write", async || within_deadline(node.put("new", "")).await).await;
 
-        // Writes wait only for the raise to version 6. The next raise is an entry of its own.
+        // The open could not wait for the rise, so the first write may come between versions 6 and 7.
         let version = async || version_in(&node.metrics().await.unwrap());
         let at_first_write = version().await;
         assert!(at_first_write >= 6, "{name}: {at_first_write}");
