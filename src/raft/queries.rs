@@ -171,11 +171,11 @@ impl Raft {
         matches!(&self.role, RaftRole::Leader(leader) if leader.peers().is_empty())
             && core.committed == core.log.last().index
             && !configuration.is_joint()
-            && self.next_cluster_version().is_none()
+            && self.target_cluster_version().is_none()
     }
 
-    /// Returns the version to which this node may still raise the cluster, if any.
-    pub fn next_cluster_version(&self) -> Option<Version> {
+    /// Returns the highest version to which this node may raise the cluster, or `None` if the cluster has reached it.
+    pub fn target_cluster_version(&self) -> Option<Version> {
         let allowed = self.core.config.max_protocol;
         (self.core.configuration().cluster_version < allowed).then_some(allowed)
     }

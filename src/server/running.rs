@@ -42,7 +42,7 @@ pub(crate) struct RunningNode {
     pub(crate) soft_state: watch::Receiver<SoftState>,
     /// The options that the node runs with, including the port that it has bound.
     pub(crate) options: Box<NodeOptions>,
-    /// The cluster version to which a private map of an earlier release rises during its open.
+    /// The cluster version to which the open of a private map raises it. `None` if the open raises nothing.
     pub(crate) rises_to: Option<Version>,
     /// The runtime of the node's tasks. It is the last field, so that it is dropped last.
     pub(crate) runtime: NodeRuntime,

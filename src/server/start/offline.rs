@@ -4,8 +4,8 @@
 //!
 //! 1. [`recover_private_map`] locks the directory, recovers the log and loads the snapshot.
 //! 2. `RunningNode::start_private` starts the threads.
-//! 3. `RunningNode::finish_private_open` waits until the node has elected itself and has applied its log. For a map
-//!    of an earlier release, it also waits for the [raise](crate::raft::membership::upgrade) of the cluster version.
+//! 3. `RunningNode::finish_private_open` waits until the node has elected itself and has applied its log. If the open
+//!    [raises](crate::raft::membership::upgrade) the map's cluster version, it waits for that too.
 //!
 //! A private map that several processes share is opened by `hosting::sharing`. The [host](crate::hosting::sharing)
 //! takes the same steps.
@@ -80,7 +80,7 @@ impl RunningNode {
         options: NodeOptions,
         recovered: OpenedNode<F>,
     ) -> Result<Self, StartError> {
-        let rises_to = recovered.replica.raft().next_cluster_version().filter(|_| !options.is_read_only());
+        let rises_to = recovered.replica.raft().target_cluster_version().filter(|_| !options.is_read_only());
         let mut node = assemble::start_node(fs, options, None, recovered)?;
         node.rises_to = rises_to;
         if node.options.is_read_only() {
@@ -101,6 +101,9 @@ impl RunningNode {
         // replica has not stopped meanwhile.
         let serves = async {
             self.clerk.with_deadline(Duration::MAX).read_index().await?;
+            if let Some(version) = self.rises_to {
+                self.wait_for_version(version).await;
+            }
             self.link.request(RequestBody::Status).await
         };
         if let Err(error) = serves.await {
@@ -113,10 +116,6 @@ impl RunningNode {
             });
         }
 
-        if let Some(version) = self.rises_to.take() {
-            self.wait_for_version(version).await;
-        }
-
         // The host of a shared map compacts later, so that it can serve the other processes meanwhile.
         if !self.options.kind.is_host() {
             self.compact_if_wasteful().await;
@@ -125,7 +124,7 @@ impl RunningNode {
     }
 
     /// Waits until the map has risen to `version`, so that its first calls already get that version's rules. For
-    /// example, a lock that was taken before would be an ordinary key.
+    /// example, a lock is an ordinary key if it is taken below version 7.
     ///
     /// A map must open even if it cannot be written, so a full disk or a timeout ends the wait.
     async fn wait_for_version(&self, version: Version) {
