@@ -182,7 +182,10 @@ fn a_closed_map_leaves_no_descriptor_that_a_daemon_could_close() {
                 let _handles = Handles::of(&map);
                 map.close().unwrap();
                 server.iter().for_each(|server| server.clone().close().unwrap());
-                let now = holdings();
+
+                // glibc reads this file once, and may do so on a thread that is still ending (P92).
+                let mut now = holdings();
+                now.retain(|held| !held.contains("/proc/sys/vm/overcommit_memory"));
                 assert!(
                     now == before,
                     "a closed {kind} keeps {:#?}",
