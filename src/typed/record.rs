@@ -141,6 +141,7 @@ impl MapName {
         if is_new && let Err(error @ TypedError::Overlap { .. }) = self.check_unrecorded(&records, &[]).await
         {
             records.delete(&self.prefix).await.map_err(not_in_doubt)?;
+            self.changes.fetch_add(1, Ordering::Relaxed);
             return Err(error);
         }
         self.inspect(&clerk).await

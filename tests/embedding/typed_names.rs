@@ -109,16 +109,29 @@ fn a_new_map_among_the_keys_of_another_is_refused() {
     map.typed::<u8, i64>("users2/banned").put(&1, &1).unwrap();
 }
 
+/// Either map may store its record first. Usually the outer map does, and the inner map then gives way.
 #[tokio::test]
 async fn of_two_overlapping_maps_that_begin_together_neither_lists_the_pairs_of_the_other() {
     let dir = tempfile::tempdir().unwrap();
-    let map = raftmap::Node::open(dir.path()).await.unwrap();
-    let (users, banned) = (map.typed::<String, i64>("users"), map.typed::<String, i64>("users/banned"));
+    let node = raftmap::Node::open(dir.path()).await.unwrap();
     let (ada, bob) = ("ada".to_owned(), "bob".to_owned());
 
-    let (outer, inner) = tokio::join!(users.put(&ada, &1), banned.put(&bob, &2));
-    assert!(outer.is_ok() && matches!(inner, Err(TypedError::Overlap { .. })), "{outer:?}, {inner:?}");
-    assert_eq!(map.typed::<String, i64>("users").count(..).await.unwrap(), 1);
+    let mut inner_gave_way = false;
+    for round in 0..50 {
+        let map = node.within(format!("{round}/"));
+        let (users, banned) = (map.typed::<String, i64>("users"), map.typed::<String, i64>("users/banned"));
+        let (outer, inner) = tokio::join!(users.put(&ada, &1), banned.put(&bob, &2));
+        outer.unwrap();
+
+        for users in [users, map.typed("users")] {
+            match (&inner, users.count(..).await) {
+                (Err(TypedError::Overlap { .. }), Ok(1)) => inner_gave_way = true,
+                (Ok(_), Err(TypedError::Overlap { .. })) => assert_eq!(banned.count(..).await.unwrap(), 1),
+                outcome => panic!("round {round}: {outcome:?}"),
+            }
+        }
+    }
+    assert!(inner_gave_way);
 }
 
 #[test]
