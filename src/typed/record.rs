@@ -140,8 +140,7 @@ impl MapName {
         let records = clerk.typed_records();
         if is_new && let Err(error @ TypedError::Overlap { .. }) = self.check_unrecorded(&records, &[]).await
         {
-            records.delete(&self.prefix).await.map_err(not_in_doubt)?;
-            self.changes.fetch_add(1, Ordering::Relaxed);
+            self.delete_record(&clerk).await.map_err(not_in_doubt)?;
             return Err(error);
         }
         self.inspect(&clerk).await
@@ -225,6 +224,13 @@ impl MapName {
         }
         Ok(stored.is_some())
     }
+
+    /// Deletes the record. The client's handles then check again, even after an error, because the record may be gone.
+    async fn delete_record(&self, clerk: &Clerk) -> Result<bool, Error> {
+        let deleted = clerk.typed_records().delete(&self.prefix).await;
+        self.changes.fetch_add(1, Ordering::Relaxed);
+        deleted
+    }
 }
 
 /// Returns the prefix and the key shape of the innermost typed map whose prefix begins `name`. Returns `None` if there is
@@ -280,8 +286,7 @@ impl<K, V> TypedMap<K, V> {
     pub(super) async fn remove_record(&self) -> Result<()> {
         let is_whole = self.clerk.key_prefix().len() + self.prefix.len() == self.name.prefix.len();
         if is_whole && self.clerk.has_internal_space().await? {
-            let removed = self.clerk.without_prefix().typed_records().delete(&self.name.prefix).await;
-            self.name.changes.fetch_add(1, Ordering::Relaxed);
+            let removed = self.name.delete_record(&self.clerk.without_prefix()).await;
             if_permitted(removed).map_err(not_in_doubt)?;
         }
         Ok(())
