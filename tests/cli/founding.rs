@@ -121,7 +121,8 @@ fn a_node_with_an_id_that_lists_nobody_waits_for_init_and_serves_no_empty_map_wi
     let machines = Machines::new();
     let first = machines.serve("--id 1 --dir volume --listen @1");
     machines.assert_awaits_init("--servers @1");
-    first.wait_for_line("run raftmap init");
+    // Another thread logs this once, perhaps before the line for which `serve` has waited.
+    eventually_blocking("the advice", || first.stderr().contains("run raftmap init"));
     machines.call("init --peers 1=@1");
     machines.call("put balance 100 --servers @1");
     drop(first);
@@ -179,7 +180,9 @@ fn a_restored_node_names_the_silent_address_and_serves_after_a_restart_without_i
     let first = machines.serve("--id 1 --dir 1 --listen @1 --peers 1=@1,2=@2,3=@3");
 
     let cause = machines.with_addresses("does not serve until a node answers at @3,");
-    assert!(first.wait_for_line(&cause).contains("restart node 1 without that address"));
+    let has_advice =
+        |line: &str| line.contains(&cause) && line.contains("restart node 1 without that address");
+    eventually_blocking("the advice", || first.stderr().lines().any(has_advice));
     machines.wait_for_status("--servers @1", |status| {
         status["nodes"][0]["waits_for"].to_string().contains(&cause)
     });
