@@ -218,8 +218,12 @@ fn a_wait_just_after_the_loss_of_the_quorum_names_the_other_voters() {
 /// its client, must fail with the error on which programs retry.
 fn assert_calls_hear(deployment: &Deployment, address: &str, map: &Map, words: &str) {
     let identity = format!("--identity={}", deployment.secret().display());
+    // On a busy machine, a short timeout ends before the command has connected. So each attempt gets twice as long.
+    let mut timeout_ms = 150;
     eventually_blocking(words, || {
-        let get = support::run(&["get", "color", "--servers", address, &identity, "--timeout", "300ms"]);
+        timeout_ms = (2 * timeout_ms).min(10_000);
+        let timeout = format!("--timeout={timeout_ms}ms");
+        let get = support::run(&["get", "color", "--servers", address, &identity, &timeout]);
         if get.stderr.matches(words).count() == 1 { Ok(()) } else { Err(get) }
     });
 

@@ -137,8 +137,10 @@ async fn a_restored_sibling_with_its_own_writes_is_fenced_and_keeps_those_writes
         alone.put("writer", id.to_string()).await.unwrap();
         alone.node.crash();
     }
+
+    // Node 2 falls silent when it is fenced, and node 1 may then await it until the end of its startup wait.
     let (first, second) = tokio::join!(
-        Member::start(machines.options_with_join(1)),
+        Member::start(machines.options_with_join(1).startup_wait(Duration::from_secs(2))),
         Member::start(machines.options_with_join(2))
     );
     let reason = within_deadline(second.node.stop_reason()).await;
@@ -148,5 +150,7 @@ async fn a_restored_sibling_with_its_own_writes_is_fenced_and_keeps_those_writes
     );
     assert_eq!(first.get("writer").await.unwrap().unwrap().value, "1");
     drop(second);
-    assert_eq!(restore::look(&[machines.path(2)]).unwrap().pairs(), 2);
+    let found =
+        eventually("node 2 to release its directory", async || restore::look(&[machines.path(2)])).await;
+    assert_eq!(found.pairs(), 2);
 }
