@@ -116,7 +116,6 @@ pub(crate) fn open_quic_endpoint(
     {
         let wanted = limits.socket_buffer;
         tracing::warn!(
-            target: "raftmap_net::endpoint",
             wanted,
             got,
             "small socket buffer, bursts may be lost; raise net.core.rmem_max and wmem_max"

@@ -68,7 +68,6 @@ impl ListenAddress {
     pub fn into_socket(self) -> SocketAddr {
         if let Some(name) = self.name_on_loopback {
             tracing::warn!(
-                target: "raftmap_net::listen",
                 "{name} is the loopback address {} on this machine (see /etc/hosts), which other machines cannot reach: listen \
                  on :{} for every interface",
                 self.socket,

@@ -107,7 +107,7 @@ impl ReplySender {
         };
         if should_log {
             let addr = self.0.connection.remote_address();
-            tracing::info!(target: "raftmap_net::server", %addr, "client reads its replies too slowly");
+            tracing::info!(%addr, "client reads its replies too slowly");
         }
 
         stream::close(&self.0.connection, CloseCode::SlowReader, "replies are read too slowly");
@@ -182,7 +182,6 @@ pub(crate) async fn greet_client(
 
     shared.counters.refused.increment();
     tracing::debug!(
-        target: "raftmap_net::server",
         addr = %connection.remote_address(),
         reason = refused,
         "client refused"
@@ -246,7 +245,6 @@ pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: Gree
         _ = connection.closed() => StreamError::Ended,
         distrust = shared.trust.wait_until_untrusted(&connection) => {
             tracing::info!(
-                target: "raftmap_net::server",
                 addr = %connection.remote_address(),
                 %distrust,
                 "client disconnected"
@@ -314,7 +312,6 @@ fn close_after_error(counters: &Counters, connection: &Connection, error: &Strea
         fault @ (StreamError::Frame(_) | StreamError::Content(_)) => {
             if counters.malformed.increment_and_should_log() {
                 tracing::warn!(
-                    target: "raftmap_net::server",
                     addr = %connection.remote_address(),
                     %fault,
                     "malformed frame from client"
@@ -325,7 +322,6 @@ fn close_after_error(counters: &Counters, connection: &Connection, error: &Strea
         StreamError::Slow(_) | StreamError::SlowHeader => {
             if counters.slow_senders.increment_and_should_log() {
                 tracing::info!(
-                    target: "raftmap_net::server",
                     addr = %connection.remote_address(),
                     %error,
                     "client sends too slowly"

@@ -153,7 +153,7 @@ impl SupervisorState {
     fn report_transport_failure(&self, reason: String) {
         let on_dead = lock(&self.on_dead).take();
         if let Some(on_dead) = on_dead {
-            tracing::error!(target: "raftmap_net::supervise", reason, "the transport is dead");
+            tracing::error!(reason, "the transport is dead");
             on_dead(reason);
         }
     }

@@ -149,10 +149,7 @@ impl Lock {
             match tokio::time::timeout(patience, lock.release()).await {
                 Ok(Ok(()) | Err(Error::Stopped)) | Err(_) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(
-                        target: "raftmap_python::lock",
-                        "a lock was not released, and is free once its TTL ends: {error}"
-                    )
+                    tracing::warn!("a lock was not released, and is free once its TTL ends: {error}")
                 }
             }
             Ok(was_held)

@@ -83,7 +83,7 @@ impl Unfinished {
         };
         if let Err(error) = handle.clerk().commit(put).await {
             let key = key.escape_ascii();
-            tracing::warn!(target: "raftmap_python::put_back", "a cancelled pop has lost \"{key}\": {error}");
+            tracing::warn!("a cancelled pop has lost \"{key}\": {error}");
         }
     }
 }

@@ -104,7 +104,6 @@ impl Runtime {
         let host = fs::read_to_string(lock_file).ok().and_then(|text| text.trim().parse::<u32>().ok());
         if let Some(host) = host.filter(|host| *host != process::id()) {
             tracing::warn!(
-                target: "raftmap_python::runtime",
                 "a call has waited {SLOW_CALL:?} for process {host}, which hosts the map according to {}: if that \
                  process is stopped, as by Ctrl-Z or a debugger, let it continue or kill it",
                 lock_file.display()

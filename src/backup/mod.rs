@@ -338,7 +338,6 @@ impl Clerk {
                 Ok(backup) => return Ok(backup),
                 Err(AttemptError::Files(error)) => {
                     tracing::debug!(
-                        target: "raftmap::backup",
                         %error,
                         "cannot read a backup from the map's files, so the host sends it"
                     );

@@ -266,10 +266,7 @@ impl Clerk {
         let members = clerk.change_and_list_members(AdminRequest::Remove(NodeId(id))).await?;
         if is_unknown {
             let ids = Vec::from_iter(members.members.iter().map(|member| member.id));
-            tracing::warn!(
-                target: "raftmap::clerk::members",
-                "node {id} was no member, so no member was removed: the members are {ids:?}"
-            );
+            tracing::warn!("node {id} was no member, so no member was removed: the members are {ids:?}");
         }
         Ok(members)
     }

@@ -79,7 +79,6 @@ pub(super) fn init_logging(command: &CliSubcommand) {
     // The warning had to wait until the logger was installed.
     if let Some(error) = filter_error {
         tracing::warn!(
-            target: "raftmap::cli::logging",
             %error,
             asked = filter,
             "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`"

@@ -80,7 +80,7 @@ pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, state: A
             let stream = match accepted {
                 Ok(stream) => stream,
                 Err(error) => {
-                    tracing::debug!(target: "raftmap::http::connections", %error, "cannot accept for HTTP");
+                    tracing::debug!(%error, "cannot accept for HTTP");
                     break;
                 }
             };
@@ -146,7 +146,7 @@ async fn serve_connection(
         .max_buf_size(HTTP_HEADER_BYTES_MAX)
         .half_close(true);
     if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(target: "raftmap::http::connections", %error, "an HTTP connection failed");
+        tracing::debug!(%error, "an HTTP connection failed");
     }
 }
 

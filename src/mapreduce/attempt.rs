@@ -177,11 +177,7 @@ impl TaskAttempt {
         // These map tasks are already marked as done, so their new output needs no commit, and gets its final names at
         // once.
         for map in lost {
-            tracing::warn!(
-                target: "raftmap::mapreduce::attempt",
-                map,
-                "map output is lost or damaged: running the map task again"
-            );
+            tracing::warn!(map, "map output is lost or damaged: running the map task again");
             self.run_map(map)?;
             self.paths.rename_committed_files(
                 TaskId { kind: TaskKind::Map, number: map },

@@ -72,7 +72,6 @@ impl ConnectionLimiter {
         let clients_max = AUTHENTICATED_REDIS_CLIENTS_MAX.min(connections_max - connections_max.div_ceil(8));
         if clients_max < AUTHENTICATED_REDIS_CLIENTS_MAX {
             tracing::warn!(
-                target: "raftmap::redis::connection_limit",
                 "the limit of {files} open files leaves room for {clients_max} Redis clients: raise `ulimit -n`"
             );
         }
@@ -109,7 +108,7 @@ impl ConnectionCounts {
     fn log_throttled_warning(&mut self, what: &str) {
         if self.last_warning.is_none_or(|at| at.elapsed() >= CONNECTION_LIMIT_WARNING_INTERVAL) {
             self.last_warning = Some(Instant::now());
-            tracing::warn!(target: "raftmap::redis::connection_limit", clients = self.clients, "{what}");
+            tracing::warn!(clients = self.clients, "{what}");
         }
     }
 }

@@ -89,10 +89,7 @@ impl QuorumHealth {
             let begun = Instant::now();
             // Check twice, because a single check also fails if this process was stalled during it.
             if self.finds_no_quorum(deadline).await && self.finds_no_quorum(deadline).await {
-                tracing::debug!(
-                    target: "raftmap::redis::health",
-                    "no quorum is reachable: the Redis connections are closed"
-                );
+                tracing::debug!("no quorum is reachable: the Redis connections are closed");
                 self.cut_off.send_replace(Some(begun));
             }
         }

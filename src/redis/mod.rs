@@ -382,7 +382,7 @@ async fn accept_connections(socket: ParentOnly<TcpListener>, server: Arc<RedisSe
                 connections.spawn(boxed(serve_connection(stream, server.clone(), id, limiter.admit(id))));
             }
             Err(error) => {
-                tracing::debug!(target: "raftmap::redis", %error, "cannot accept a Redis connection");
+                tracing::debug!(%error, "cannot accept a Redis connection");
                 tokio::time::sleep(BACKOFF_AFTER_FAILED_ACCEPT).await;
             }
         }
@@ -438,6 +438,6 @@ async fn serve_connection(
         () = evicted.notified() => Err(io::Error::other("evicted before AUTH, because the connection limit was reached")),
     };
     if let Err(error) = ended {
-        tracing::debug!(target: "raftmap::redis", id, %error, "a Redis connection ended");
+        tracing::debug!(id, %error, "a Redis connection ended");
     }
 }

@@ -71,7 +71,7 @@ impl<F: Fs> Found<F> {
     /// Creates the data directory of `target` from the recovered state.
     pub(super) fn create(self, target: &Target) -> Result<Restored, RestoreError> {
         if let Some(Ok(first)) = self.losses().next() {
-            tracing::warn!(target: "raftmap::restore", %first, "damage has left some keys in doubt");
+            tracing::warn!(%first, "damage has left some keys in doubt");
         }
 
         let Self(state, fs) = self;

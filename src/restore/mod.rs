@@ -269,7 +269,6 @@ impl<F: Fs> Found<F> {
         self.read_ttl(key)
             .inspect_err(|error| {
                 tracing::error!(
-                    target: "raftmap::restore",
                     %error,
                     "cannot read a TTL from the source"
                 )

@@ -130,7 +130,7 @@ impl RunningNode {
         }
 
         if let Err(error) = self.link.compact(CompactCondition::IfWasteful).await {
-            tracing::debug!(target: "raftmap::node::compact", %error, "the directory was not compacted");
+            tracing::debug!(%error, "the directory was not compacted");
         }
     }
 
@@ -193,7 +193,6 @@ impl RunningNode {
         }
 
         tracing::warn!(
-            target: "raftmap::node",
             node = self.options.config.id,
             "a running member was dropped, and stops abruptly, while its clients go on without it: keep the node for as \
              long as it is to run, and then shut it down"

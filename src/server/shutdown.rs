@@ -49,7 +49,6 @@ pub(super) fn supervise_threads<F: Fs>(
         let _runtime = runtime;
         if let Some(found) = join_threads(replica, writer, jobs) {
             tracing::error!(
-                target: "raftmap::node::shutdown",
                 fault = %found,
                 "the node has stopped by itself"
             );

@@ -88,11 +88,9 @@ pub fn count_boot<F: Fs>(fs: &F, dir: &Path, unknown: u64) -> io::Result<Boot> {
 
     let is_stored = written.is_ok();
     match written {
-        Err(error) if is_no_space(&error) => tracing::warn!(
-            target: "raftmap_storage::boots",
-            boots = count,
-            "no space to update the boot counter"
-        ),
+        Err(error) if is_no_space(&error) => {
+            tracing::warn!(boots = count, "no space to update the boot counter")
+        }
         written => written?,
     }
     Ok(Boot { count, is_stored, is_suspect })

@@ -96,7 +96,6 @@ impl HeldFiles {
         let path = dir.join(NODE_FILE_NAME);
         if is_lost(fs, &path, None) {
             tracing::warn!(
-                target: "raftmap_storage::held",
                 path = %path.display(),
                 "another program has deleted this file: it is written again"
             );
@@ -242,7 +241,6 @@ pub(crate) fn rewrite<F: Fs>(
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))?;
 
     tracing::warn!(
-        target: "raftmap_storage::held",
         path = %path.display(),
         "another program has deleted or replaced this file, which the node needs: it was written again; keep cleaners and sync tools out of this directory"
     );

@@ -174,7 +174,6 @@ pub(crate) fn raise_directory_format<F: Fs>(
     match raised {
         Err(failed) if failed.lacks_space() || is_out_of_file_descriptors(&failed.source) => {
             tracing::warn!(
-                target: "raftmap_storage::node_file",
                 dir = %dir.display(),
                 error = %failed.source,
                 "cannot upgrade NODE to format version {version} yet, so older releases are not kept out"

@@ -10,7 +10,6 @@ mod cycles;
 mod faults;
 mod figures;
 mod guest;
-mod logging;
 mod messages;
 mod pages;
 mod platforms;

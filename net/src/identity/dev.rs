@@ -85,7 +85,6 @@ pub fn dev_identity_beside(data: &Path, role: &CertificateRole) -> Result<Identi
     files::make_dir(&dir)?;
 
     tracing::warn!(
-        target: "raftmap_net::identity::dev",
         dir = %dir.display(),
         "there is no home directory: the development identity is kept here; for commands, set RAFTMAP_DEV_DIR to it"
     );

@@ -150,13 +150,13 @@ async fn complete_handshake(shared: &PeerTransportState, incoming: Incoming) -> 
         Ok(Err(error)) => {
             shared.counters.refused.increment();
             log_certificate_rejection(shared, addr, &error);
-            tracing::debug!(target: "raftmap_net::peers::accept", %addr, %error, "handshake failed");
+            tracing::debug!(%addr, %error, "handshake failed");
             None
         }
         // The timeout has elapsed.
         Err(_) => {
             shared.counters.refused.increment();
-            tracing::debug!(target: "raftmap_net::peers::accept", %addr, "handshake took too long");
+            tracing::debug!(%addr, "handshake took too long");
             None
         }
     }
@@ -193,7 +193,6 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
             let should_log = shared.failed_handshakes.should_log_stranger(Instant::now());
             if should_log {
                 tracing::warn!(
-                    target: "raftmap_net::peers::accept",
                     %addr,
                     trouble,
                     "no connection to a client or a new node"
@@ -261,7 +260,6 @@ fn count_greet_error(shared: &PeerTransportState, error: &PeerHelloError) {
 fn refuse_connection(shared: &PeerTransportState, connection: &Connection, reason: &str) {
     shared.counters.refused.increment();
     tracing::debug!(
-        target: "raftmap_net::peers::accept",
         addr = %connection.remote_address(),
         reason,
         "connection refused"

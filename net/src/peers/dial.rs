@@ -205,12 +205,7 @@ pub(super) async fn dial_while_in_doubt(shared: &Arc<PeerTransportState>, link: 
         match dial_any(shared, Some(link.peer), &addresses, ports, &mut RoundAnswers::default()).await {
             Ok((node, established)) => shared.hand_to_link(node, established),
             Err(failure) => {
-                tracing::debug!(
-                    target: "raftmap_net::peers::dial",
-                    peer = link.peer,
-                    failure,
-                    "no other process of the peer was found"
-                )
+                tracing::debug!(peer = link.peer, failure, "no other process of the peer was found")
             }
         }
     }
@@ -358,7 +353,6 @@ fn record_failure(shared: &PeerTransportState, peer: Option<u64>, addr: SocketAd
     let is_news = shared.failed_handshakes.record(addr, &trouble, Instant::now());
     if is_news && peer.is_none() && error.is_about_identity() {
         tracing::warn!(
-            target: "raftmap_net::peers::dial",
             %addr,
             trouble,
             "no connection to the node at this address"
@@ -443,7 +437,6 @@ async fn perform_handshake_from_either_port(
         answered => return answered,
     };
     tracing::info!(
-        target: "raftmap_net::peers::dial",
         %addr,
         "the address does not answer the listening port, so the connection uses another"
     );

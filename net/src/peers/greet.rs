@@ -228,7 +228,7 @@ fn check_protocol(
     let is_news = shared.failed_handshakes.record_obsolete_node(peer);
     if is_news {
         let addr = connection.remote_address();
-        tracing::warn!(target: "raftmap_net::peers::greet", peer, %addr, trouble, "no connection to peer");
+        tracing::warn!(peer, %addr, trouble, "no connection to peer");
     }
 
     shared.counters.refused.increment();

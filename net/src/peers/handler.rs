@@ -151,7 +151,6 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn rivals(&self, peer: u64, rivals: [PeerProcess; 2]) {
         let [one, other] = rivals.map(|rival| rival.addr);
         tracing::error!(
-            target: "raftmap_net::peers::handler",
             peer,
             %one,
             %other,

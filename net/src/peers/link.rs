@@ -196,7 +196,6 @@ impl LinkToPeer {
         }
 
         tracing::warn!(
-            target: "raftmap_net::peers::link",
             peer = self.peer,
             addr = %self.addresses().join(", "),
             trouble = failure,
@@ -362,7 +361,6 @@ fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, last_ip: &mut Optio
     if is_new_address && link.should_log_change() {
         let listed = addresses.join(", ");
         tracing::info!(
-            target: "raftmap_net::peers::link",
             peer = link.peer,
             %from,
             listed,
@@ -400,7 +398,7 @@ async fn serve_connection(
 
     shared.counters.peer_connections.increment();
     if link.should_log_change() {
-        tracing::info!(target: "raftmap_net::peers::link", peer, addr = %process.addr, "peer connected");
+        tracing::info!(peer, addr = %process.addr, "peer connected");
     }
     link.attach_connection(&connection, process.clone());
     shared.failed_handshakes.forget(process.addr);
@@ -458,7 +456,7 @@ async fn serve_connection(
     let reason =
         connection.close_reason().map(|error| stream::describe_connection_error(&error)).unwrap_or_default();
     if link.should_log_change() {
-        tracing::info!(target: "raftmap_net::peers::link", peer, reason, "peer disconnected");
+        tracing::info!(peer, reason, "peer disconnected");
     }
     link.track_short_lived_connections(began.elapsed());
     // The handler's result serves to refuse what the peer has sent. It means nothing for a disconnection.
@@ -504,7 +502,6 @@ fn close_after_error(shared: &PeerTransportState, connection: &Connection, error
         fault @ (StreamError::Frame(_) | StreamError::Content(_)) => {
             if shared.counters.malformed.increment_and_should_log() {
                 tracing::warn!(
-                    target: "raftmap_net::peers::link",
                     addr = %connection.remote_address(),
                     %fault,
                     "malformed frame from peer"

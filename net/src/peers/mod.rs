@@ -578,10 +578,7 @@ impl PeerTransport {
 
         // An error means that the runtime is gone, and every task with it.
         if let Ok(false) = self.shared.tasks.handle().spawn(ends_in_time).await {
-            tracing::warn!(
-                target: "raftmap_net::peers",
-                "the transport's tasks did not end within {SHUTDOWN_TIMEOUT:?}"
-            );
+            tracing::warn!("the transport's tasks did not end within {SHUTDOWN_TIMEOUT:?}");
         }
     }
 }

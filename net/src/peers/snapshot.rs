@@ -418,7 +418,6 @@ pub(super) async fn receive_snapshots(
             Ok(()) => shared.counters.snapshots_received.increment(),
             Err(SnapshotSendError::Refused(reason)) => send_refusal(&shared, peer, &mut send, reason).await,
             Err(error) => tracing::info!(
-                target: "raftmap_net::peers::snapshot",
                 peer,
                 %error,
                 "snapshot not received"
@@ -430,7 +429,7 @@ pub(super) async fn receive_snapshots(
 /// Counts a refused snapshot, and sends the `reason` to `peer`.
 async fn send_refusal(shared: &PeerTransportState, peer: u64, send: &mut SendStream, reason: String) {
     if shared.counters.snapshots_refused.increment_and_should_log() {
-        tracing::warn!(target: "raftmap_net::peers::snapshot", peer, reason, "snapshot refused");
+        tracing::warn!(peer, reason, "snapshot refused");
     }
 
     let mut text = Bytes::from(reason);
@@ -457,7 +456,7 @@ fn is_snapshot_offer_malformed(error: &StreamError) -> bool {
 /// indefinitely, so logging is rate limited.
 fn count_incomplete_offer(shared: &PeerTransportState, peer: u64, error: &dyn std::fmt::Display) {
     if shared.counters.snapshots_refused.increment_and_should_log() {
-        tracing::info!(target: "raftmap_net::peers::snapshot", peer, %error, "snapshot offer interrupted");
+        tracing::info!(peer, %error, "snapshot offer interrupted");
     }
 }
 

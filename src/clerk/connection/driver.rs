@@ -372,7 +372,6 @@ impl ClientCore {
             let Some(core) = weak.upgrade() else { return };
             if let Err(error) = &link {
                 tracing::debug!(
-                    target: "raftmap::clerk::connection::driver",
                     %address,
                     error = error.why,
                     "cannot connect"
@@ -736,7 +735,6 @@ impl ConnectionListener for ConnectionEventForwarder {
         match response {
             Ok(response) => self.deliver_responses([response]),
             Err(error) => tracing::warn!(
-                target: "raftmap::clerk::connection::driver",
                 %error,
                 "cannot decode a response"
             ),

@@ -300,7 +300,6 @@ async fn reload_identity(endpoint: ClientEndpoint, dir: PathBuf) {
     };
     if let Ok(Err(error)) = spawn_blocking(reload).await {
         tracing::debug!(
-            target: "raftmap::clerk::connection::link",
             %error,
             "cannot read the client's identity again"
         );

@@ -224,7 +224,6 @@ impl PooledConnectionHandle {
                 Err(error) => {
                     // Calls are validated before they are sent. If an invalid one gets here, the connection is not at fault.
                     tracing::warn!(
-                        target: "raftmap::clerk::connection::pool",
                         %error,
                         "a request cannot be sent"
                     );
@@ -335,7 +334,6 @@ impl ReplyHandler for ResponseRouter {
         if let Some(messages) = pack::split_packed_client_frame(&payload) {
             let log_error = |error: &WireError| {
                 tracing::warn!(
-                    target: "raftmap::clerk::connection::pool",
                     %error,
                     "cannot decode a response"
                 )
@@ -352,7 +350,7 @@ impl ReplyHandler for ResponseRouter {
     }
 
     fn closed(&mut self, reason: String) {
-        tracing::debug!(target: "raftmap::clerk::connection::pool", reason, "connection closed");
+        tracing::debug!(reason, "connection closed");
         let listeners = {
             let mut slots = lock(&self.0);
             slots.is_closed = true;

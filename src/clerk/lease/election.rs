@@ -94,7 +94,6 @@ impl Election {
                 Err(error) if self.clerk.must_give_up_after(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(
-                        target: "raftmap::clerk::lease::election",
                         %error,
                         "cannot read the holder of a lock"
                     );

@@ -241,7 +241,6 @@ async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
             Ok(()) => interval,
             Err(error) if keeper.clerk.must_give_up_after(&error) => {
                 tracing::warn!(
-                    target: "raftmap::clerk::lease::keeper",
                     %error,
                     "a lease cannot be renewed: its locks are lost"
                 );
@@ -249,7 +248,7 @@ async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
                 interval
             }
             Err(error) => {
-                tracing::debug!(target: "raftmap::clerk::lease::keeper", %error, "a lease was not renewed");
+                tracing::debug!(%error, "a lease was not renewed");
                 ttl / RETRIES_PER_TTL
             }
         };

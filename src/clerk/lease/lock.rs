@@ -303,7 +303,6 @@ impl Lease {
         match self.keeper.join_queue(queue, value, permits, condition).await {
             Err(error) if clerk.is_outage(&error) => {
                 tracing::debug!(
-                    target: "raftmap::clerk::lease::lock",
                     %error,
                     "cannot join a lock's wait queue"
                 );
@@ -375,7 +374,6 @@ impl LeasedKeyGuard {
                 Err(error) if self.clerk.is_permanent_error(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(
-                        target: "raftmap::clerk::lease::lock",
                         %error,
                         "cannot read a lock's wait queue"
                     );

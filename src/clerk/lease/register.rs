@@ -185,7 +185,6 @@ impl RegistrationRenewer {
                 Err(error) if self.clerk.check_usable().is_err() => return Err(error),
                 Err(error) if self.clerk.must_give_up_after(&error) => {
                     tracing::warn!(
-                        target: "raftmap::clerk::lease::register",
                         %error,
                         "a registration cannot be renewed: its key will expire"
                     );
@@ -193,7 +192,6 @@ impl RegistrationRenewer {
                 }
                 Err(error) => {
                     tracing::debug!(
-                        target: "raftmap::clerk::lease::register",
                         %error,
                         "a registration was not renewed"
                     );

@@ -154,7 +154,6 @@ impl ClientMachine {
         }
 
         tracing::warn!(
-            target: "raftmap::clerk::machine::cluster",
             from = %describe_cluster_id(from),
             to = %describe_cluster_id(self.cluster.id()),
             era = self.cluster.era(),

@@ -111,11 +111,7 @@ impl ClientMachine {
         if let Some(obstacle) = &self.obstacle
             && self.now >= self.next_leaderless_warning
         {
-            tracing::warn!(
-                target: "raftmap::clerk::machine::failures",
-                "a call has found no leader: {}",
-                obstacle.why
-            );
+            tracing::warn!("a call has found no leader: {}", obstacle.why);
             self.next_leaderless_warning = self.now + LEADERLESS_WARNING_INTERVAL;
         }
     }

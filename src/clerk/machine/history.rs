@@ -161,7 +161,7 @@ impl ClientMachine {
         if self.history.loss.is_some() {
             return;
         }
-        tracing::error!(target: "raftmap::clerk::machine::history", "{why}");
+        tracing::error!("{why}");
 
         // No server can tell the outcome of a write in doubt, so it loses its number, and a retry ends as expired.
         self.split_all_batches();

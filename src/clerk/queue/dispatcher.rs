@@ -191,7 +191,7 @@ impl Task {
             // A client that has never met its cluster may have wrong addresses, which an endless wait would hide.
             let is_outage = clerk.is_outage(&error) && clerk.cluster_id().is_some();
             if is_outage || clerk.survives_cluster_change(&error) {
-                tracing::debug!(target: "raftmap::clerk::queue::dispatcher", %error, "cannot take a job");
+                tracing::debug!(%error, "cannot take a job");
                 drop(error);
                 tokio::time::sleep(WATCH_RETRY_PAUSE).await;
             } else {

@@ -151,7 +151,6 @@ impl SharedMirror {
                 Err(error) => {
                     if clerk.check_usable().is_ok() {
                         tracing::error!(
-                            target: "raftmap::clerk::watch::mirror",
                             %error,
                             "a mirror has ended, and its view no longer changes: create a new mirror"
                         );

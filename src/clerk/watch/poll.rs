@@ -104,13 +104,11 @@ impl Clerk {
                     if !has_warned && warn_at <= clock::time_since_boot() {
                         has_warned = true;
                         tracing::warn!(
-                            target: "raftmap::clerk::watch::poll",
                             %error,
                             "a watch gets no response, and keeps trying"
                         );
                     } else {
                         tracing::debug!(
-                            target: "raftmap::clerk::watch::poll",
                             %error,
                             "cannot poll for changes"
                         );

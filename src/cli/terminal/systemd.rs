@@ -98,7 +98,6 @@ fn notify_systemd(assignment: &str) {
     let Some(socket) = std::env::var_os(SYSTEMD_SOCKET_VARIABLE) else { return };
     if let Err(error) = send_systemd_notification(&socket, assignment) {
         tracing::warn!(
-            target: "raftmap::cli::terminal::systemd",
             %error,
             "cannot notify the service manager at {SYSTEMD_SOCKET_VARIABLE}"
         );

@@ -144,7 +144,6 @@ impl Keeper {
     fn final_reason_for(&self, error: &StartError) -> StopReason {
         let reason = StopReason::CannotStart(chain(error));
         tracing::error!(
-            target: "raftmap::node::shared_member::keeper",
             node = self.options.config.id,
             fault = %reason,
             "this process cannot run the member"
@@ -199,7 +198,6 @@ impl Keeper {
             drop(lock);
 
             tracing::warn!(
-                target: "raftmap::node::shared_member::keeper",
                 node = self.options.config.id,
                 why,
                 "the member is started again in {pause:?}, unless another process takes it over"
@@ -240,7 +238,6 @@ impl Keeper {
                 // A server's master may run the member as root, and its workers as another user.
                 Err(error) if restarts::lacks_permission(&error) && self.access.answers().await => {
                     tracing::warn!(
-                        target: "raftmap::node::shared_member::keeper",
                         why = chain(&error),
                         "this process is only a client, and cannot take the member over"
                     );
@@ -258,11 +255,7 @@ impl Keeper {
                     Ok(None) => self.access.forget_own_failure(),
                     Err(error) if restarts::lacks_descriptors(&error) => {}
                     Ok(Some(locked)) => {
-                        tracing::info!(
-                            target: "raftmap::node::shared_member::keeper",
-                            node = self.options.config.id,
-                            "this process takes the member over"
-                        );
+                        tracing::info!(node = self.options.config.id, "this process takes the member over");
                         return Ok(Some(locked));
                     }
                     Err(error) => return Err(error),

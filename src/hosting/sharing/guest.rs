@@ -198,11 +198,7 @@ impl HostConnection {
             ended = receive => ended,
             ended = send => ended,
         };
-        tracing::debug!(
-            target: "raftmap::node::sharing::guest",
-            ?ended,
-            "the connection to the host has ended"
-        );
+        tracing::debug!(?ended, "the connection to the host has ended");
     }
 }
 

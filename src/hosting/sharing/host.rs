@@ -130,7 +130,6 @@ impl Host {
                     Ok(socket) => _ = guests.spawn(run_on_socket_thread(self.clone().serve(FrameStream::new(socket)))),
                     Err(error) => {
                         tracing::debug!(
-                            target: "raftmap::node::sharing::host",
                             %error,
                             "cannot accept a guest"
                         );
@@ -190,7 +189,7 @@ impl Host {
             never = notify_of_retired_views(&connection.guest.stream, views) => match never {},
         };
 
-        tracing::debug!(target: "raftmap::node::sharing::host", %error, "a guest has left");
+        tracing::debug!(%error, "a guest has left");
         connection.release_holdings().await;
     }
 

@@ -58,7 +58,6 @@ impl Listener {
         }
 
         tracing::info!(
-            target: "raftmap::node::sharing::listener",
             %error,
             "a shared map's host has no socket in its directory"
         );

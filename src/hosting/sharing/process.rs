@@ -252,7 +252,6 @@ impl SharingProcess {
     /// Records that this process has spent `took` on a takeover that has failed with `error`.
     fn on_takeover_failed(&mut self, error: &StartError, took: Duration) {
         tracing::warn!(
-            target: "raftmap::node::sharing::process",
             dir = %self.path.display(),
             error = chain(error),
             "cannot take over a shared map"
@@ -550,7 +549,6 @@ impl SharingProcess {
             if !has_warned && began.elapsed() >= SILENT_HOST_WARNING_DELAY {
                 has_warned = true;
                 tracing::warn!(
-                    target: "raftmap::node::sharing::process",
                     dir = %self.path.display(),
                     "the host of a shared map does not answer: it is stopped or still recovers; this process waits for it"
                 );

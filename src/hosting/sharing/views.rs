@@ -113,7 +113,7 @@ impl ViewFetcher {
                 Ok(Ok(Some(fetched))) => generation = fetched,
                 Ok(Ok(None)) | Err(_) => {}
                 Ok(Err(error)) => {
-                    tracing::debug!(target: "raftmap::node::sharing::views", %error, "this guest gets no view");
+                    tracing::debug!(%error, "this guest gets no view");
                     if error.kind() == io::ErrorKind::Unsupported {
                         self.needs.give_up();
                         self.cell.take_slow_reads(0);

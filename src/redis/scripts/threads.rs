@@ -106,7 +106,6 @@ impl ScriptThreads {
             Ok(_) => queue.threads += 1,
             Err(error) if queue.threads == 0 => {
                 tracing::warn!(
-                    target: "raftmap::redis::scripts::threads",
                     %error,
                     "cannot start a thread for scripts"
                 );
@@ -114,7 +113,6 @@ impl ScriptThreads {
                 queue.is_served = false;
             }
             Err(error) => tracing::debug!(
-                target: "raftmap::redis::scripts::threads",
                 %error,
                 "cannot start a further thread for scripts"
             ),

@@ -134,7 +134,6 @@ impl AutomaticQuota {
 
         if self.is_doubled && !resources.moves_to_tables {
             tracing::warn!(
-                target: "raftmap::node::core::bounds::quota",
                 used,
                 quota,
                 "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \

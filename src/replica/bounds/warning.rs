@@ -62,7 +62,6 @@ fn log_warning(Bound { used, limit, set_by }: Bound) {
         }
     };
     tracing::warn!(
-        target: "raftmap::node::core::bounds::warning",
         used,
         quota = limit,
         %set_by,

@@ -254,7 +254,6 @@ impl OwnDisk {
             let lacks_inodes = usage.is_out_of_inodes && self.state >= DiskState::Short;
             if lacks_inodes && !self.lacks_inodes {
                 tracing::warn!(
-                    target: "raftmap::node::core::replica::disks",
                     "this node's disk has no free inodes, as `df -i` shows, and takes no new file: delete other programs' files"
                 );
             }
@@ -280,16 +279,12 @@ impl OwnDisk {
             // A write may have met the full disk before any measurement has.
             let lacking = budget.needed().checked_sub(budget.capacity).filter(|bytes| *bytes > 0);
             tracing::warn!(
-                target: "raftmap::node::core::replica::disks",
                 free = lacking.and(self.free_bytes),
                 lacking,
                 "this node is short of disk space for another copy of the map and its log: free some space"
             );
         } else if was_short && !is_short {
-            tracing::info!(
-                target: "raftmap::node::core::replica::disks",
-                "this node is no longer short of disk space"
-            );
+            tracing::info!("this node is no longer short of disk space");
         }
     }
 

@@ -293,11 +293,7 @@ impl Replica {
                 }
 
                 sometimes!("a batch of entries failed to read a table");
-                tracing::warn!(
-                    target: "raftmap::node::core::replica::apply",
-                    error = chain(&error),
-                    "entries could not be applied; trying again"
-                );
+                tracing::warn!(error = chain(&error), "entries could not be applied; trying again");
             }
         }
         Ok(())

@@ -46,7 +46,6 @@ impl DescriptorWatch {
         };
         if has_timed_out && !self.has_timed_out {
             tracing::error!(
-                target: "raftmap::node::core::replica::descriptors",
                 "this process has no free file descriptor, so writes fail: raise `ulimit -n`, or close files"
             );
         }

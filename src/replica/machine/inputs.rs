@@ -220,7 +220,6 @@ impl Replica {
             Err(UnreadableEntry { from, error }) if from <= self.raft.snapshot_index() => {
                 sometimes!("an entry that only a follower needed could not be read");
                 tracing::warn!(
-                    target: "raftmap::node::core::replica::inputs",
                     entry = %from,
                     error = chain(&error),
                     "cannot read a log entry; followers that need it will be sent a snapshot"

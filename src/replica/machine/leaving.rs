@@ -175,7 +175,6 @@ impl Replica {
         if is_short {
             sometimes!("a leader that was short of disk space began a leadership transfer");
             tracing::info!(
-                target: "raftmap::node::core::replica::leaving",
                 %to,
                 "this node is short of disk space, and hands over its leadership"
             );

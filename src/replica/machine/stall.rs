@@ -94,14 +94,8 @@ impl StallWatch {
         let is_hanging = is_overdue && !raft.is_disk_full() && !effects.lacks_descriptors();
 
         match (self.is_log_hanging, is_hanging) {
-            (false, true) => tracing::warn!(
-                target: "raftmap::node::core::replica::stall",
-                "{HANGING_LOG_MESSAGE}"
-            ),
-            (true, false) => tracing::info!(
-                target: "raftmap::node::core::replica::stall",
-                "{ANSWERING_LOG_MESSAGE}"
-            ),
+            (false, true) => tracing::warn!("{HANGING_LOG_MESSAGE}"),
+            (true, false) => tracing::info!("{ANSWERING_LOG_MESSAGE}"),
             (false, false) | (true, true) => {}
         }
         self.is_log_hanging = is_hanging;
@@ -124,11 +118,7 @@ impl Replica {
             self.stall_watch.cause = Some(self.cause_of_waiting(effects));
         }
         if self.stall_watch.waited_ticks == STALL_TICKS && !self.stall_watch.is_log_hanging {
-            tracing::warn!(
-                target: "raftmap::node::core::replica::stall",
-                "{}",
-                self.stall_message().unwrap_or_default()
-            );
+            tracing::warn!("{}", self.stall_message().unwrap_or_default());
         }
     }
 

@@ -109,7 +109,6 @@ impl ReplicaCounters {
         self.regressions += 1;
         self.latest_regression = Some(regression);
         tracing::error!(
-            target: "raftmap::node::core::replica::ready",
             node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
             "a member's log is shorter than it acknowledged: it lost data, and does not count for commits until it is rebuilt"
         );

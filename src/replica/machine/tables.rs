@@ -185,11 +185,7 @@ impl Replica {
         if let Err(error) = &result {
             match TableDamage::from_read_error(error) {
                 Some(damage) => _ = self.record_damage(damage, effects),
-                None => tracing::warn!(
-                    target: "raftmap::node::core::replica::tables",
-                    error = chain(error),
-                    "the tables could not be loaded into memory"
-                ),
+                None => tracing::warn!(error = chain(error), "the tables could not be loaded into memory"),
             }
         }
         self.tables.on_copy_loaded(result.ok().flatten());

@@ -119,7 +119,7 @@ impl AddressProbeTracker {
     /// Replaces the list of wrong addresses, and logs those that are new.
     fn set_wrong(&mut self, wrong: Vec<WrongAddress>) {
         for new in wrong.iter().filter(|new| !self.wrong.contains(new)) {
-            tracing::warn!(target: "raftmap::node::core::membership::addresses", "{new}");
+            tracing::warn!("{new}");
         }
         self.wrong = wrong;
     }

@@ -53,7 +53,6 @@ impl Membership {
         match effects.rename_cluster(name) {
             Ok(true) => {
                 tracing::info!(
-                    target: "raftmap::node::core::membership::cluster_name",
                     peer = %contact.id,
                     %name,
                     "this empty node takes the name of its peer's cluster"

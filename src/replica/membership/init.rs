@@ -90,10 +90,7 @@ impl Membership {
             }
         }
 
-        tracing::info!(
-            target: "raftmap::node::core::membership::init",
-            "bootstrapping a new cluster for `admin::init`"
-        );
+        tracing::info!("bootstrapping a new cluster for `admin::init`");
         self.bootstrap(raft);
         self.refresh_from_raft(raft, effects);
         Ok(())

@@ -217,15 +217,12 @@ impl JoinState {
         }
 
         match topic {
-            JoinLogTopic::Failure => tracing::warn!(
-                target: "raftmap::node::core::membership::join",
-                "{message}"
-            ),
+            JoinLogTopic::Failure => tracing::warn!("{message}"),
             JoinLogTopic::Started
             | JoinLogTopic::Waiting
             | JoinLogTopic::Snapshot
             | JoinLogTopic::Finished => {
-                tracing::info!(target: "raftmap::node::core::membership::join", "{message}")
+                tracing::info!("{message}")
             }
         }
         self.last_logged.insert(topic, LoggedLine { message, logged_tick: now, active_tick: now });
@@ -247,7 +244,6 @@ impl Membership {
         // At the first check, tell the operator why the node does not bootstrap by itself.
         if self.join.checks == 0 && self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
             tracing::info!(
-                target: "raftmap::node::core::membership::join",
                 "this node has no log, and waits until its cluster adds it; to bootstrap a new cluster, run `admin::init` once"
             );
         }
@@ -487,7 +483,6 @@ impl Membership {
             && has_vote(members, other)
         {
             tracing::info!(
-                target: "raftmap::node::core::membership::join",
                 "node {other} stays: `NodeOptions::replacing` applies only to a node that joins as an additional member"
             );
         }
@@ -600,7 +595,6 @@ impl Membership {
                 if cluster_id == self.cluster_id() && !raft.has_committed(index, leadership) =>
             {
                 tracing::error!(
-                    target: "raftmap::node::core::membership::join",
                     dir = %self.dir,
                     "the files in `damaged` stay: their committed entry {index} is not known to be in this cluster's log; after a \
                      rollback they may hold the last copy of acknowledged writes, so export them before you delete them"
@@ -613,7 +607,6 @@ impl Membership {
             Some(quarantine) if self.admission.covers_quarantine(&quarantine) => effects.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(
-                    target: "raftmap::node::core::membership::join",
                     dir = %self.dir,
                     "the files in `damaged` stay: they are not known to be of this cluster"
                 )

@@ -60,7 +60,6 @@ impl Membership {
             Some(tick) if now < tick + PEER_ERROR_LOG_INTERVAL_TICKS => tick,
             Some(_) | None => {
                 tracing::error!(
-                    target: "raftmap::node::core::membership::peer_errors",
                     peer = %contact.id,
                     disk = %contact.hello().disk,
                     "{message}"

@@ -59,7 +59,7 @@ impl Membership {
         if self.now_tick % REMINDER_INTERVAL_TICKS == 2 * WITNESS_INTERVAL_TICKS
             && let Some(wait) = self.describe_suspect_wait(raft)
         {
-            tracing::warn!(target: "raftmap::node::core::membership::records", "{wait}");
+            tracing::warn!("{wait}");
         }
     }
 
@@ -77,7 +77,6 @@ impl Membership {
             Ok(()) => {
                 if stored.is_suspect && !is_suspect && raft.configuration().members.len() > 1 {
                     tracing::info!(
-                        target: "raftmap::node::core::membership::records",
                         dir = %self.dir,
                         "this data directory is cleared: it lacks nothing that the other members have"
                     );

@@ -57,7 +57,7 @@ impl Membership {
         self.admission.expire_dialled_clusters(self.now_tick);
         self.store_cluster_record(effects);
         for mismatch in self.roster.check(&self.admission.log.newest) {
-            tracing::warn!(target: "raftmap::node::core::membership::tick", "{mismatch}");
+            tracing::warn!("{mismatch}");
         }
     }
 

@@ -16,10 +16,7 @@ impl Membership {
             raft.is_bootstrapped().then(|| before.map_or(version, |before| before.max(version)));
 
         if before.is_some_and(|before| version > before) {
-            tracing::info!(
-                target: "raftmap::node::core::membership::downgrade",
-                "the cluster version has risen to {version}, which cannot be undone"
-            );
+            tracing::info!("the cluster version has risen to {version}, which cannot be undone");
         }
     }
 

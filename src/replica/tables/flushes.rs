@@ -282,7 +282,6 @@ impl Tables {
         if !map.has_tables() && self.keeps_copy_after_move(map) {
             sometimes!("a map moved to tables and kept a resident copy");
             tracing::debug!(
-                target: "raftmap::node::core::tables::flushes",
                 bytes = map.footprint(),
                 "the map moves to tables on disk, so that it opens faster"
             );
@@ -292,7 +291,6 @@ impl Tables {
         if !map.has_tables() {
             sometimes!("a map moved to tables");
             tracing::info!(
-                target: "raftmap::node::core::tables::flushes",
                 bytes = map.footprint(),
                 "the map has outgrown its memory, and goes on in tables on disk"
             );

@@ -146,7 +146,6 @@ impl Tables {
     pub fn drop_all(&mut self, map: &mut StateMachine) {
         sometimes!("a full member dropped its tables for the whole map");
         tracing::warn!(
-            target: "raftmap::node::core::tables::intake",
             "the disk has no room for the leader's map beside this member's outdated tables; the other members have all that \
              these hold, so they are deleted"
         );

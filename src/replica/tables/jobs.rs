@@ -171,11 +171,7 @@ impl TableJob {
                 patience,
             } => {
                 if is_low && let Err(error) = dir.unlink_replaced_snapshots(recorded_index) {
-                    tracing::debug!(
-                        target: "raftmap::node::core::tables::jobs",
-                        error = chain(&error),
-                        "a replaced snapshot could not be unlinked"
-                    );
+                    tracing::debug!(error = chain(&error), "a replaced snapshot could not be unlinked");
                 }
 
                 let unlinked = if are_dropped {
@@ -215,11 +211,7 @@ fn finish_sweep<F: Fs>(
             true
         }
         Err(error) => {
-            tracing::warn!(
-                target: "raftmap::node::core::tables::jobs",
-                error = chain(&error),
-                "obsolete tables could not be unlinked; trying again"
-            );
+            tracing::warn!(error = chain(&error), "obsolete tables could not be unlinked; trying again");
             false
         }
     };
@@ -253,11 +245,7 @@ fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaI
         return ReplicaInput::Failed(storage_stop_reason(error));
     }
 
-    tracing::warn!(
-        target: "raftmap::node::core::tables::jobs",
-        error = chain(error),
-        "tables could not be merged; trying again"
-    );
+    tracing::warn!(error = chain(error), "tables could not be merged; trying again");
     ReplicaInput::Tables(TableEvent::Merged(inputs, None))
 }
 

@@ -107,11 +107,7 @@ impl Repair {
         };
 
         sometimes!("a damaged block could be read again");
-        tracing::warn!(
-            target: "raftmap::node::core::tables::repair",
-            damage = damage.description,
-            "the table can be read again; check the disk"
-        );
+        tracing::warn!(damage = damage.description, "the table can be read again; check the disk");
 
         let times = self.times_healed(damage.location).saturating_add(1);
         self.healed = Some(HealedBlock { location: damage.location, times });
@@ -237,7 +233,7 @@ impl Tables {
             }
             _ => self.damage_message(view).unwrap_or_default(),
         };
-        tracing::error!(target: "raftmap::node::core::tables::repair", "{message}");
+        tracing::error!("{message}");
         true
     }
 
@@ -274,7 +270,6 @@ impl Tables {
         // Dropped tables say nothing against the disk, and do not count as a repair.
         if !known.is_dropped {
             tracing::info!(
-                target: "raftmap::node::core::tables::repair",
                 table = %known.table.name(),
                 "the damaged table is replaced"
             );

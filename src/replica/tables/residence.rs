@@ -185,7 +185,6 @@ impl Tables {
             if map.footprint() > self.copy_bytes_max() {
                 sometimes!("a map outgrew its resident copy");
                 tracing::info!(
-                    target: "raftmap::node::core::tables::residence",
                     bytes = map.footprint(),
                     "the map has outgrown its memory, and goes on in tables on disk"
                 );
@@ -213,11 +212,7 @@ impl Tables {
                 }
 
                 sometimes!("a resident copy was loaded");
-                tracing::debug!(
-                    target: "raftmap::node::core::tables::residence",
-                    bytes = map.footprint(),
-                    "the map's tables were loaded into memory"
-                );
+                tracing::debug!(bytes = map.footprint(), "the map's tables were loaded into memory");
                 map.adopt_resident_copy(copy);
                 self.growth.bytes = map.footprint();
                 self.sweeps.request();

@@ -328,11 +328,7 @@ impl Tables {
 
         if let Err(error) = result {
             let Some(damage) = TableDamage::from_read_error(&error) else {
-                tracing::warn!(
-                    target: "raftmap::node::core::tables::scrub",
-                    error = chain(&error),
-                    "a table could not be scrubbed; trying again"
-                );
+                tracing::warn!(error = chain(&error), "a table could not be scrubbed; trying again");
                 self.scrub.failed_steps = self.scrub.failed_steps.saturating_add(1);
                 return None;
             };

@@ -111,7 +111,6 @@ impl Transfers {
             attempts.backoff.begin_pause();
             sometimes!("a snapshot was sent for a repair");
             tracing::info!(
-                target: "raftmap::node::core::transfers::repairs",
                 node = %id,
                 "a member cannot go on with its tables, and is sent the whole map"
             );

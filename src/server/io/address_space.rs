@@ -63,7 +63,6 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
             && usage.arena_bytes(threads) > limit / ARENA_WARNING_DIVISOR
         {
             tracing::warn!(
-                target: "raftmap::node::start::address_space",
                 "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
                  with MALLOC_ARENA_MAX=1"
             );

@@ -164,7 +164,6 @@ impl<F: Fs> ReplicaEffects for ProductionEffects<F> {
 
     fn publish_soft_state(&mut self, state: SoftState) {
         tracing::info!(
-            target: "raftmap::node::io::effects",
             term = %state.term,
             role = ?state.role,
             leader = ?state.leader,

@@ -89,9 +89,9 @@ fn report_inline_hang(shared: &SharedNodeState, is_hanging: bool) {
 
     shared.is_inline_write_hanging.send_replace(is_hanging);
     if is_hanging {
-        tracing::warn!(target: "raftmap::node::io::log_threads", "{HANGING_LOG_MESSAGE}");
+        tracing::warn!("{HANGING_LOG_MESSAGE}");
     } else {
-        tracing::info!(target: "raftmap::node::io::log_threads", "{ANSWERING_LOG_MESSAGE}");
+        tracing::info!("{ANSWERING_LOG_MESSAGE}");
     }
 }
 

@@ -32,7 +32,6 @@ pub(crate) fn warn_if_low(memory: Option<u64>) {
         && memory < MEMBER_SAFE_MEMORY_BYTES_MIN
     {
         tracing::warn!(
-            target: "raftmap::node::start::memory",
             "this member can use only {} MiB of memory, and may run out of it under load whatever the quota: leave it at least {} MiB",
             memory >> 20,
             MEMBER_SAFE_MEMORY_BYTES_MIN >> 20
@@ -60,7 +59,6 @@ pub(crate) fn warn_if_nearly_full(usable: u64) {
     let had_warned = HAS_WARNED.swap(true, Ordering::Relaxed);
     if !had_warned {
         tracing::warn!(
-            target: "raftmap::node::start::memory",
             "this process uses {} of the {} MiB that it may, all of which its maps count on: leave the program its part with the \
              option `memory`",
             resident >> 20,

@@ -166,10 +166,7 @@ impl IdentityReloader {
 
             let outcome = self.reload(peers.clone()).await;
             if matches!(outcome, Ok(true)) {
-                tracing::info!(
-                    target: "raftmap::node::io::renewal",
-                    "this node has loaded a new certificate"
-                );
+                tracing::info!("this node has loaded a new certificate");
             }
 
             // A failure lasts until the operator acts, so it is logged only when it changes.
@@ -177,11 +174,7 @@ impl IdentityReloader {
             if let Some(why) = &failure
                 && failure != logged_failure
             {
-                tracing::warn!(
-                    target: "raftmap::node::io::renewal",
-                    why,
-                    "this node cannot use all of its new identity yet"
-                );
+                tracing::warn!(why, "this node cannot use all of its new identity yet");
             }
             logged_failure = failure;
         }

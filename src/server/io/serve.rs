@@ -149,7 +149,7 @@ impl RequestHandler {
             Ok(request) => self.authorize_and_submit(request, length),
             Err(error) => {
                 // The request's id is unknown, so the refusal gets id 0.
-                tracing::debug!(target: "raftmap::node::io::serve", %error, "a request was refused");
+                tracing::debug!(%error, "a request was refused");
                 let body = Err(Refusal::BadRequest { what: error.to_string() });
                 self.shared.clients.reply(self.client, Response { id: 0, body });
             }

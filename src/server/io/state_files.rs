@@ -88,7 +88,6 @@ impl<F: Fs> StateFiles<F> {
         let Some(bytes) = read_state_file(&self.fs, &self.dir, CLUSTER)? else { return Ok(None) };
         let Some((disk, record)) = ClusterRecord::decode(&bytes) else {
             tracing::warn!(
-                target: "raftmap::node::io::state_files",
                 dir = %self.dir.display(),
                 "{CLUSTER} cannot be decoded: the cluster id is taken from the log"
             );
@@ -116,7 +115,6 @@ impl<F: Fs> StateFiles<F> {
         };
         Ok(files::decode_peers_file(&bytes).unwrap_or_else(|| {
             tracing::warn!(
-                target: "raftmap::node::io::state_files",
                 dir = %self.dir.display(),
                 "{PEERS} cannot be read: it is rebuilt from new handshakes"
             );
@@ -216,7 +214,6 @@ impl<F: Fs> StateFiles<F> {
             && !is_no_space(&error)
         {
             tracing::warn!(
-                target: "raftmap::node::io::state_files",
                 dir = %self.dir.display(),
                 %error,
                 "{name} was not written"
@@ -246,7 +243,6 @@ impl<F: Fs> StateFiles<F> {
 
         let Some((disk, content)) = bytes.ok().and_then(|bytes| decode(&bytes)) else {
             tracing::warn!(
-                target: "raftmap::node::io::state_files",
                 dir = %self.dir.display(),
                 "{name} cannot be read: some keys with a TTL live longer"
             );
@@ -298,7 +294,6 @@ impl<F: Fs> StateFiles<F> {
     pub fn record_stale_directory(&self, why: &str) {
         if let Err(error) = raftmap_storage::forgot::write_stale_marker(&self.fs, &self.dir, why) {
             tracing::warn!(
-                target: "raftmap::node::io::state_files",
                 dir = %self.dir.display(),
                 %error,
                 "cannot record the rollback, so the peers will have to report it again: {why}"
@@ -315,7 +310,6 @@ impl<F: Fs> StateFiles<F> {
     pub fn delete_quarantine(&self) {
         if let Err(error) = raftmap_storage::clear_aside(&self.fs, &self.dir) {
             tracing::warn!(
-                target: "raftmap::node::io::state_files",
                 dir = %self.dir.display(),
                 error = chain(&error),
                 "cannot delete the quarantined files"
@@ -327,7 +321,6 @@ impl<F: Fs> StateFiles<F> {
     pub fn keep_quarantine(&self) {
         if let Err(error) = raftmap_storage::keep_aside(&self.fs, &self.dir) {
             tracing::error!(
-                target: "raftmap::node::io::state_files",
                 dir = %self.dir.display(),
                 error = chain(&error),
                 "cannot protect the quarantined files from another rebuild: move them elsewhere"

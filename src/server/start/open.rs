@@ -218,7 +218,6 @@ fn rebind_if_unused<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) ->
     match raftmap_storage::rebind_if_unused(fs, &config.dir, identity) {
         Ok(true) => {
             tracing::info!(
-                target: "raftmap::node::start::open",
                 node = config.id,
                 dir = %config.dir.display(),
                 "this directory was created with another id or identity, but has never joined a cluster: it is used as a new one"
@@ -431,7 +430,6 @@ impl<F: Fs> NodeOpener<'_, F> {
             && !self.options.is_read_only()
         {
             tracing::warn!(
-                target: "raftmap::node::start::open",
                 "{quota}, which the free space does not show: at that quota even deletes fail, so \
                  give the map a third of it with `Clerk::set_quota`"
             );
@@ -535,7 +533,6 @@ impl<F: Fs> NodeOpener<'_, F> {
         let can_join = recovered.membership.quarantine.is_none() && knows_other_nodes;
         if has_yielded && has_no_writes && can_join {
             tracing::warn!(
-                target: "raftmap::node::start::open",
                 dir = %config.dir.display(),
                 "another restored node goes on: this copy has no writes of its own, and stays in `damaged` until this node has \
                  joined that cluster"
@@ -570,7 +567,6 @@ fn log_new_directory(options: &NodeOptions) {
 
     if !options.bootstraps_alone() {
         tracing::warn!(
-            target: "raftmap::node::start::open",
             node,
             %dir,
             "this directory is empty: the node catches up from the other members if they have a log; if this member has run \
@@ -578,7 +574,6 @@ fn log_new_directory(options: &NodeOptions) {
         );
     } else {
         tracing::info!(
-            target: "raftmap::node::start::open",
             node,
             %dir,
             "a new log begins in this directory"

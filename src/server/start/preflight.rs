@@ -69,7 +69,6 @@ pub(crate) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Boun
         None => String::from("unknown"),
     };
     tracing::warn!(
-        target: "raftmap::node::start::preflight",
         listen = %config.listen,
         by,
         "the address is in use: waiting {PORT_RELEASE_TIMEOUT:?} for it to be released"

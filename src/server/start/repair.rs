@@ -94,7 +94,6 @@ pub(crate) async fn members_to_rebuild_from<F: Fs>(
             "the other members have no leader, or their membership cannot change yet"
         };
         tracing::warn!(
-            target: "raftmap::node::start::repair",
             node, %dir, %damage, asked = configured,
             "cannot rebuild this node: {why}; nothing was touched; if it has members at other addresses, name one with \
              `NodeOptions::join`"
@@ -116,12 +115,11 @@ pub(crate) async fn members_to_rebuild_from<F: Fs>(
     let listed =
         MemberRecord { disk: member.and_then(|member| member.disk), address: listed_address, cluster_id };
     if let Err(why) = check_may_quarantine(found, listed) {
-        tracing::warn!(target: "raftmap::node::start::repair", node, %dir, %damage, "{why}");
+        tracing::warn!(node, %dir, %damage, "{why}");
         return Err(OpenError::Damaged(damage.not_rebuilt(&why)).into());
     }
 
     tracing::warn!(
-        target: "raftmap::node::start::repair",
         node,
         %dir,
         %damage,

@@ -136,7 +136,6 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         MemoryNeed::Ttls.check(ttl_bytes, self.memory_for_ttls(others))?;
         self.report_usage_with_tables(ttl_bytes);
         tracing::info!(
-            target: "raftmap::node::start::snapshot",
             bytes = snapshot.length,
             "the map is larger than this node's memory allows, and moves to a table on disk"
         );
@@ -219,7 +218,6 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         // The disk is too full, so keep the map in memory if it fits there at all.
         MemoryNeed::NoRoomForTables.check(size.loaded_bytes, free_memory)?;
         tracing::warn!(
-            target: "raftmap::node::start::snapshot",
             bytes = size.file_bytes,
             "the map is larger than this node's memory allows with a margin, and the disk has no room to move it to a table: \
              free some space"

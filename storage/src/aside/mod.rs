@@ -117,7 +117,6 @@ pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenErr
         hard_link_files(fs, &staging, &damaged, &list_node_data_files(fs, &staging)?)?;
         remove_files(fs, dir, &[QUARANTINE_IN_PROGRESS_MARKER_FILE.to_owned()])?;
         tracing::warn!(
-            target: "raftmap_storage::aside",
             to = %damaged.display(),
             "quarantined the files of the log"
         );

@@ -230,7 +230,6 @@ pub(super) fn lock_directory(
         Ok(()) => Some(directory),
         Err(LockError::Io(error)) => {
             tracing::warn!(
-                target: "raftmap_storage::os::lock",
                 dir = %shown.display(),
                 %error,
                 "this file system does not lock directories: LOCK alone guards it"
@@ -370,7 +369,6 @@ impl PidFile {
             && let Err(error) = self.lock.file().write_all_at(content.as_bytes(), 0)
         {
             tracing::warn!(
-                target: "raftmap_storage::os::lock",
                 dir = %dir.display(),
                 %error,
                 "cannot write the process id into the lock file"
@@ -425,7 +423,6 @@ impl LockAcquirer<'_> {
                 has_logged = true;
                 let pid = self.other_writer_pid();
                 tracing::info!(
-                    target: "raftmap_storage::os::lock",
                     dir = %self.shown.display(),
                     pid,
                     "the directory is in use; waiting up to {left:.0?} for its holder to exit"

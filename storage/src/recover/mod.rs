@@ -149,7 +149,6 @@ pub fn open_checking<F: Fs>(
     // Warn of a *fleeting* file system, which may lose even synced data, such as one in memory.
     if let Some(why) = fs.fleeting(dir) {
         tracing::error!(
-            target: "raftmap_storage::recover",
             dir = %dir.display(),
             why,
             "acknowledged writes may be lost in a power cut or a restart: use a directory on a durable disk"
@@ -238,7 +237,6 @@ fn repair_log<F: Fs>(
 
     if dropped_tail_bytes > 0 {
         tracing::info!(
-            target: "raftmap_storage::recover",
             dir = %dir.display(),
             "tail of {dropped_tail_bytes} unsynced bytes dropped"
         );

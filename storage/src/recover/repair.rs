@@ -208,7 +208,6 @@ pub(super) fn remove_obsolete_files<F: Fs>(
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(
-                    target: "raftmap_storage::recover::repair",
                     path = %path.display(),
                     "no space to unlink obsolete files; trying again later"
                 );

@@ -98,7 +98,6 @@ pub(super) fn survey_files<F: Fs>(
             temp_files.push(name);
         } else if !is_known_name(&name) {
             tracing::warn!(
-                target: "raftmap_storage::recover::survey",
                 dir = %dir.display(),
                 name,
                 "unknown file ignored"
@@ -163,7 +162,6 @@ impl DataDirSurvey {
             match fs.remove(&path) {
                 Err(error) if is_no_space(&error) => {
                     tracing::warn!(
-                        target: "raftmap_storage::recover::survey",
                         path = %path.display(),
                         "no space to unlink an unfinished file"
                     );

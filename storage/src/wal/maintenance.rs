@@ -355,7 +355,6 @@ impl<F: Fs> WalMaintenanceContext<F> {
             Err(failed) if is_transient_shortage(&failed) => {
                 let IoFailure { op, path, source, .. } = failed;
                 tracing::warn!(
-                    target: "raftmap_storage::wal::maintenance",
                     path = %path.display(),
                     error = %source,
                     "cannot {op} this path; retrying soon"

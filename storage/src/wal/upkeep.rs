@@ -131,7 +131,6 @@ impl<F: Fs> Wal<F> {
             Err(failed) if failed.lacks_space() || is_transient_shortage(&failed) => {
                 if self.has_all_files() {
                     tracing::error!(
-                        target: "raftmap_storage::wal::upkeep",
                         path = %failed.path.display(), error = %failed.source,
                         "another program has deleted this file, and it cannot be written again yet: writes are refused; free some \
                          space, or take a backup, before this node is stopped"
@@ -194,7 +193,6 @@ impl<F: Fs> Wal<F> {
             .and_then(|()| stop_mark::write(&self.fs, &self.dir, self.disk, self.durable));
         if let Err(IoFailure { path, source, .. }) = marked {
             tracing::warn!(
-                target: "raftmap_storage::wal::upkeep",
                 path = %path.display(),
                 error = %source,
                 "the log is durable, but its end could not be marked"

@@ -28,7 +28,7 @@ struct ElectionRecorder;
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for ElectionRecorder {
     fn on_event(&self, event: &tracing::Event<'_>, _context: Context<'_, S>) {
-        if !event.metadata().target().starts_with("raftmap::node") {
+        if !event.metadata().target().starts_with("raftmap::") {
             return;
         }
         let mut role = RoleEvent::default();

@@ -42,7 +42,7 @@ impl EmbeddedJobNode {
 
         let node = Node::start(NodeOptions::of(config).standalone()).await.map_err(to_failure)?;
         node.monitor().wait_node_ready(JOB_NODE_READY_TIMEOUT).await?;
-        tracing::info!(target: "raftmap::cli::commands::mapreduce::node", %address, "the job's node listens");
+        tracing::info!(%address, "the job's node listens");
         Ok(Self { clerk: node.clerk(), node })
     }
 

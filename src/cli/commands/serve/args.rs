@@ -336,10 +336,7 @@ pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
 }
 
 fn warn_of_small_size(flag: &str, bytes: u64, consequence: &str) {
-    tracing::warn!(
-        target: "raftmap::cli::commands::serve::args",
-        "{flag} is only {bytes} bytes, and {consequence}: was a larger unit meant?"
-    );
+    tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: was a larger unit meant?");
 }
 
 /// Returns whether this machine resolves `address` to loopback.
@@ -362,7 +359,6 @@ impl ServeArgs {
 
         let everywhere = all_interfaces(socket.port());
         tracing::info!(
-            target: "raftmap::cli::commands::serve::args",
             "{name} is the loopback address {socket} on this machine, so the node listens on {everywhere}"
         );
         self.listen = Some(everywhere.into());

@@ -265,12 +265,8 @@ async fn report_when_ready(
 ) -> std::convert::Infallible {
     while let Err(error) = ready().await {
         match error {
-            raftmap::Error::NotReady { .. } => tracing::info!(
-                target: "raftmap::cli::commands::serve",
-                node = id,
-                "not ready yet: {error}"
-            ),
-            _ => tracing::warn!(target: "raftmap::cli::commands::serve", node = id, %error, "not ready yet"),
+            raftmap::Error::NotReady { .. } => tracing::info!(node = id, "not ready yet: {error}"),
+            _ => tracing::warn!(node = id, %error, "not ready yet"),
         }
         tokio::time::sleep(READY_RETRY_DELAY).await;
     }

@@ -40,7 +40,6 @@ pub(super) async fn serve_while_members_agree(
         match agreement {
             Ok(Agreement::Recorded) => break,
             Ok(Agreement::Disputed(other, theirs)) if listener.take().is_some() => tracing::error!(
-                target: "raftmap::redis",
                 "the Redis port is closed, because node {other} has the prefixes {theirs:?}, and so other keys: restart this \
                  node with the same --redis-prefix, or that node with this one's"
             ),

@@ -306,11 +306,7 @@ impl Replica {
         }
 
         sometimes!("a cold read failed");
-        tracing::warn!(
-            target: "raftmap::node::core::replica::reads::cold_reads",
-            error = chain(error),
-            "a table could not be read; the client tries again"
-        );
+        tracing::warn!(error = chain(error), "a table could not be read; the client tries again");
         Refusal::Busy
     }
 }

@@ -114,7 +114,6 @@ impl Replica {
         // snapshot is simply dropped. `discard` would keep its tables for use in this node's map.
         if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
             tracing::warn!(
-                target: "raftmap::node::core::replica::snapshots::install",
                 from = %arrived.from,
                 "ignored a snapshot whose limits differ from this node's"
             );

@@ -93,11 +93,7 @@ impl Replica {
         match result {
             Ok(snapshot) => self.adopt_written_snapshot(snapshot),
             Err(error) => {
-                tracing::warn!(
-                    target: "raftmap::node::core::replica::snapshots::writing",
-                    error = chain(&error),
-                    "no snapshot could be written; trying again"
-                );
+                tracing::warn!(error = chain(&error), "no snapshot could be written; trying again");
                 self.snapshot.pause_before_retry();
                 self.tables.on_snapshot_failed();
                 // The next attempt must not wait for a write.

@@ -75,18 +75,9 @@ impl Siblings {
         // Log each change of state. A wait for a sibling may need an operator, so it is a warning. A wait for answers is
         // routine.
         match &message {
-            Some(message) if wait == SiblingWait::Sibling && is_new_message => tracing::warn!(
-                target: "raftmap::node::core::membership::siblings::wait",
-                "{message}"
-            ),
-            Some(message) if is_new_message => tracing::info!(
-                target: "raftmap::node::core::membership::siblings::wait",
-                "{message}"
-            ),
-            None if is_new_wait => tracing::info!(
-                target: "raftmap::node::core::membership::siblings::wait",
-                "node {own} was restored, and serves now"
-            ),
+            Some(message) if wait == SiblingWait::Sibling && is_new_message => tracing::warn!("{message}"),
+            Some(message) if is_new_message => tracing::info!("{message}"),
+            None if is_new_wait => tracing::info!("node {own} was restored, and serves now"),
             Some(_) | None => {}
         }
 

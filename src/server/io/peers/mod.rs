@@ -141,7 +141,6 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
 
         let theirs = handshake.hello();
         tracing::debug!(
-            target: "raftmap::node::io::peers",
             peer,
             disk = %theirs.disk,
             boot = theirs.boot,
@@ -157,7 +156,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             // New connections are handled by `connected`.
             TransportEvent::Connected { .. } => {}
             TransportEvent::Disconnected { peer } => {
-                tracing::debug!(target: "raftmap::node::io::peers", peer, "disconnected");
+                tracing::debug!(peer, "disconnected");
                 lock(&self.shared.connected_peers).remove(&NodeId(peer));
                 self.report_event(PeerEvent::Disconnected(NodeId(peer)));
             }
@@ -177,12 +176,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
                 }
             }
             TransportEvent::Frame { peer, kind, .. } => {
-                tracing::warn!(
-                    target: "raftmap::node::io::peers",
-                    peer,
-                    kind,
-                    "a message of an unknown kind was ignored: the sender is newer"
-                );
+                tracing::warn!(peer, kind, "a message of an unknown kind was ignored: the sender is newer");
             }
         }
         Ok(())
@@ -208,7 +202,6 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             Handshake::decode(&rival.hello).map(|handshake| handshake.hello.disk).unwrap_or_default()
         };
         tracing::error!(
-            target: "raftmap::node::io::peers",
             peer,
             one = %one.addr,
             one_disk = %disk(&one),
@@ -265,11 +258,7 @@ impl<F: Fs> InboundPeerHandler<F> {
         let from = Incarnation { id, disk };
 
         if self.shared.inbox.push(lane, ReplicaInput::Peer { from, message }).is_err() {
-            tracing::debug!(
-                target: "raftmap::node::io::peers",
-                peer,
-                "the inbox is full: a message was dropped"
-            );
+            tracing::debug!(peer, "the inbox is full: a message was dropped");
         }
         Ok(())
     }

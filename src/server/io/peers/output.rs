@@ -34,7 +34,6 @@ impl PeerSender {
             // The message has no encoding as a frame.
             Ok(None) => {}
             Err(error) => tracing::warn!(
-                target: "raftmap::node::io::peers::output",
                 to = %outbound.to,
                 %error,
                 "a message could not be sent"

@@ -216,7 +216,6 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     fn report_result(&self, result: Result<(), String>) {
         if let Err(error) = &result {
             tracing::info!(
-                target: "raftmap::node::io::snapshot::send",
                 peer = %self.peer.id,
                 error,
                 "a snapshot was not delivered; trying again later"
@@ -257,7 +256,6 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         let is_damaged = matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. });
         if is_damaged {
             tracing::error!(
-                target: "raftmap::node::io::snapshot::send",
                 error = chain(error),
                 "the snapshot of this node is damaged; it writes another one"
             );

@@ -296,7 +296,7 @@ impl Views {
             }
             Err(error) => {
                 state.has_ended |= error.kind() == io::ErrorKind::Unsupported;
-                tracing::debug!(target: "raftmap::node::io::views", %error, ?scope, "guests get no view");
+                tracing::debug!(%error, ?scope, "guests get no view");
             }
         }
     }

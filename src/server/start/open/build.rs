@@ -107,7 +107,6 @@ impl<F: Fs> NodeOpener<'_, F> {
             && !options.is_read_only()
         {
             tracing::warn!(
-                target: "raftmap::node::start::open::build",
                 size,
                 "on a disk below 64 MiB, writes may be refused within the default quota: use a larger disk"
             );

@@ -50,7 +50,6 @@ pub(super) fn cut_off_predecessor(base: &BaseDir, dir: &Path, tenure: &Tenure) -
         // A full disk must not prevent a start, and recovery must get to judge a file that cannot be read.
         if let Err(error) = replace_by_copy(base, dir, &dir.join(name), tenure) {
             tracing::warn!(
-                target: "raftmap_storage::os::tenure::handover",
                 name,
                 %error,
                 "cannot copy this file away from its last writer: end that process if it is only paused"

@@ -116,7 +116,6 @@ impl OwnerRecord {
             if !has_logged {
                 has_logged = true;
                 tracing::info!(
-                    target: "raftmap_storage::os::tenure::record",
                     "the last writer has not closed the directory, and this mount's locks cannot show that it has ended; \
                      waiting for it"
                 );
