@@ -28,7 +28,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: init
-          image: registry.example.com/raftmap:0.9.0
+          image: registry.example.com/raftmap:0.10.0
           args:
             - init
             - --timeout=5m

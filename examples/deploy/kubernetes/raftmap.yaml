@@ -64,7 +64,7 @@ spec:
                   app.kubernetes.io/name: raftmap
       containers:
         - name: raftmap
-          image: registry.example.com/raftmap:0.9.0
+          image: registry.example.com/raftmap:0.10.0
           args: [serve]
           env:
             - name: POD
