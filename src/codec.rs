@@ -1,7 +1,8 @@
 //! Encodes and decodes messages and stored values, with limits on their size. No other module uses bincode directly.
 //!
 //! The format is bincode 2's standard configuration: little-endian, varint integers, enums by variant number, structs in field
-//! order. Variants and fields may therefore only be added at the end, which the golden tests of each format enforce.
+//! order. A variant may therefore only be added at the end, which the golden tests of each format enforce. A struct that must be
+//! able to gain fields uses [`fields`].
 //!
 //! Input from a disk or a peer is untrusted. Its total length is checked first, and no length inside it is trusted
 //! until that many bytes are present. Trailing bytes are refused. So is any encoding that is not *canonical*, that is,
@@ -15,6 +16,8 @@
 //!
 //! Public types use these helpers too, and a program may serialize those in any format. So a helper must also read what
 //! cannot be borrowed, such as JSON's lists of numbers, escaped strings, or the input of a reader.
+
+pub(crate) mod fields;
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -59,6 +59,7 @@ const FOUNDATIONS: &[&str] =
 /// `crate`.
 pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/codec.rs", &["crate::codec"]),
+    ("src/codec", &["crate::codec"]),
     ("src/check/tests", &["crate::check", "raftmap_storage::random"]),
     ("src/check", &["crate::check"]),
     ("src/lines", &["crate::lines", "crate::check"]),
@@ -293,6 +294,7 @@ const PURE_PATHS: &[&str] = &[
     "src/kv",
     "src/wire",
     "src/codec.rs",
+    "src/codec",
     "src/admin/init_addresses.rs",
     "src/admin/init_plan.rs",
     "src/clerk/machine.rs",
