@@ -5,22 +5,17 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use raftmap::cluster::{MemberRole, Members, Metrics, TableStatus};
+use raftmap::cluster::{MemberRole, Members, TableStatus};
 use raftmap::net::Fingerprint;
 use raftmap::results::Scan;
 use raftmap::storage::os::OsFs;
-use raftmap::{Clerk, Keys};
+use raftmap::{Clerk, Keys, Transaction};
 use support::{Cluster, CommandOutput, DEADLINE, Program, TIMEOUT, eventually};
 
 use super::fixtures::contents::{Contents, Value, escape_bytes};
 
 /// Log time that a test may use up, in milliseconds.
 pub(crate) const TTL_SLACK_MS: u64 = 600_000;
-/// The cluster version at which this build runs.
-pub(crate) const NEWEST_VERSION: u64 = 7;
-/// The cluster version of the last release.
-pub(crate) const RELEASED_VERSION: u64 = 6;
-const VERSION_COUNTER: &str = "raft_cluster_version";
 
 /// Starts all nodes with `program` on empty directories, and founds their cluster.
 pub(crate) fn found(cluster: &mut Cluster, program: &Program, more: &[&str]) {
@@ -171,19 +166,19 @@ pub(crate) async fn read_table_status(cluster: &Cluster, id: u64) -> Option<Tabl
     eventually(&format!("the metrics of node {id}"), ask).await.tables()
 }
 
-/// Waits until these nodes are at the newest cluster version.
-pub(crate) async fn wait_for_newest_version(cluster: &Cluster, ids: &[u64]) {
-    wait_for_version(cluster, ids, NEWEST_VERSION).await;
-}
+/// The map takes a write, grants a lock to one holder, and hands out a job. Its pairs are as before afterwards.
+pub(crate) async fn assert_is_usable(clerk: &Clerk) {
+    const NAME: &str = "upgraded";
+    let queue = clerk.queue(NAME);
+    eventually("a push", async || queue.push("job").await).await;
 
-/// Waits until these nodes are at the cluster version `least`, or a later one.
-pub(crate) async fn wait_for_version(cluster: &Cluster, ids: &[u64], least: u64) {
-    for id in ids {
-        let has_risen = async || cluster.counters(*id).await[VERSION_COUNTER] >= least;
-        eventually(&format!("node {id} to rise"), has_risen).await;
-    }
-}
+    let [holder, rival] = [clerk.lease(DEADLINE).await.unwrap(), clerk.lease(DEADLINE).await.unwrap()];
+    let lock = holder.try_lock(NAME).await.unwrap().expect("a free lock");
+    assert!(rival.try_lock(NAME).await.unwrap().is_none());
+    assert_eq!(clerk.count(Keys::prefix(NAME)).await.unwrap(), 0, "locks and jobs are apart from the keys");
 
-pub(crate) fn version_in(metrics: &Metrics) -> u64 {
-    metrics.counters[VERSION_COUNTER]
+    let job = queue.take_timeout(DEADLINE).await.unwrap().expect("the job");
+    job.done_with(Transaction::new().when(lock.held()).put(NAME, "")).await.unwrap();
+    assert!(clerk.delete(NAME).await.unwrap());
+    lock.release().await.unwrap();
 }

@@ -6,8 +6,6 @@
 //!
 //! | file       | its job                                          |
 //! |------------|--------------------------------------------------|
-//! | `rolling`  | members and clients of two builds in one cluster |
-//! | `sharing`  | processes of two builds on one directory         |
 //! | `client`   | the workloads of the clients and the processes   |
 //! | `workers`  | starts and steers those processes                |
 //! | `fixtures` | the data directories that the clusters start on  |
@@ -28,8 +26,6 @@ mod fixtures;
 mod operate;
 mod python;
 mod release;
-mod rolling;
-mod sharing;
 mod workers;
 
 /// The making of the fixtures, which is too slow for the suite `released`.
@@ -54,17 +50,17 @@ mod diverged {
     use crate::fixtures::diverged::Diverged;
 
     #[test]
-    fn all_members_serve_everything_and_rise() {
+    fn all_members_serve_everything() {
         open_all(Majority::All);
     }
 
     #[test]
-    fn the_old_leader_and_the_lagging_member_serve_everything_and_rise() {
+    fn the_old_leader_and_the_lagging_member_serve_everything() {
         open_all(Majority::LeaderAndLagging);
     }
 
     #[test]
-    fn the_follower_and_the_lagging_member_serve_everything_and_rise() {
+    fn the_follower_and_the_lagging_member_serve_everything() {
         open_all(Majority::FollowerAndLagging);
     }
 

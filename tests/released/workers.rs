@@ -56,17 +56,6 @@ impl RunningWorker {
         Self::start(build, &[role, dir.to_str().unwrap()])
     }
 
-    /// Lets the worker that `start` gives take the map over from the release, so that the map stays open to the release.
-    pub(crate) fn after_release(dir: &Path, start: impl FnOnce() -> Self) -> Self {
-        let mut first = Self::open(Build::Released, "shared", dir);
-        let heir = start();
-        assert_eq!(first.ask("close"), "closed");
-        support::eventually_blocking("the takeover", || {
-            raftmap::storage::os::lock_holder(dir) == Some(heir.pid())
-        });
-        heir
-    }
-
     /// Starts a worker with the arguments of its program, and waits until it has opened what they name.
     #[track_caller]
     pub(crate) fn start(build: Build, args: &[&str]) -> Self {
@@ -76,18 +65,6 @@ impl RunningWorker {
             }
             Build::Current => Self::Current(Box::new(Worker::open(args).unwrap())),
         }
-    }
-
-    /// Starts `python/member.py` with the package of `build`, and waits until it has started the member.
-    #[track_caller]
-    pub(crate) fn start_member_in_python(build: Build, args: &[&str]) -> Self {
-        Self::Process(WorkerProcess::start(crate::python::command(build, "member.py").args(args)))
-    }
-
-    /// Starts `python/worker.py` with the package of `build`, and waits until it has opened the map.
-    #[track_caller]
-    pub(crate) fn open_in_python(build: Build, dir: &Path) -> Self {
-        Self::Process(WorkerProcess::start(crate::python::command(build, "worker.py").arg(dir)))
     }
 
     pub(crate) fn pid(&self) -> u32 {

@@ -14,9 +14,7 @@ use support::{Cluster, CommandOutput, DEADLINE, Program, eventually, raftmap_com
 use super::fixtures::contents::{Append, Contents, Value, escape_bytes};
 use super::fixtures::v0_2::EXPIRING_PREFIX;
 use super::fixtures::v0_4::{ALONE, CLAIMED, REMOVED_IN_LOG, REMOVED_IN_SNAPSHOT};
-use super::operate::{
-    NEWEST_VERSION, TTL_SLACK_MS, assert_has_pairs, call, read_all_pairs, version_in, wait_for_newest_version,
-};
+use super::operate::{TTL_SLACK_MS, assert_has_pairs, assert_is_usable, call, read_all_pairs};
 use super::raw_client::RawClient;
 
 /// `log verify` and `log dump` are content with every directory.
@@ -32,13 +30,13 @@ pub(super) fn verify_directory(dir: &Path) {
     }
 }
 
-/// The cluster has these pairs, versions, TTLs and kept replies, and rises to the newest version.
+/// The cluster has these pairs, versions, TTLs and kept replies, and is usable.
 pub(super) async fn assert_has_contents(cluster: &Cluster, wanted: &Contents) {
     let clerk = cluster.clerk();
     assert_has_pairs(&clerk, wanted).await;
     assert_sessions_are_kept(cluster, wanted).await;
     assert_eq!(read_all_pairs(&clerk).await, wanted.pairs, "nothing was done twice");
-    wait_for_newest_version(cluster, &cluster.ids()).await;
+    assert_is_usable(&clerk).await;
 }
 
 /// Every session is open, and every write whose reply is kept is answered as it was, and not done again.
@@ -151,7 +149,7 @@ pub(super) async fn wait_for_expiries(clerk: &Clerk, written: &Contents, index: 
     left
 }
 
-/// The cluster has this map, these sessions, these members, this quota and this id, and rises to the newest version.
+/// The cluster has this map, these sessions, these members, this quota and this id, and is usable.
 pub(super) async fn assert_has_cluster_state(cluster: &Cluster, clerk: &Clerk, wanted: &Contents) {
     assert_has_pairs(clerk, wanted).await;
     assert_removed_keys_are_absent(clerk).await;
@@ -161,7 +159,7 @@ pub(super) async fn assert_has_cluster_state(cluster: &Cluster, clerk: &Clerk, w
     assert_eq!(BTreeMap::from_iter(disks), wanted.members);
     assert_eq!(clerk.quota().await.unwrap().set, wanted.quota);
     assert_eq!(clerk.cluster_id().map(|id| id.to_string()), wanted.cluster_id);
-    wait_for_newest_version(cluster, &cluster.ids()).await;
+    assert_is_usable(clerk).await;
 }
 
 /// A lookup finds a tombstone by other code than a scan does.
@@ -175,18 +173,12 @@ pub(super) fn open_private_map(dir: &Path, options: OpenOptions) -> Map {
     Map::open_with(dir, options).unwrap().with_deadline(DEADLINE)
 }
 
-/// A private map that has taken a write has risen.
-#[track_caller]
-pub(super) fn assert_has_newest_version(map: &Map) {
-    assert_eq!(version_in(&map.node().unwrap().metrics().unwrap()), NEWEST_VERSION);
-}
-
 /// The map has these pairs, takes writes, and has them all after a compaction, which also merges tables.
 pub(super) fn check_private_map(map: Map, dir: &Path, mut now: Contents) {
     map.block_on(assert_has_pairs(map.clerk(), &now));
     map.block_on(assert_removed_keys_are_absent(map.clerk()));
     map.block_on(write_more(map.clerk(), &mut now, 0));
-    assert_has_newest_version(&map);
+    map.block_on(assert_is_usable(map.clerk()));
     map.compact().unwrap();
     map.close().unwrap();
     verify_directory(dir);
@@ -208,5 +200,5 @@ pub(super) async fn check_restore(
     let now = wait_for_expiries(&clerk, written, restored["index"].as_u64().unwrap()).await;
     assert_has_pairs(&clerk, &now).await;
     assert_eq!(clerk.add("span/7", 1).await.unwrap(), 8);
-    wait_for_newest_version(&cluster, &[1]).await;
+    assert_is_usable(&clerk).await;
 }

@@ -1,4 +1,4 @@
-//! A private map of an older cluster version rises during its first writing open. A full disk only delays the rise.
+//! The first open of an old private map: for reading, for a lock, and on a full disk.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::checks::open_private_map;
 use super::fixtures::contents::Contents;
 use super::fixtures::v0_5::SHARED_CLOSED;
 use super::fixtures::{v0_3, v0_8};
-use super::operate::{NEWEST_VERSION, assert_has_pairs, version_in};
+use super::operate::{assert_has_pairs, assert_is_usable};
 
 const MODEL_DIR: &str = "/map";
 
@@ -63,9 +63,9 @@ async fn a_map_of_version_5_on_a_full_disk_is_read_and_deletes() {
     }
 }
 
-/// A full copy-on-write disk does not even take the raise.
+/// A full copy-on-write disk does not even take a write in place.
 #[tokio::test]
-async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_rises_once_there_is_space() {
+async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_takes_writes_once_there_is_space() {
     for (folder, name, written) in [
         (v0_3::unpack(), v0_3::PRIVATE_MAP_DIR, v0_3::private_contents()),
         (v0_8::unpack(), SHARED_CLOSED, v0_8::contents_of(SHARED_CLOSED)),
@@ -78,12 +78,7 @@ async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_rises_once_there_i
         disk.set_quota(None);
         disk.heal();
         support::eventually("a write", async || within_deadline(node.put("new", "")).await).await;
-
-        // The open could not wait for the rise, so the first write may come between versions 6 and 7.
-        let version = async || version_in(&node.metrics().await.unwrap());
-        let at_first_write = version().await;
-        assert!(at_first_write >= 6, "{name}: {at_first_write}");
-        support::eventually("the newest version", async || version().await == NEWEST_VERSION).await;
+        assert_is_usable(&node.with_deadline(DEADLINE)).await;
     }
 }
 

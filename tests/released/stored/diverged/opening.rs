@@ -9,7 +9,7 @@ use tokio::runtime::Builder;
 
 use crate::fixtures::contents::{Contents, Value};
 use crate::fixtures::diverged::{Diverged, FOLLOWER, JOINER, LAGGING, LEADER, Tail, UNACKNOWLEDGED};
-use crate::operate::{RELEASED_VERSION, assert_has_pairs, wait_for_newest_version, wait_for_version};
+use crate::operate::{assert_has_pairs, assert_is_usable};
 
 /// The members that start first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +53,6 @@ async fn open(fixture: Diverged, majority: Majority) {
     }
     let version = clerk.put("overwritten", "new").await.unwrap();
     now.pairs.insert("overwritten".into(), Value::new(version, b"new"));
-    // The newest version waits for the absent members.
-    wait_for_version(&cluster, &[first[0]], RELEASED_VERSION).await;
 
     start(&mut cluster, &absent);
     if fixture.tail == Tail::Joint {
@@ -62,7 +60,8 @@ async fn open(fixture: Diverged, majority: Majority) {
         cluster.addresses.remove(&LAGGING);
         cluster.initial_members.retain(|id| *id != LAGGING);
     }
-    wait_for_newest_version(&cluster, &cluster.ids()).await;
+    assert_is_usable(&cluster.clerk()).await;
+    cluster.wait_all_applied().await;
     cluster.wait_equal_digests().await;
     assert_has_pairs(&cluster.clerk(), &now).await;
 }

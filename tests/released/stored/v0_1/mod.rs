@@ -8,7 +8,7 @@ use support::Program;
 use super::checks::{assert_sessions_are_kept, verify_all_directories, write_more};
 use super::fixtures::FixtureCluster;
 use super::fixtures::v0_1::{KINDS, contents_of, unpack, zeros_per_large_value};
-use super::operate::{read_all_pairs, start_all, stop_all, wait_for_newest_version};
+use super::operate::{assert_is_usable, read_all_pairs, start_all, stop_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_log_of_several_segments_opens_with_all_its_data() {
@@ -50,7 +50,7 @@ async fn check_fixture_opens(kind: FixtureCluster) {
     assert_eq!(read_all_pairs(&cluster.clerk()).await, written.pairs);
     assert_sessions_are_kept(&cluster, &written).await;
     assert_eq!(read_all_pairs(&cluster.clerk()).await, written.pairs, "nothing was done twice");
-    wait_for_newest_version(&cluster, kind.ids).await;
+    assert_is_usable(&cluster.clerk()).await;
     let mut now = written.clone();
     write_more(&cluster.clerk(), &mut now, zeros_per_large_value(kind)).await;
 

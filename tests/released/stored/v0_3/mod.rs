@@ -12,13 +12,14 @@ use raftmap::settings::Reads;
 use support::{Cluster, DEADLINE, Program, within_deadline};
 
 use super::checks::{
-    assert_has_contents, assert_has_newest_version, assert_same_export, import_and_check, restore,
-    verify_all_directories, verify_directory, write_more,
+    assert_has_contents, assert_same_export, import_and_check, restore, verify_all_directories,
+    verify_directory, write_more,
 };
 use super::fixtures::contents::{Contents, escape_bytes};
 use super::fixtures::v0_3::{self, ALONE, BACKUP, EXPORT, FILLER_BYTES, LEARNER, MEMBERS, PRIVATE_MAP_DIR};
 use super::operate::{
-    assert_has_pairs, found, read_all_pairs, read_ttls, start_all, stop_all, with_membership,
+    assert_has_pairs, assert_is_usable, found, read_all_pairs, read_ttls, start_all, stop_all,
+    with_membership,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,7 +81,7 @@ fn the_released_directory_of_a_killed_private_map_opens_with_all_its_data() {
     };
     let map = open(&now);
     map.block_on(write_more(map.clerk(), &mut now, 0));
-    assert_has_newest_version(&map);
+    map.block_on(assert_is_usable(map.clerk()));
     map.close().unwrap();
     assert_eq!(open(&now).add("sum", 1).unwrap(), 43);
 }
